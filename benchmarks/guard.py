@@ -28,7 +28,7 @@ from typing import Any
 import yaml
 from safetensors.numpy import load_file
 
-from p2pftl.errors import P2pftlError
+from p2pftl.core.errors import P2pftlError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.pretrained.hub import pin_model
 

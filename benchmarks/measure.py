@@ -15,8 +15,15 @@ import yaml
 
 from benchmarks.watch import Watched, watch
 from benchmarks.workload import Workload
-from p2pftl.events import Event, MessageSent, RoundDone, RunFinished, RunPlanned, TrainingStarted
-from p2pftl.results.record import EVENTS_FILE, read_events
+from p2pftl.core.events import (
+    Event,
+    MessageSent,
+    RoundDone,
+    RunFinished,
+    RunPlanned,
+    TrainingStarted,
+)
+from p2pftl.reporting.results.record import EVENTS_FILE, read_events
 
 GIGABYTE = 1e9
 RUN_FOLDER = "run"

@@ -31,10 +31,10 @@ from examples.hospital.network import send_until_stored, wait_until
 from examples.hospital.pacs import TITLE, BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import HospitalSite, federate, run_command
-from p2pftl.inference.prediction import predict_files
-from p2pftl.inference.trained_model import load_model
-from p2pftl.pacs.model_files import locate_model
-from p2pftl.synthetic.dicom_write import make_uid
+from p2pftl.experiments.inference.prediction import predict_files
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.live.pacs.model_files import locate_model
+from p2pftl.scanner.synthetic.dicom_write import make_uid
 
 STATION, SLICES, SIDE, REPEATS = "CT01", 300, 512, 3
 STUDIES, STEP = 1000, 100

@@ -29,11 +29,11 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.precision import detect_bf16_instructions, resolve_compute
+from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.tasks.classification.task import ClassificationTask
 from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
-from p2pftl.tasks.classification.policy import Classification
-from p2pftl.tasks.classification.task import ClassificationTask
 
 BATCH, SIDE, CLASSES = 32, 64, 2
 RECIPE = Recipe(lr=0.01, momentum=0.0)

@@ -37,10 +37,10 @@ from p2pftl.learning.config import Compute, FeatureCache, PretrainedSpec, Recipe
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.pretrained.hub import pin_model
+from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Head, Transfer
-from p2pftl.tasks.classification.policy import Classification
-from p2pftl.tasks.interfaces import DataShape, TwinSetup
 
 MODELS = ("timm/resnet18.a1_in1k", "facebook/dinov2-small")
 PARTS = ("features", "lora", "rerun", "memory")

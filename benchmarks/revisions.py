@@ -20,8 +20,8 @@ from pathlib import Path
 import yaml
 
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
-from p2pftl.events import RoundDone
-from p2pftl.results.record import EVENTS_FILE, read_events
+from p2pftl.core.events import RoundDone
+from p2pftl.reporting.results.record import EVENTS_FILE, read_events
 
 
 def time_round(file: Path, checkout: Path, out: Path) -> float:

@@ -15,9 +15,10 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from p2pftl.events import MessageSent
-from p2pftl.params import ParameterLayout
-from p2pftl.protocol.secure_aggregation.pairwise import (
+from p2pftl.core.events import MessageSent
+from p2pftl.core.params import ParameterLayout
+from p2pftl.topology.topologies import Complete
+from p2pftl.twin.secure_aggregation.pairwise import (
     SecureAggregation,
     View,
     ViewMember,
@@ -25,8 +26,7 @@ from p2pftl.protocol.secure_aggregation.pairwise import (
     encode_fixed_point,
     pad_values,
 )
-from p2pftl.protocol.security.keys import KeyStore
-from p2pftl.world.topologies import Complete
+from p2pftl.twin.security.keys import KeyStore
 from tests.toys import Pull, play, toy
 
 ROOT = Path(__file__).parents[1]

@@ -22,13 +22,13 @@ from benchmarks.results import save
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import Compute, ModelSpec, Recipe
 from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
+from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
+from p2pftl.learning.tasks.segmentation.network import VolumeUNet
+from p2pftl.learning.tasks.segmentation.patches import draw_patches
+from p2pftl.learning.tasks.segmentation.policy import DEFAULT_WIDTHS, LEVELS, Segmentation
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
-from p2pftl.tasks.interfaces import DataShape, TwinSetup
-from p2pftl.tasks.segmentation.loss import compute_partial_loss
-from p2pftl.tasks.segmentation.network import VolumeUNet
-from p2pftl.tasks.segmentation.patches import draw_patches
-from p2pftl.tasks.segmentation.policy import DEFAULT_WIDTHS, LEVELS, Segmentation
 
 STRUCTURES = tuple(f"structure {number}" for number in range(1, 8))
 PATCH, BATCH, LR, SEED = (32, 32, 32), 2, 0.01, 1

@@ -27,7 +27,12 @@ from benchmarks.results import ROOT, save
 
 SCENARIO = ROOT / "scenarios" / "pretrained.yaml"
 ONE_SEED = ("resnet18-scratch", "resnet18-full", "dinov2-lora", "dinov2-full")  # minutes each
-LIBRARIES = ("p2pftl.runner.run", "peft", "timm", "transformers.models.dinov2.modeling_dinov2")
+LIBRARIES = (
+    "p2pftl.experiments.runner.run",
+    "peft",
+    "timm",
+    "transformers.models.dinov2.modeling_dinov2",
+)
 HEADING = """\
 | variant | accuracy | of each seed | AUROC | MB sent | CPU seconds: first seed, later ones |
 |---|---|---|---|---|---|"""

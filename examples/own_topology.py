@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from p2pftl.world.topology import Topology, build_static_topology, resolve_twin_names
+from p2pftl.topology.topology import Topology, build_static_topology, resolve_twin_names
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from p2pftl.events import Merged
+from p2pftl.core.events import Merged
 
 
 @dataclass(frozen=True)

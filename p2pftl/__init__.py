@@ -10,7 +10,7 @@ __all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
 def __getattr__(name: str) -> object:
     """Import the API at its first use: every command and worker imports this package."""
     if name in (*__all__, "open"):
-        return getattr(import_module("p2pftl.api"), name)
+        return getattr(import_module("p2pftl.experiments.api"), name)
     raise AttributeError(f"module 'p2pftl' has no attribute {name!r}")
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pftl.comparison.output.charts import VariantMeans
-from p2pftl.results.table import Table
+from p2pftl.experiments.comparison.output.charts import VariantMeans
+from p2pftl.reporting.results.table import Table
 from studies.study import Variants
 
 Titles = Mapping[str, str]

@@ -11,9 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl import codes
-from p2pftl.comparison.analysis.run_results import RunResult, collect_run_result
-from p2pftl.comparison.compare import (
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.experiments.comparison.analysis.run_results import RunResult, collect_run_result
+from p2pftl.experiments.comparison.compare import (
     COMPARISON_FILE,
     DEGRADED,
     DONE,
@@ -21,10 +22,9 @@ from p2pftl.comparison.compare import (
     ComparisonOptions,
     run_comparison,
 )
-from p2pftl.comparison.output.figures import combine_curves
-from p2pftl.comparison.output.result_files import SUMMARY_CSV
-from p2pftl.errors import UsageError
-from p2pftl.results.run_record import load_run
+from p2pftl.experiments.comparison.output.figures import combine_curves
+from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
+from p2pftl.reporting.results.run_record import load_run
 from studies.study import Experiment, Variants, get_folder
 
 

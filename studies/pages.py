@@ -10,8 +10,8 @@ from pathlib import Path
 from matplotlib import style
 from matplotlib.figure import Figure
 
-from p2pftl.report.figures.figure import MM_PER_INCH, STYLE, Chart
-from p2pftl.results.table import Table
+from p2pftl.reporting.report.figures.figure import MM_PER_INCH, STYLE, Chart
+from p2pftl.reporting.results.table import Table
 from studies.study import HOME, load_study, read_results
 
 PAGES = HOME.parent / "docs" / "results"

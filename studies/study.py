@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pftl.report.figures.figure import Chart
-from p2pftl.results.table import Table
+from p2pftl.reporting.report.figures.figure import Chart
+from p2pftl.reporting.results.table import Table
 
 HOME = Path(__file__).parent
 NAMES = tuple(sorted(file.parent.name.replace("_", "-") for file in HOME.glob("*/__init__.py")))

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from p2pftl.report.figures.figure import Figure
+from p2pftl.reporting.report.figures.figure import Figure
 
 sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports torch's compiler, and that triton, which prints pages at exit
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 
-from p2pftl import events
-from p2pftl.strategies.aggregators import WeightedMean
-from p2pftl.strategies.mixing import Metropolis
-from p2pftl.world.topology import CLOUD
+from p2pftl.core import events
+from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.mixing import Metropolis
+from p2pftl.topology.topology import CLOUD
 from tests.toys import Outcome, Toy
 
 

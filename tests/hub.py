@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pftl.errors import P2pftlError
+from p2pftl.core.errors import P2pftlError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.pretrained.hub import pin_model
 

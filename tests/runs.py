@@ -23,8 +23,8 @@ import yaml
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from p2pftl.events import Event
-from p2pftl.results import record
+from p2pftl.core.events import Event
+from p2pftl.reporting.results import record
 from p2pftl.simulation import processes
 
 E = TypeVar("E", bound=Event)

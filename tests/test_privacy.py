@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl import events
-from p2pftl.utils.rng import make_generator
+from p2pftl.core import events
+from p2pftl.core.utils.rng import make_generator
 from tests.data import ct_file
 from tests.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
 

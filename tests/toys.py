@@ -14,9 +14,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pftl.core.events import Event, pack_event
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort, Sample, Shard
 from p2pftl.data.scanner import Scanner
-from p2pftl.events import Event, pack_event
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -24,18 +27,14 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     RoundWorkload,
 )
-from p2pftl.params import ParameterLayout, Vector
-from p2pftl.plugins.registry import find_policy, list_policies
-from p2pftl.protocol.cloud import Cloud
-from p2pftl.protocol.cloud_interfaces import Coordinator
-from p2pftl.protocol.io import Peer
-from p2pftl.protocol.plain_exchange import PlainExchange
-from p2pftl.protocol.secure_exchange import SecureExchange
-from p2pftl.protocol.security.keys import KeyRing, KeyStore
-from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
-from p2pftl.protocol.twin import Twin
-from p2pftl.protocol.twin_parts import Exchange
-from p2pftl.results.record import EventDigest
+from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.codecs import Dense
+from p2pftl.policies.mixing import Metropolis
+from p2pftl.policies.pace import Synchronous
+from p2pftl.policies.partners import AllNeighbours
+from p2pftl.policies.robust import RobustAggregator
+from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.reporting.results.record import EventDigest
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.event_queue import Envelope
@@ -43,19 +42,20 @@ from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
-from p2pftl.strategies.aggregators import WeightedMean
-from p2pftl.strategies.codecs import Dense
-from p2pftl.strategies.mixing import Metropolis
-from p2pftl.strategies.pace import Synchronous
-from p2pftl.strategies.partners import AllNeighbours
-from p2pftl.strategies.robust import RobustAggregator
-from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.utils.rng import make_generator
-from p2pftl.world.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
-from p2pftl.world.links import Link
-from p2pftl.world.topologies import Ring
-from p2pftl.world.topology import CLOUD, Topology
-from p2pftl.world.world import World
+from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Ring
+from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.topology.world import World
+from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.cloud_interfaces import Coordinator
+from p2pftl.twin.io import Peer
+from p2pftl.twin.plain_exchange import PlainExchange
+from p2pftl.twin.secure_exchange import SecureExchange
+from p2pftl.twin.security.keys import KeyRing, KeyStore
+from p2pftl.twin.settings import CloudSettings, ProtocolSettings
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Exchange
 
 LAYOUT = ParameterLayout(
     ("body.weight", "head.weight"), ((4, 3), (5,)), ("weight", "weight"), (0, 1)
@@ -265,10 +265,10 @@ class Ward:
     seed: int = 1
 
     def __call__(self, name: str) -> Any:
-        from p2pftl.protocol.device_link import DeviceLink
         from p2pftl.scanner.simulator.config import Ageing, SimulationConfig
         from p2pftl.scanner.simulator.device import SimulatedScanner
-        from p2pftl.synthetic.study_stream import StudyArchive
+        from p2pftl.scanner.synthetic.study_stream import StudyArchive
+        from p2pftl.twin.device_link import DeviceLink
 
         rules, scanner = (
             SimulationConfig(day_s=self.day_s, history=25, ageing=Ageing(day_hu=0.2)),

@@ -18,8 +18,8 @@ from pathlib import Path
 from PIL import Image
 from rich.console import Console
 
-from p2pftl.report.terminal.live import LiveDisplay
-from p2pftl.results import record
+from p2pftl.reporting.report.terminal.live import LiveDisplay
+from p2pftl.reporting.results import record
 
 IMAGES = Path(__file__).parents[1] / "images"
 WIDTH, HEIGHT = 126, 22  # cells

@@ -19,8 +19,8 @@ import yaml
 from typer.main import get_command
 
 import p2pftl
-from p2pftl import codes
 from p2pftl.cli.main import app
+from p2pftl.core import codes
 from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.schema import build_json_schema
 

@@ -17,8 +17,8 @@ from examples.hospital.pacs import Pacs, choose_pacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import HospitalSite, federate
 from examples.hospital.story import MAX_DAYS, MIN_DAYS, Calendar, Hospital, Story
-from p2pftl.report.terminal.console import TerminalConsole, format_table
-from p2pftl.results.table import Table
+from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
+from p2pftl.reporting.results.table import Table
 
 SITES = ("north", "south", "west")
 DRIFTING = "ct-02"

@@ -11,7 +11,7 @@ from pydicom.sr.codedict import codes
 from pydicom.sr.coding import Code
 from pydicom.uid import XRayRadiationDoseSRStorage
 
-from p2pftl.synthetic.dicom_write import make_uid
+from p2pftl.scanner.synthetic.dicom_write import make_uid
 
 DCM, CONTAINS = codes.DCM, sr.RelationshipTypeValues.CONTAINS
 # patient, study and equipment, as the images have them

@@ -29,7 +29,7 @@ from pynetdicom.sop_class import Verification  # type: ignore[attr-defined]  # m
 
 from examples.hospital import network
 from examples.hospital.network import HOST, Address
-from p2pftl.utils.atomic_write import write_atomically
+from p2pftl.core.utils.atomic_write import write_atomically
 
 TITLE = "PACS"
 BATCH = 50  # objects per association

@@ -19,15 +19,15 @@ from pydicom.dataset import FileDataset
 
 from examples.hospital.dose_report import create_dose_report
 from examples.hospital.network import Address, send_until_stored
+from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.water_phantom import scan_water_phantom
-from p2pftl.synthetic.acquisition import simulate_acquisition
-from p2pftl.synthetic.anatomy.build import draw_patient_build
-from p2pftl.synthetic.anatomy.patient import SyntheticPatient
-from p2pftl.synthetic.dicom_write import DicomStudy, create_ct_slice
-from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
-from p2pftl.utils.rng import derive_seed, make_generator
+from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
+from p2pftl.scanner.synthetic.anatomy.build import draw_patient_build
+from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
+from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
+from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 CLASSES = ("native", "contrast")  # an easy label, which a few dozen studies teach
 PHANTOM = PhantomProtocol(size=256)

@@ -12,9 +12,9 @@ from examples.hospital.network import wait_until
 from examples.hospital.pacs import Pacs
 from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import SCENARIO, HospitalSite
-from p2pftl.pacs.overview import TwinOverview
+from p2pftl.live.pacs.overview import TwinOverview
 from p2pftl.scanner.qa.verdicts import QaPolicy
-from p2pftl.synthetic.hardware_condition import HardwareCondition
+from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 
 MIN_DAYS, MAX_DAYS = 9, 365
 FIRST_STUDIES, DAILY_STUDIES = 16, 6  # the first day brings enough to learn from

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import print_text
 
 CLAIM_BROKEN = 3  # exit code
 
@@ -31,8 +31,8 @@ def audit(
     from p2pftl.learning.torch_setup import prepare_torch
 
     prepare_torch()  # before anything imports torch
-    from p2pftl.audit.run_audit import audit_run
-    from p2pftl.results import privacy
+    from p2pftl.experiments.audit.run_audit import audit_run
+    from p2pftl.reporting.results import privacy
 
     found = audit_run(
         run, shadows, lambda number: print_text(f"shadow model {number} of {shadows}")

@@ -7,11 +7,11 @@ from typing import Annotated, get_args
 
 import typer
 
-from p2pftl import codes
 from p2pftl.cli.options import argument, option
-from p2pftl.errors import UsageError
-from p2pftl.utils.cache_folder import SITE_CACHE, Part, get_cache_folder
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.cache_folder import SITE_CACHE, Part, get_cache_folder
+from p2pftl.core.utils.terminal_text import print_text
 
 CONTENTS = {
     "decoded": "images and headers",
@@ -38,7 +38,7 @@ def _list_by_default(context: typer.Context, site: SiteOption = None) -> None:
 def show(context: typer.Context, site: SiteOption = None) -> None:
     """Show where the cache is, and what it holds; the default."""
     from p2pftl.data.cache.inventory import list_cache
-    from p2pftl.results.formatting import format_bytes
+    from p2pftl.reporting.results.formatting import format_bytes
 
     folder = _locate_cache(site or context.obj)
     items = list_cache(folder)
@@ -67,7 +67,7 @@ def clear(
 ) -> None:
     """Delete the cache, or a part of it. Your own files are not touched."""
     from p2pftl.data.cache.inventory import delete_item, list_cache
-    from p2pftl.results.formatting import format_bytes
+    from p2pftl.reporting.results.formatting import format_bytes
 
     folder = _locate_cache(site or context.obj)
     items = everything = list_cache(folder)

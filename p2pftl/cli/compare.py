@@ -119,7 +119,7 @@ def compare(
 
     After an interrupt, the same command continues.
     """
-    from p2pftl.comparison.compare import ComparisonOptions, run_comparison
+    from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
 
     return run_comparison(
         ComparisonOptions(
@@ -163,7 +163,7 @@ def sweep(
 
     After an interrupt, the same command continues.
     """
-    from p2pftl.comparison.compare import ComparisonOptions, run_comparison
+    from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
 
     return run_comparison(
         ComparisonOptions(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core.utils.terminal_text import print_text
 
 WIDTH, LABEL_WIDTH = 80, 14  # columns
 
@@ -11,7 +11,7 @@ def doctor() -> int:
     """Check the installation and the GPU with one training step."""
     from textwrap import wrap
 
-    from p2pftl.runner.doctor import examine_installation
+    from p2pftl.experiments.runner.doctor import examine_installation
 
     for label, text in examine_installation():
         room = WIDTH - LABEL_WIDTH - len(" \\")

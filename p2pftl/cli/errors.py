@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 import typer
 from typer.core import TyperGroup
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.plugins.policy_files import locate_own_error
+from p2pftl.core.utils.optional import suggest_install
+from p2pftl.core.utils.terminal_text import escape_control_characters, print_text
 from p2pftl.data.cache.progress import watch_progress
-from p2pftl.errors import CheckpointError, P2pftlError, UsageError
-from p2pftl.plugins.policy_files import locate_own_error
-from p2pftl.utils.optional import suggest_install
-from p2pftl.utils.terminal_text import escape_control_characters, print_text
 
 if TYPE_CHECKING:
-    from p2pftl.report.terminal.progress_bar import ProgressBar
+    from p2pftl.reporting.report.terminal.progress_bar import ProgressBar
 
 DEBUG_VARIABLE = "P2PFTL_DEBUG"
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -47,7 +47,7 @@ def _show_reading() -> Iterator[None]:
 
         @functools.cache
         def open_bar() -> ProgressBar:
-            from p2pftl.report.terminal.progress_bar import ProgressBar
+            from p2pftl.reporting.report.terminal.progress_bar import ProgressBar
 
             return stack.enter_context(closing(ProgressBar()))
 
@@ -108,7 +108,7 @@ class ErrorHandlingGroup(TyperGroup):
 
 def _print_error(line: str) -> None:
     """Print one line to stderr, in red on a terminal."""
-    from p2pftl.report.terminal.console import TerminalConsole
+    from p2pftl.reporting.report.terminal.console import TerminalConsole
 
     with suppress(OSError, ValueError):
         TerminalConsole(stderr=True).print(" ".join(line.split()), style="red", soft_wrap=True)

@@ -8,13 +8,13 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from p2pftl import codes
 from p2pftl.cli.options import argument, option
-from p2pftl.errors import UsageError, suggest_name
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, suggest_name
+from p2pftl.core.utils.terminal_text import print_text
 
 if TYPE_CHECKING:
-    from p2pftl.report.figures import Figure
+    from p2pftl.reporting.report.figures import Figure
 
 
 def figures(
@@ -45,9 +45,9 @@ def figures(
     ] = None,
 ) -> int:
     """Write the charts of a run or comparison as PDF, SVG, PNG and CSV."""
-    from p2pftl.report.figures.figure import FORMATS, make_file_name
-    from p2pftl.report.figures.folder import FIGURES_FOLDER, record_figure
-    from p2pftl.results.formatting import format_count
+    from p2pftl.reporting.report.figures.figure import FORMATS, make_file_name
+    from p2pftl.reporting.report.figures.folder import FIGURES_FOLDER, record_figure
+    from p2pftl.reporting.results.formatting import format_count
 
     kinds = [kind.lower().removeprefix(".") for kind in _split_lists(formats)] or FORMATS
     for kind in kinds:
@@ -73,10 +73,10 @@ def figures(
 def _list_figures(folder: Path) -> dict[str, Figure]:
     """Return the figures of a run, a comparison or a folder of twins."""
     from p2pftl.cli.scanner.monitor import load_scanner_records
-    from p2pftl.report.figures import list_figures
-    from p2pftl.report.figures.devices import list_watch_figures
-    from p2pftl.results.record import EVENTS_FILE
-    from p2pftl.results.scanners.record import CHART_DAYS
+    from p2pftl.reporting.report.figures import list_figures
+    from p2pftl.reporting.report.figures.devices import list_watch_figures
+    from p2pftl.reporting.results.record import EVENTS_FILE
+    from p2pftl.reporting.results.scanners.record import CHART_DAYS
     from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 
     if (folder / EVENTS_FILE).exists():
@@ -87,8 +87,8 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
         planned = run if (run / EVENTS_FILE).exists() else None
         records = load_scanner_records(folder, names, planned, time.time(), CHART_DAYS)
         return list_watch_figures(records)
-    from p2pftl.comparison.compare import COMPARISON_FILE
-    from p2pftl.comparison.output.figures import list_comparison_figures
+    from p2pftl.experiments.comparison.compare import COMPARISON_FILE
+    from p2pftl.experiments.comparison.output.figures import list_comparison_figures
 
     is_comparison = (folder / COMPARISON_FILE).exists()
     return list_comparison_figures(folder) if is_comparison else list_figures(folder)

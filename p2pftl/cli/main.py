@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pftl import __version__, codes
+from p2pftl import __version__
 from p2pftl.cli import audit, cache, compare, doctor, figures, models, site
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
 from p2pftl.cli.options import (
@@ -36,8 +36,9 @@ from p2pftl.cli.options import (
 from p2pftl.cli.pacs import models as pacs_models
 from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
-from p2pftl.errors import P2pftlError, UsageError
-from p2pftl.utils.terminal_text import format_count, print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, UsageError
+from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
     from p2pftl.scenario.schema import Scenario
@@ -167,11 +168,11 @@ def run(
     else:
         resume = False
     scenario = _load_scenario(file, settings, method, variant, seed)
-    from p2pftl.runner import run as runner
+    from p2pftl.experiments.runner import run as runner
 
     if workers is not None:
         scenario = _set_twins_per_actor(scenario, workers)
-    from p2pftl.runner.run_folder import check_outside_scenario
+    from p2pftl.experiments.runner.run_folder import check_outside_scenario
 
     if out is not None and not resume:
         check_outside_scenario(out, file, "run")
@@ -233,7 +234,7 @@ def plan(
     """Show method, data split, graph and predicted cost, without training."""
     scenario = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
-    from p2pftl.runner.preview import show_plan
+    from p2pftl.experiments.runner.preview import show_plan
 
     return show_plan(scenario)
 
@@ -294,10 +295,10 @@ def report(
     ] = False,
 ) -> int:
     """Write the report of a run again, from its events."""
-    from p2pftl.report.pages.run_report import write_run_report
+    from p2pftl.reporting.report.pages.run_report import write_run_report
 
     if images:
-        from p2pftl.inference.cases import write_run_cases
+        from p2pftl.experiments.inference.cases import write_run_cases
         from p2pftl.live.site_plan import restore_twin
 
         print_text(f"page {write_run_cases(folder, restore_twin)} (it shows patients' images)")
@@ -404,8 +405,8 @@ def _find_run_to_resume(
     Args:
         file: folder of the run, or a scenario that was run with --out
     """
-    from p2pftl.runner.checkpoints import read_seed
-    from p2pftl.runner.run_folder import SCENARIO_FILE
+    from p2pftl.experiments.runner.checkpoints import read_seed
+    from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 
     if file.is_dir() or not (out or file.exists()):
         read_seed(file)

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
-from p2pftl import codes
 from p2pftl.cli.options import option
-from p2pftl.errors import UsageError
-from p2pftl.utils.atomic_write import write_atomically
-from p2pftl.utils.terminal_text import format_count, print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.terminal_text import format_count, print_text
 
 Trust = Annotated[
     bool,
@@ -66,9 +66,9 @@ def predict(
     trust: Trust = False,
 ) -> int:
     """Predict with a trained model on the CPU; write a table, and masks for segmentation."""
-    from p2pftl.inference.cases import CasePage
-    from p2pftl.inference.prediction import predict_files
-    from p2pftl.inference.trained_model import load_model, make_write_error
+    from p2pftl.experiments.inference.cases import CasePage
+    from p2pftl.experiments.inference.prediction import predict_files
+    from p2pftl.experiments.inference.trained_model import load_model, make_write_error
 
     trained, masks = load_model(model, trust), out.with_name(f"{out.stem}-masks")
     page = CasePage(trained) if explain else None
@@ -133,8 +133,8 @@ def export(
         problem = "--to exports curves; --format, --twin, --best and --out are for models"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="export them with a command each")
     else:
-        from p2pftl.plugins.registry import find_policy
-        from p2pftl.trackers.export import export_run
+        from p2pftl.core.plugins.registry import find_policy
+        from p2pftl.experiments.trackers.export import export_run
 
         tracker = find_policy("sink", to.value)(**({"uri": uri} if uri else {}))
         print_text(f"curves exported; to see them: {export_run(run, tracker)}")
@@ -144,8 +144,12 @@ def export(
 def _export_models(
     run: Path, format: ExportFormat, twin: str | None, best: bool, out: Path | None, trust: bool
 ) -> None:
-    from p2pftl.inference.export import export_model
-    from p2pftl.inference.trained_model import find_model_file, list_model_files, load_model
+    from p2pftl.experiments.inference.export import export_model
+    from p2pftl.experiments.inference.trained_model import (
+        find_model_file,
+        list_model_files,
+        load_model,
+    )
 
     if run.is_file():
         files = [run]

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pftl import codes
 from p2pftl.cli.options import argument, option
-from p2pftl.errors import UsageError, suggest_name
-from p2pftl.utils.terminal_text import escape_control_characters, format_count, print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, suggest_name
+from p2pftl.core.utils.terminal_text import escape_control_characters, format_count, print_text
 
 if TYPE_CHECKING:
     from p2pftl.live.admission import Admission
@@ -384,8 +384,8 @@ def _parse_twins(options: Sequence[str], scanners: Sequence[str]) -> dict[str, d
 
 
 def _write_card(site: "Site") -> None:
+    from p2pftl.core.utils.atomic_write import write_atomically
     from p2pftl.live.membership.cards import CARD_SUFFIX
-    from p2pftl.utils.atomic_write import write_atomically
 
     made, file = site.make_card(), Path(f"{site.config.name}{CARD_SUFFIX}")
     try:
@@ -416,8 +416,8 @@ def _find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentS
 
 
 def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
-    from p2pftl.pacs.store import OUT_OF_SERVICE
-    from p2pftl.results.formatting import format_bytes, format_seconds
+    from p2pftl.live.pacs.store import OUT_OF_SERVICE
+    from p2pftl.reporting.results.formatting import format_bytes, format_seconds
 
     if not view.is_current:
         print_text(f"the node is not running; this was its view at {view.taken_at:%F %T} UTC")
@@ -450,8 +450,8 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
 def _print_rows(
     rows: Sequence[Sequence[str]], *, has_header: bool = False, stderr: bool = False
 ) -> None:
-    from p2pftl.report.terminal.console import TerminalConsole, format_table
-    from p2pftl.results.table import Cell, Table
+    from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
+    from p2pftl.reporting.results.table import Cell, Table
 
     cells = [[escape_control_characters(" ".join(cell.split())) for cell in row] for row in rows]
     headings = cells[0] if has_header else [""] * len(cells[0])

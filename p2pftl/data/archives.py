@@ -15,7 +15,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.files import (
     HIDDEN_PREFIXES,
     check_regular_file,
@@ -25,7 +26,6 @@ from p2pftl.data.files import (
     translate_os_error,
 )
 from p2pftl.data.findings import Reason
-from p2pftl.errors import DataError
 
 _FIX = "unpack it, or copy it again"
 _ENCRYPTED = 0x1  # general purpose flag, APPNOTE 4.4.4

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from difflib import SequenceMatcher
 from itertools import combinations
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import Finding, Reason, count_reasons
-from p2pftl.errors import DataError, suggest_name
 
 MIN_LIKENESS = 0.8  # of two words, as difflib measures it: tumor and tumour have 0.91
 MAX_COMPARED_CLASSES = 200

@@ -11,12 +11,12 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import DataError
-from p2pftl.utils.terminal_text import CONTROL_CHARACTERS
 
 ProgressCallback = Callable[[int, int], None]
 """Called with the number of finished items and their total."""

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import codes
-from p2pftl.errors import DataError
-from p2pftl.utils.cache_folder import get_cache_folder
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.cache_folder import get_cache_folder
 
 HIDDEN_PREFIXES = (".", "__MACOSX")
 _TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme|\w+sums")

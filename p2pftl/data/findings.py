@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Literal, TypeVar, get_args
 
-from p2pftl import codes
-from p2pftl.errors import DataError
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 
 Unit = Literal["files", "slices", "images"]
 _Result = TypeVar("_Result")

@@ -9,8 +9,8 @@ from typing import Annotated, Literal, get_args
 
 from annotated_types import Gt, Interval, Len
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 
 BuiltInKernel = Literal["soft", "standard", "lung", "bone"]
 BUILT_IN_KERNELS: tuple[BuiltInKernel, ...] = get_args(BuiltInKernel)

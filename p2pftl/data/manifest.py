@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.tables import Table, read_table
-from p2pftl.errors import DataError
 
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"
 JSON_CAP = 64 * 2**20  # bytes

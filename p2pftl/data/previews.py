@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw, ImageFont
 
+from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.boxes import BoxCohort, Boxes, draw_box_frames
 from p2pftl.data.cohort import Cohort
-from p2pftl.utils.atomic_write import make_private_folder
 
 MIN_DIFFERENCE_SPAN = 50.0  # smallest difference (HU or grey levels) shown as black or white
 CAPTION_HEIGHT = 14  # pixels

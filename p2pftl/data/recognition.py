@@ -17,7 +17,9 @@ from typing import TypeVar
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
@@ -43,8 +45,6 @@ from p2pftl.data.volumes.nifti import (
 )
 from p2pftl.data.volumes.scales import SHIFTED, find_scale
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, VolumeFinder
-from p2pftl.errors import DataError
-from p2pftl.utils.terminal_text import format_count
 
 Item = TypeVar("Item")
 Row = Mapping[str, str]

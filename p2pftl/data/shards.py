@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.split import (
     Patients,
@@ -14,8 +16,6 @@ from p2pftl.data.split import (
     interleave_classes,
     majority_label,
 )
-from p2pftl.errors import DataError
-from p2pftl.utils.terminal_text import format_count
 
 MIN_TRAINING_IMAGES = 2
 

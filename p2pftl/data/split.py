@@ -15,11 +15,11 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Interval, Le
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, suggest_name
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import PatientSplit, Sample
-from p2pftl.errors import DataError, suggest_name
-from p2pftl.utils.rng import make_generator
-from p2pftl.utils.terminal_text import format_count
 
 Patients = Mapping[str, Sequence[Sample]]
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding
-from p2pftl.errors import DataError
 
 SIZE_CAP = 64 * 2**20  # bytes
 _DELIMITERS = ",;\t"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.plugins.policy_files import OwnFunction
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.config import Recipe
-from p2pftl.plugins.policy_files import OwnFunction
-from p2pftl.utils.rng import make_generator
 
 if TYPE_CHECKING:
     from torch import Tensor

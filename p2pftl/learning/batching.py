@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.transfer import Phase, TrainingPlan
-from p2pftl.params import ParameterLayout, Vector
 
 
 def samples_seen(recipe: Recipe, plan: TrainingPlan, n: int) -> int:

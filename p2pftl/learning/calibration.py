@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 
-from p2pftl.metrics import ImageMetric
+from p2pftl.core.metrics import ImageMetric
 
 
 @dataclass(frozen=True)

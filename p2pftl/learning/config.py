@@ -11,13 +11,13 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Interval, Le, Lt
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
-from p2pftl.metrics import Metric, MetricSet
-from p2pftl.plugins.policy_files import NetworkFile, OwnFunction
-from p2pftl.plugins.registry import FunctionOrName
-from p2pftl.plugins.requirements import Conflict, Requires
-from p2pftl.utils.cache_folder import get_cache_folder
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.plugins.policy_files import NetworkFile, OwnFunction
+from p2pftl.core.plugins.registry import FunctionOrName
+from p2pftl.core.plugins.requirements import Conflict, Requires
+from p2pftl.core.utils.cache_folder import get_cache_folder
 
 Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"

@@ -19,13 +19,13 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.augmentation import ImageMoves
 from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.trial import draw_noise
-from p2pftl.params import Ranges, Vector, gather_ranges
 
 Rows = npt.NDArray[np.int64]
 

@@ -14,8 +14,8 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load, save
 from torch import Tensor
 
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.utils.cache_folder import translate_cache_errors
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.cache_folder import translate_cache_errors
 
 ENTRY_BYTES = 400  # what Python needs for a tensor and its key, beside the values
 

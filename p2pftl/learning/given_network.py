@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from torch import nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 
 BUILDERS: dict[str, Callable[[int], nn.Module]] = {}
 """Fingerprint -> function that returns a new network for a number of classes."""

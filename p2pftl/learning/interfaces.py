@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
-from p2pftl.errors import P2pftlError
-from p2pftl.params import ParameterLayout, Vector
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.params import ParameterLayout, Vector
 
 if TYPE_CHECKING:
     from torch import Tensor

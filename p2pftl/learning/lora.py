@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from annotated_types import Ge, Gt, Interval, Lt
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.utils.optional import require_extra
 from p2pftl.learning.networks.model_file import LORA_SCALE
 from p2pftl.learning.transfer import PartialTransfer
-from p2pftl.params import ParameterLayout
-from p2pftl.utils.optional import require_extra
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

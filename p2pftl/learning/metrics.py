@@ -10,10 +10,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pftl.core.metrics import ImageMetric, compute_metrics
+from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.feature_cache import CachedFeatures, View
-from p2pftl.metrics import ImageMetric, compute_metrics
-from p2pftl.params import Vector
 
 MAX_CLASSES = 256  # predictions are stored as one byte
 

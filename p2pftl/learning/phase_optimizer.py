@@ -9,10 +9,10 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
+from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.transfer import Phase
-from p2pftl.params import ParameterLayout, Vector
 
 FlatOptimizerState = Mapping[str, Vector]
 """Optimizer state between rounds, see `TorchOptimizer.collect_state`."""

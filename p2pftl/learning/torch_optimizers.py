@@ -10,10 +10,10 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.params import Vector
 from p2pftl.learning.config import Recipe
-from p2pftl.params import Vector
 
 CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
     name.lower(): cls

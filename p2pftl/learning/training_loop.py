@@ -18,16 +18,16 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl import codes
-from p2pftl.errors import DataError
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, FlatParameters, PhaseOptimizer
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
-from p2pftl.params import ParameterLayout, Vector
-from p2pftl.utils.rng import derive_seed, make_generator
 
 if TYPE_CHECKING:
     from p2pftl.learning.interfaces import DistillationLoss

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol, final
 
 from annotated_types import Ge, Le
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
-from p2pftl.params import ParameterLayout
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import ParameterLayout
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

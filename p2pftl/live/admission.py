@@ -6,8 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.experiments.runner.run_folder import RunFolder
 from p2pftl.live.membership.cards import Members
 from p2pftl.live.membership.consent import (
     ConsentStore,
@@ -19,9 +21,7 @@ from p2pftl.live.membership.federation_file import FederationFile, Terms, read_f
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.organiser import get_today
-from p2pftl.runner.run_folder import RunFolder
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
 
 AskConsent = Callable[[list[tuple[str, str]]], str]
 """Shows the terms, given as titles and texts, and returns the operator's fingerprint."""

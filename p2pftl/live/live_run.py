@@ -12,22 +12,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import P2pftlError
-from p2pftl.events import RunFinished, RunPlanned
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.events import RunFinished, RunPlanned
+from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
+from p2pftl.experiments.runner.event_sinks import EventSink
+from p2pftl.experiments.runner.model_card import complete_cards, describe_models
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
+from p2pftl.experiments.runner.run_pass import PassOutcome, RunFlaws, summarize_reasons
+from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
-from p2pftl.report.terminal.console_log import RunDisplay
-from p2pftl.results.evaluation.summary import RunAnswers
-from p2pftl.results.summary import RunSummary
-from p2pftl.runner.evaluation import describe_test_set, is_evaluated
-from p2pftl.runner.event_sinks import EventSink
-from p2pftl.runner.model_card import complete_cards, describe_models
-from p2pftl.runner.run_folder import MODELS_FOLDER
-from p2pftl.runner.run_pass import PassOutcome, RunFlaws, summarize_reasons
-from p2pftl.runner.signals import InterruptHandler
+from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.results.evaluation.summary import RunAnswers
+from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
 
 
 @dataclass(frozen=True)

@@ -7,16 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import count_elements
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.live.membership.consent import LOCAL_KEYS
 from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, Outline
-from p2pftl.params import count_elements
-from p2pftl.plugins.registry import get_policy_name
-from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
-from p2pftl.protocol.messaging import find_round_partners
-from p2pftl.protocol.security.keys import KeyStore
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -24,9 +22,11 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
-from p2pftl.utils.cache_folder import SITE_CACHE
-from p2pftl.world.links import Link
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.links import Link
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.cloud_interfaces import PreparableCoordinator
+from p2pftl.twin.messaging import find_round_partners
+from p2pftl.twin.security.keys import KeyStore
 
 SIMULATED_KEYS = ("incidents", "attacks", "links", "device", "arrivals", "local_baseline")
 ASYNCHRONOUS_DEADLINE = 60.0  # s; nobody waits, so it only says when a site counts as absent

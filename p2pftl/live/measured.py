@@ -8,8 +8,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pftl import codes, events
-from p2pftl.errors import UsageError
+from p2pftl.core import codes, events
+from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.policy_files import copy_policy_files
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.live_scenario import load_values
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, Outline, Terms
@@ -17,15 +19,13 @@ from p2pftl.live.membership.site import Site
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.view import NetworkView
 from p2pftl.live.site_plan import TERMS_FOLDER, locate_data
-from p2pftl.plugins.policy_files import copy_policy_files
-from p2pftl.results import record
+from p2pftl.reporting.results import record
 from p2pftl.scenario.cost import predict_training_time
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.utils.atomic_write import write_atomically
-from p2pftl.world.links import MAX_DELAY
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.links import MAX_DELAY
+from p2pftl.topology.topology import CLOUD
 
 MAX_FACTOR = 1e6  # of an incident
 _HEADING = """\

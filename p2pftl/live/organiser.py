@@ -13,8 +13,10 @@ from typing import Any
 
 import safetensors.numpy
 
-from p2pftl import codes
-from p2pftl.errors import UsageError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, suggest_name
+from p2pftl.core.plugins.policy_files import CODE_FOLDER, find_policy_files
+from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.live.live_scenario import make_live_values, outline_plan
 from p2pftl.live.membership.cards import Card, MemberList, Members, check_cards
@@ -34,8 +36,6 @@ from p2pftl.live.site_plan import (
     build_site_federation,
     load_site_scenario,
 )
-from p2pftl.plugins.policy_files import CODE_FOLDER, find_policy_files
-from p2pftl.plugins.registry import find_policy, list_policies
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.overrides import apply_overrides
 from p2pftl.scenario.parsing.yaml_text import read_document

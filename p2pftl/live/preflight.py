@@ -15,8 +15,11 @@ from dataclasses import dataclass
 from operator import call
 from pathlib import Path
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.experiments.runner.run_folder import PRIVACY_FOLDER
 from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.live.admission import Admission
 from p2pftl.live.live_scenario import make_live_factory
@@ -25,20 +28,17 @@ from p2pftl.live.membership.records import RELEASE
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import QUOTA_MESSAGES, RESERVED_BYTES
 from p2pftl.live.network.station import STALL_SECONDS
+from p2pftl.live.pacs.answers.service import check_destination
+from p2pftl.live.pacs.intake.service import check_intake
+from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.privacy_account import PrivacyAccount
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
-from p2pftl.pacs.answers.service import check_destination
-from p2pftl.pacs.intake.service import check_intake
-from p2pftl.pacs.settings import PacsSettings
-from p2pftl.protocol import io as protocol_io
-from p2pftl.protocol.security.key_files import KeyFolder
-from p2pftl.protocol.twin import Twin
-from p2pftl.results.formatting import format_bytes, format_seconds
-from p2pftl.runner.run_folder import PRIVACY_FOLDER
+from p2pftl.reporting.results.formatting import format_bytes, format_seconds
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.utils.terminal_text import format_count
+from p2pftl.twin import io as protocol_io
+from p2pftl.twin.security.key_files import KeyFolder
+from p2pftl.twin.twin import Twin
 
 PROBE_BYTES = 1 << 16, 1 << 19, 1 << 22
 LONG_PROBE_SECONDS = 0.5

@@ -7,13 +7,13 @@ import json
 import math
 import os
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import SITE_FILE, Site
-from p2pftl.pacs.store import PACS_FOLDER
+from p2pftl.live.pacs.store import PACS_FOLDER
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
 
 
 class PrivacyAccount:

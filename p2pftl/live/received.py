@@ -7,14 +7,13 @@ from contextlib import closing
 from copy import copy
 from dataclasses import dataclass, replace
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.site import get_declared_classes
-from p2pftl.errors import DataError, UsageError
 from p2pftl.live.membership.site import SITE_FILE, Site
-from p2pftl.live.site_split import split_patients
-from p2pftl.pacs.site_link import SiteLink, Studies
-from p2pftl.pacs.training_data import (
+from p2pftl.live.pacs.site_link import SiteLink, Studies
+from p2pftl.live.pacs.training_data import (
     LabelledSeries,
     check_source,
     find_odd_series,
@@ -22,9 +21,10 @@ from p2pftl.pacs.training_data import (
     locate_source,
     select_series,
 )
-from p2pftl.protocol.twin import Twin
+from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.scenario.schema import Scenario
+from p2pftl.twin.twin import Twin
 
 NO_SAMPLES = Shard((), (), ())
 

@@ -11,7 +11,18 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
+from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
+from p2pftl.experiments.runner.closing import finish_run
+from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
+from p2pftl.experiments.runner.run_folder import (
+    NODES_FOLDER,
+    PREVIEWS_FOLDER,
+    SINKS_FOLDER,
+    RunFolder,
+)
+from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
+from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
 from p2pftl.live.live_scenario import load_values, make_live_factory, make_live_values, outline_plan
 from p2pftl.live.membership.cards import MemberList, Members
@@ -20,20 +31,14 @@ from p2pftl.live.membership.site import Site, create_site
 from p2pftl.live.node.driver import Occupant, RunClock
 from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.node import Node, find_first_error
-from p2pftl.protocol.security.key_files import KeyFolder
-from p2pftl.report.terminal.console_log import RunDisplay
-from p2pftl.report.terminal.live import choose_display
-from p2pftl.runner.closing import finish_run
-from p2pftl.runner.event_sinks import OpenedSink, check_sinks
-from p2pftl.runner.run_folder import NODES_FOLDER, PREVIEWS_FOLDER, SINKS_FOLDER, RunFolder
-from p2pftl.runner.run_pass import PassOutcome, create_planned_event
-from p2pftl.runner.signals import InterruptHandler, block_signals
+from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.utils.terminal_text import print_text
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.security.key_files import KeyFolder
 
 WATCH_SECONDS = 0.05
 

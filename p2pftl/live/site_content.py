@@ -6,17 +6,17 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.node.view import NetworkView
-from p2pftl.pacs.overview import AnswerCounts, SiteOverview, TwinOverview
-from p2pftl.pacs.store import ScannerStatus
-from p2pftl.report.figures.figure import Figure
-from p2pftl.report.figures.scanner_charts import ControlChart
-from p2pftl.report.scanner.watch_pages import format_local_time
-from p2pftl.results.formatting import format_bytes, format_sentence
-from p2pftl.results.scanners.device_history import LIFECYCLE_LABELS
-from p2pftl.results.table import Cell, Table
+from p2pftl.live.pacs.overview import AnswerCounts, SiteOverview, TwinOverview
+from p2pftl.live.pacs.store import ScannerStatus
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.figures.scanner_charts import ControlChart
+from p2pftl.reporting.report.scanner.watch_pages import format_local_time
+from p2pftl.reporting.results.formatting import format_bytes, format_sentence
+from p2pftl.reporting.results.scanners.device_history import LIFECYCLE_LABELS
+from p2pftl.reporting.results.table import Cell, Table
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
-from p2pftl.utils.terminal_text import format_count
 
 LATE_ANSWER_S = 300.0
 LISTED_MODELS, HASH_DIGITS = 6, 12

@@ -10,15 +10,15 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes, events
-from p2pftl.errors import P2pftlError
+from p2pftl.core import codes, events
+from p2pftl.core.errors import P2pftlError
 from p2pftl.live.admission import Admission
 from p2pftl.live.node.view import NetworkView
+from p2pftl.live.pacs.answers.service import AnswerService
+from p2pftl.live.pacs.intake.service import Intake
+from p2pftl.live.pacs.models import offer_model
+from p2pftl.live.pacs.store import Tone
 from p2pftl.live.site_page import SitePage
-from p2pftl.pacs.answers.service import AnswerService
-from p2pftl.pacs.intake.service import Intake
-from p2pftl.pacs.models import offer_model
-from p2pftl.pacs.store import Tone
 from p2pftl.scenario.plan import Plan
 
 ANSWER_HOST = "model server"  # no twin can have a space in its name

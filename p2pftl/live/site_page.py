@@ -8,20 +8,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from p2pftl.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live import site_content as content
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.view import NetworkView
+from p2pftl.live.pacs.overview import SiteOverview, read_overview
 from p2pftl.live.site_content import Concern, LogLine
-from p2pftl.pacs.overview import SiteOverview, read_overview
-from p2pftl.report.figures.figure import Figure
-from p2pftl.report.page import render_page
-from p2pftl.report.scanner import watch_pages
-from p2pftl.report.scanner.watch_pages import MAX_PAUSE_S, MAX_WRITING_SHARE, MIN_PAUSE_S
-from p2pftl.results.table import Table
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.page import render_page
+from p2pftl.reporting.report.scanner import watch_pages
+from p2pftl.reporting.report.scanner.watch_pages import MAX_PAUSE_S, MAX_WRITING_SHARE, MIN_PAUSE_S
+from p2pftl.reporting.results.table import Table
 from p2pftl.scanner.state.log import DeviceLog
-from p2pftl.utils.atomic_write import write_atomically
-from p2pftl.utils.terminal_text import format_count
 
 PAGE_FILE = "site.html"
 

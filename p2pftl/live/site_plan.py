@@ -9,11 +9,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
+from p2pftl.core.utils.cache_folder import SITE_CACHE
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.site import get_declared_classes, list_site_samples
-from p2pftl.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
@@ -24,9 +26,7 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.cache_folder import SITE_CACHE
-from p2pftl.utils.terminal_text import format_count
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 """Keys of `data` that say where the files are, which each site sets for itself."""

@@ -15,9 +15,16 @@ from typing import Any
 
 import psutil
 
-from p2pftl import codes, events
+from p2pftl.core import codes, events
+from p2pftl.core.errors import DataError, P2pftlError, UsageError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
-from p2pftl.errors import DataError, P2pftlError, UsageError
+from p2pftl.experiments.runner.closing import finish_run, repeat_status, write_results
+from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
+from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
+from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import Admission
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
@@ -37,20 +44,13 @@ from p2pftl.live.received import ReceivingFactory
 from p2pftl.live.site_pacs import ANSWER_HOST, SitePacs
 from p2pftl.live.site_page import PAGE_FILE
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
-from p2pftl.protocol.messaging import find_round_partners
-from p2pftl.protocol.security.key_files import KeyFolder
-from p2pftl.report.pages.run_report import write_run_report
-from p2pftl.report.terminal.console_log import RunDisplay
-from p2pftl.report.terminal.live import choose_display
-from p2pftl.results.record import EVENTS_FILE
-from p2pftl.runner.closing import finish_run, repeat_status, write_results
-from p2pftl.runner.event_sinks import OpenedSink, check_sinks
-from p2pftl.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
-from p2pftl.runner.run_pass import PassOutcome, create_planned_event
-from p2pftl.runner.signals import InterruptHandler, block_signals
-from p2pftl.utils.atomic_write import write_atomically
-from p2pftl.utils.terminal_text import print_text
-from p2pftl.world.topology import CLOUD
+from p2pftl.reporting.report.pages.run_report import write_run_report
+from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.report.terminal.live import choose_display
+from p2pftl.reporting.results.record import EVENTS_FILE
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.messaging import find_round_partners
+from p2pftl.twin.security.key_files import KeyFolder
 
 FINISHED_FILE = "finished"  # no member needs this node any more
 SAVE_SECONDS = 1.0

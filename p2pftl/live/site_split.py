@@ -6,14 +6,14 @@ import fcntl
 import json
 from dataclasses import replace
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.site import split_site
-from p2pftl.errors import CheckpointError
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import write_atomically
 
 # One record for all twins and federations: a model may live on as another's first weights.
 SPLIT_FILE = "split.json"

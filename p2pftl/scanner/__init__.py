@@ -1,4 +1,4 @@
 """The device side of a digital twin: state, quality assurance, monitoring and simulation.
 
-May import `synthetic` and the packages below it.
+May import `data` and the packages below it.
 """

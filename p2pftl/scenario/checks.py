@@ -11,17 +11,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.attacks.interfaces import ScriptedAttack
-from p2pftl.attacks.script import find_attack_conflicts
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, suggest_name
+from p2pftl.core.plugins.policy_files import get_policy_file
+from p2pftl.core.plugins.registry import find_policy, get_policy_name, list_policies
+from p2pftl.core.plugins.requirements import LEAVE_OUT, Conflict
+from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS
 from p2pftl.data.sources.domains import Domains
-from p2pftl.errors import P2pftlError, suggest_name
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import has_extra_parameters
-from p2pftl.plugins.policy_files import get_policy_file
-from p2pftl.plugins.registry import find_policy, get_policy_name, list_policies
-from p2pftl.plugins.requirements import LEAVE_OUT, Conflict
+from p2pftl.learning.tasks.interfaces import DataKind
+from p2pftl.policies.attacks.interfaces import ScriptedAttack
+from p2pftl.policies.attacks.script import find_attack_conflicts
 from p2pftl.scanner.simulator.section import find_fault_conflicts
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_weights_conflicts, find_window_conflicts
@@ -29,12 +31,10 @@ from p2pftl.scenario.rank_audit import find_small_neighbourhoods
 from p2pftl.scenario.robustness import find_rule_conflicts
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection, DataSection
-from p2pftl.tasks.interfaces import DataKind
-from p2pftl.utils.terminal_text import join_names
-from p2pftl.world.device_incidents import KernelChange, SoftwareUpgrade, convert_to_seconds
-from p2pftl.world.incidents import Crash
-from p2pftl.world.timeline import check_incidents
-from p2pftl.world.topology import Topology
+from p2pftl.topology.device_incidents import KernelChange, SoftwareUpgrade, convert_to_seconds
+from p2pftl.topology.incidents import Crash
+from p2pftl.topology.timeline import check_incidents
+from p2pftl.topology.topology import Topology
 
 # Their conflicts come first: no change of another policy would help against them.
 _LEADING_KEYS = ("task", "data", "privacy", "secure_aggregation")

@@ -6,17 +6,17 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.params import ParameterLayout, count_elements
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import (
     has_extra_parameters,
 )
-from p2pftl.params import ParameterLayout, count_elements
-from p2pftl.protocol.interfaces import FINGERPRINT_LENGTH, DeviceStatus, ExchangePolicy
-from p2pftl.protocol.messaging import find_round_partners
-from p2pftl.protocol.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
-from p2pftl.protocol.transport.messages import SECURE_KINDS, MessageHeader, pack_message_header
 from p2pftl.scenario.federation import Federation
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus, ExchangePolicy
+from p2pftl.twin.messaging import find_round_partners
+from p2pftl.twin.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
+from p2pftl.twin.transport.messages import SECURE_KINDS, MessageHeader, pack_message_header
 
 SAMPLED_ROUNDS = 16
 

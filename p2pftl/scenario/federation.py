@@ -7,30 +7,30 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Self
 
-from p2pftl import codes
-from p2pftl.attacks.script import check_backdoor_target
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
-from p2pftl.errors import DataError, ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
-from p2pftl.protocol.cloud_interfaces import PreparableCoordinator
-from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
+from p2pftl.learning.tasks.interfaces import DataShape
+from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
+from p2pftl.policies.attacks.script import check_backdoor_target
+from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
 from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.partners import NoPartners
-from p2pftl.tasks.interfaces import DataShape
-from p2pftl.tasks.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
-from p2pftl.utils.rng import derive_seed
-from p2pftl.world.device_incidents import convert_to_seconds
-from p2pftl.world.incidents import draw_absences
-from p2pftl.world.topology import CLOUD, Topology, build_static_topology
-from p2pftl.world.world import World
+from p2pftl.topology.device_incidents import convert_to_seconds
+from p2pftl.topology.incidents import draw_absences
+from p2pftl.topology.topology import CLOUD, Topology, build_static_topology
+from p2pftl.topology.world import World
+from p2pftl.twin.cloud_interfaces import PreparableCoordinator
+from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 
 POOLED_TWIN = "pool"
 

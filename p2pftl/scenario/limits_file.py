@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.limits import LimitRule, SitePolicy
 from p2pftl.scanner.qa.phantom_ranges import PUBLISHED_RANGES

@@ -11,11 +11,11 @@ from typing import Annotated, Any
 
 from pydantic import ValidationError
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, ScenarioError, TopologyError, UsageError, suggest_name
+from p2pftl.core.plugins.policy_files import find_policy_files
+from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.kernel_table import Kernel
-from p2pftl.errors import P2pftlError, ScenarioError, TopologyError, UsageError, suggest_name
-from p2pftl.plugins.policy_files import find_policy_files
-from p2pftl.plugins.requirements import Conflict
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import apply_within_method, expand_method, switch_method
 from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.scenario.parsing.overrides import (
     apply_overrides,
     remove_value,

@@ -16,8 +16,10 @@ from typing import Annotated, Any, get_args
 from pydantic import ValidationError, ValidationInfo
 from pydantic_core import CoreSchema, core_schema
 
-from p2pftl import codes
-from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
+from p2pftl.core.plugins.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
+from p2pftl.core.utils.optional import format_install_command
 from p2pftl.learning.config import Backbone, CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.pretrained.hub import (
     CONFIG,
@@ -25,7 +27,7 @@ from p2pftl.learning.networks.pretrained.hub import (
     WEIGHTS,
     list_torchvision_classifiers,
 )
-from p2pftl.plugins.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
+from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.scenario.parsing.dataclass_forms import (
     Policy,
     Section,
@@ -39,8 +41,6 @@ from p2pftl.scenario.parsing.dataclass_forms import (
 )
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
 from p2pftl.scenario.parsing.yaml_text import Document
-from p2pftl.tasks.interfaces import TaskPolicy
-from p2pftl.utils.optional import format_install_command
 
 _REFERENCE = rf"{REFERENCE_PATTERN}|[A-Za-z_]\w*(\.\w+)+:[A-Za-z_]\w*"  # or MODULE:NAME
 _HUB_NAME = r"\w[\w.-]*/\w[\w.-]*|\w+"  # without an owner it is one of torchvision

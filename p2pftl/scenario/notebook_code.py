@@ -15,8 +15,8 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 
 _FIX = "put it into a Python file beside the scenario, and name it as FILE:NAME"
 

@@ -12,38 +12,38 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pftl import codes
-from p2pftl.attacks.attacker import Attacker
-from p2pftl.attacks.interfaces import list_attackers, list_triggers
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard, number_patients
 from p2pftl.data.previews import write_preview
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.errors import ScenarioError
 from p2pftl.learning.distillation.extension import extend_transfer
-from p2pftl.params import ParameterLayout
-from p2pftl.plugins.policy_files import PolicyFile
-from p2pftl.protocol.cloud import Cloud
-from p2pftl.protocol.io import Peer
-from p2pftl.protocol.plain_exchange import PlainExchange
-from p2pftl.protocol.privacy_budget import PrivacyBudget
-from p2pftl.protocol.secure_exchange import SecureExchange
-from p2pftl.protocol.security.keys import KeyStore
-from p2pftl.protocol.settings import ProtocolSettings
-from p2pftl.protocol.twin import Twin
-from p2pftl.protocol.twin_parts import Behaviour, Exchange
+from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
+from p2pftl.policies.attacks.attacker import Attacker
+from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
 from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
 from p2pftl.scenario.schema import Scenario
-from p2pftl.tasks.interfaces import DataShape, TwinSetup
-from p2pftl.world.topology import CLOUD
-from p2pftl.world.world import World
+from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.world import World
+from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.io import Peer
+from p2pftl.twin.plain_exchange import PlainExchange
+from p2pftl.twin.privacy_budget import PrivacyBudget
+from p2pftl.twin.secure_exchange import SecureExchange
+from p2pftl.twin.security.keys import KeyStore
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Behaviour, Exchange
 
 if TYPE_CHECKING:  # it brings torch
     from p2pftl.learning.interfaces import Task
-    from p2pftl.protocol.device_link import DeviceLink
+    from p2pftl.twin.device_link import DeviceLink
 
 RESULTS_SUFFIX = "-found"
 """Appended to the name of a twin in the name of the picture with its results in test images."""
@@ -206,7 +206,7 @@ class ParticipantFactory:
         Raises:
             ScenarioError: E166 if the task trains in a way of its own
         """
-        from p2pftl.tasks.local_task import LocalTask
+        from p2pftl.learning.tasks.local_task import LocalTask
 
         if name not in self.privacy:
             return None
@@ -275,9 +275,9 @@ class ParticipantFactory:
         scenario = self.scenario
         if scenario.device is None and scenario.arrivals is None:
             return None
-        from p2pftl.protocol.device_link import DeviceLink
         from p2pftl.scanner.simulator.device import SimulatedScanner
-        from p2pftl.synthetic.study_stream import StudyArchive
+        from p2pftl.scanner.synthetic.study_stream import StudyArchive
+        from p2pftl.twin.device_link import DeviceLink
 
         scanner, seed = self.scanners[name], self.settings.seed
         faults = self.world.device_faults(name)

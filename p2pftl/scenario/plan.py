@@ -9,18 +9,19 @@ from operator import call
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.attacks.script import describe_attacks
+from p2pftl.core import codes
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.policy_files import find_policy_files
+from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import Compute
 from p2pftl.learning.distillation.extension import (
     strip_extra_layout,
 )
-from p2pftl.params import ParameterLayout
-from p2pftl.plugins.policy_files import find_policy_files
-from p2pftl.plugins.registry import get_policy_name
-from p2pftl.protocol.security.keys import KeyStore
+from p2pftl.learning.tasks.model_info import NetworkFacts, inspect_network
+from p2pftl.policies.attacks.script import describe_attacks
+from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import describe_devices, list_invisible_faults
 from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared, predict_cost
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
@@ -30,9 +31,8 @@ from p2pftl.scenario.privacy import TwinPrivacy, describe_privacy, plan_privacy
 from p2pftl.scenario.rank_audit import describe_secure_aggregation
 from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.partners import NoPartners
-from p2pftl.tasks.model_info import NetworkFacts, inspect_network
-from p2pftl.world.layout import compute_positions
+from p2pftl.topology.layout import compute_positions
+from p2pftl.twin.security.keys import KeyStore
 
 POLICIES = (
     "transfer", "knowledge", "exchange", "aggregator", "codec", "partners", "pace", "mixing",
@@ -269,7 +269,7 @@ class Plan(Federation):
         topology = self.topology
         rounds = 1 if topology.static else min(topology.period or SAMPLED_ROUNDS, SAMPLED_ROUNDS)
         # Imported here because it imports scipy, which would delay the start of Ray.
-        from p2pftl.strategies.spectrum import summarize_graph
+        from p2pftl.policies.spectrum import summarize_graph
 
         facts = summarize_graph([topology.graph(k) for k in range(rounds)], self.scenario.mixing)
         degree = facts.pop("degree")

@@ -8,18 +8,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import suggest_name
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.cache_folder import get_cache_folder
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.sources.domains import Domains
 from p2pftl.data.sources.medmnist import MedMnist
-from p2pftl.errors import suggest_name
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, find_feature_folder
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.transfer import PartialTransfer
-from p2pftl.params import ParameterLayout
-from p2pftl.plugins.requirements import Conflict
 from p2pftl.scenario.schema import Scenario
-from p2pftl.utils.cache_folder import get_cache_folder
 
 EXAMPLE_MODEL = "timm/resnet18.a1_in1k"
 MAX_DATA_SIZE = 1024  # pixels; the limit of the data sources

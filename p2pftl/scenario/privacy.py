@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import ParameterLayout
 from p2pftl.data.cohort import Shard
-from p2pftl.errors import ScenarioError
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
-from p2pftl.params import ParameterLayout
 from p2pftl.scenario.schema import Scenario
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
 
 
 @dataclass(frozen=True)

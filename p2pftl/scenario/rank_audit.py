@@ -6,16 +6,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.cohort import Shard
-from p2pftl.plugins.requirements import Conflict
-from p2pftl.protocol.checkpoint import EMPTY_VECTOR
-from p2pftl.protocol.interfaces import EdgeEnd, SharedModel, WeightedUpdate
-from p2pftl.protocol.messaging import find_round_partners
-from p2pftl.protocol.secure_aggregation.pairwise import MAX_MEMBERS
-from p2pftl.protocol.settings import ProtocolSettings
 from p2pftl.scenario.schema import Scenario
-from p2pftl.world.topology import Topology
+from p2pftl.topology.topology import Topology
+from p2pftl.twin.checkpoint import EMPTY_VECTOR
+from p2pftl.twin.interfaces import EdgeEnd, SharedModel, WeightedUpdate
+from p2pftl.twin.messaging import find_round_partners
+from p2pftl.twin.secure_aggregation.pairwise import MAX_MEMBERS
+from p2pftl.twin.settings import ProtocolSettings
 
 Senders = Mapping[str, tuple[str, ...]]
 
@@ -69,7 +69,7 @@ def audit_exchange(
         None for plain gossip; without_sum, the twins that get no sum in any audited round; aborted,
         the share of all sums that secure aggregation aborts.
     """
-    from p2pftl.protocol.secure_aggregation.rank_audit import audit_rank  # it imports scipy
+    from p2pftl.twin.secure_aggregation.rank_audit import audit_rank  # it imports scipy
 
     rounds: list[dict[str, dict[str, float]]] = []
     previous = None

@@ -8,15 +8,15 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from p2pftl import codes
-from p2pftl.attacks.interfaces import list_attackers
-from p2pftl.plugins.registry import get_policy_name
-from p2pftl.plugins.requirements import Conflict
+from p2pftl.core import codes
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.terminal_text import format_count, join_names
+from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.policies.partners import NoPartners
+from p2pftl.policies.robust import RobustAggregator, count_tolerated
 from p2pftl.scenario.schema import Scenario
-from p2pftl.strategies.partners import NoPartners
-from p2pftl.strategies.robust import RobustAggregator, count_tolerated
-from p2pftl.utils.terminal_text import format_count, join_names
-from p2pftl.world.topology import CLOUD, Topology
+from p2pftl.topology.topology import CLOUD, Topology
 
 CHECKED_ROUNDS = 16
 NEARLY_ALL = 0.9  # of the training images of a class

@@ -10,31 +10,23 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
 from annotated_types import Ge, Interval, Len
 from pydantic import AfterValidator, WithJsonSchema
 
-from p2pftl import codes
-from p2pftl.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
+from p2pftl.core import codes
+from p2pftl.core.events import SinkPolicy
+from p2pftl.core.metrics import ImageMetric, Metric, MetricSet
+from p2pftl.core.plugins.policy_files import PolicyFile
+from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import Domains
-from p2pftl.events import SinkPolicy
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
+from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.learning.transfer import Transfer
-from p2pftl.metrics import ImageMetric, Metric, MetricSet
-from p2pftl.plugins.policy_files import PolicyFile
-from p2pftl.plugins.registry import get_policy_name
-from p2pftl.protocol.interfaces import (
-    Aggregator,
-    Codec,
-    ExchangePolicy,
-    Mixing,
-    Pace,
-    Partners,
-)
-from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
-from p2pftl.protocol.security.section import SecuritySection
+from p2pftl.policies.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
 from p2pftl.scanner.simulator.section import DeviceSection
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+from p2pftl.scanner.synthetic.study_stream import Arrivals
 from p2pftl.scenario.methods import METHODS, POLICY_KEYS
 from p2pftl.scenario.model_section import ModelSection
 from p2pftl.scenario.parsing.dataclass_forms import (
@@ -55,13 +47,21 @@ from p2pftl.scenario.sections import (
     TuningSection,
 )
 from p2pftl.scenario.source_task import SourceTask
-from p2pftl.synthetic.study_stream import Arrivals
-from p2pftl.tasks.interfaces import TaskPolicy
-from p2pftl.world.incidents import Incident
-from p2pftl.world.links import Link
+from p2pftl.topology.incidents import Incident
+from p2pftl.topology.links import Link
+from p2pftl.twin.interfaces import (
+    Aggregator,
+    Codec,
+    ExchangePolicy,
+    Mixing,
+    Pace,
+    Partners,
+)
+from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.security.section import SecuritySection
 
 if TYPE_CHECKING:
-    from p2pftl.world.topology import Topology
+    from p2pftl.topology.topology import Topology
 
 SCHEMA_VERSION = 1
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")

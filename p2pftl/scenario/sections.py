@@ -8,15 +8,15 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Gt, Interval, Le, Lt
 
+from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.cohort import DataSource, PatientSplit
-from p2pftl.plugins.requirements import Conflict
-from p2pftl.protocol.cloud_interfaces import Coordinator
 from p2pftl.scenario.parsing.dataclass_forms import (
     DefaultPolicy,
     Policy,
     Section,
 )
-from p2pftl.world.links import Link
+from p2pftl.topology.links import Link
+from p2pftl.twin.cloud_interfaces import Coordinator
 
 MAX_SEED = 2**63 - 1
 

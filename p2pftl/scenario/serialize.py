@@ -10,11 +10,12 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import yaml
 
-from p2pftl import __version__, codes
-from p2pftl.errors import ScenarioError
+from p2pftl import __version__
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.policy_files import OwnFunction, format_reference
+from p2pftl.core.plugins.registry import NestedPolicy
 from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
-from p2pftl.plugins.policy_files import OwnFunction, format_reference
-from p2pftl.plugins.registry import NestedPolicy
 from p2pftl.scenario.methods import DEFINING_KEYS
 from p2pftl.scenario.model_section import describe_named_model
 from p2pftl.scenario.parsing.dataclass_forms import Policy, find_registered_name

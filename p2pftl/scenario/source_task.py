@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.networks.pretrained.hub import LOCAL_OWNER
-from p2pftl.utils.rng import derive_seed
 
 MEAN_MODEL = "mean"
 S = TypeVar("S", bound=Any)  # a `Scenario`, whose module imports this one

@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError
-from p2pftl.events import EVENT_TYPES, PrivacySpent
-from p2pftl.protocol.checkpoint import CHECKPOINT_TYPES
-from p2pftl.protocol.io import Output, Peer
-from p2pftl.protocol.privacy_budget import PrivacyBudget
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.events import EVENT_TYPES, PrivacySpent
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
 from p2pftl.simulation.event_queue import Envelope
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.utils.state_codec import check_state_file, pack_state, unpack_state
+from p2pftl.twin.checkpoint import CHECKPOINT_TYPES
+from p2pftl.twin.io import Output, Peer
+from p2pftl.twin.privacy_budget import PrivacyBudget
 
 PRIVATE = 0o600  # permissions: parameters can reveal training data
 GENERATION_PREFIX = "checkpoint-"

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from p2pftl.errors import P2pftlError
-from p2pftl.events import Crashed, Event, TwinDone, TwinLost
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.events import Crashed, Event, TwinDone, TwinLost
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.held_events import MAX_HELD_EVENTS, SCRIPTED, HeldEvents
 from p2pftl.simulation.interfaces import (
@@ -29,8 +29,8 @@ from p2pftl.simulation.interfaces import (
 )
 from p2pftl.simulation.lookahead import IndexedHeap, SafeTimes, compute_reachability
 from p2pftl.simulation.participant_state import ParticipantState, make_last_step
-from p2pftl.world.topology import CLOUD
-from p2pftl.world.world import World
+from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.world import World
 
 MAX_REVIVALS = 3
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.events import Event
+from p2pftl.core.events import Event
 
 
 class QueueEventKind(IntEnum):

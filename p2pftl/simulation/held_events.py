@@ -6,7 +6,7 @@ import heapq
 import math
 from collections.abc import Mapping, Sequence
 
-from p2pftl.events import Event, IncidentBegan, IncidentEnded
+from p2pftl.core.events import Event, IncidentBegan, IncidentEnded
 
 MAX_HELD_EVENTS = 100_000
 """Number of held events (about 50 MB) above which participants far ahead wait for the others."""

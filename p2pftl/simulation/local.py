@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pftl.params import Vector
+from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.interfaces import ExecutorReport, MessageDelivered, ParticipantAdvanced, T

@@ -18,8 +18,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pftl.world.topology import CLOUD
-from p2pftl.world.world import World
+from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.world import World
 
 HEAP_SLACK = 64  # outdated heap entries that are tolerated even with few participants
 

@@ -8,10 +8,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from p2pftl import events
-from p2pftl.protocol import io
-from p2pftl.protocol.transport.messages import ROUND_KINDS, Message
-from p2pftl.protocol.twin import Twin
+from p2pftl.core import events
 from p2pftl.simulation.event_queue import (
     CachedPayloadHash,
     Envelope,
@@ -19,7 +16,10 @@ from p2pftl.simulation.event_queue import (
     QueueEventKind,
     StepResult,
 )
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
+from p2pftl.twin import io
+from p2pftl.twin.transport.messages import ROUND_KINDS, Message
+from p2pftl.twin.twin import Twin
 
 MIN_TRAINING_TIME = 1e-6
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from p2pftl.simulation.event_queue import StepResult
-from p2pftl.world.incidents import Crash
+from p2pftl.topology.incidents import Crash
 
 
 @dataclass

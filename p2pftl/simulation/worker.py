@@ -9,20 +9,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar, cast
 
-from p2pftl import codes
-from p2pftl.errors import DataError, P2pftlError
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, P2pftlError
+from p2pftl.core.params import Vector
+from p2pftl.core.plugins.policy_files import locate_error
+from p2pftl.core.utils.optional import suggest_install
+from p2pftl.core.utils.state_codec import pack_state
 from p2pftl.learning.interfaces import CurrentData, Task
-from p2pftl.params import Vector
-from p2pftl.plugins.policy_files import locate_error
-from p2pftl.protocol.io import Peer
-from p2pftl.protocol.security.keys import KeyStore, PrivateKeys
-from p2pftl.protocol.twin import Twin
 from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
 from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.participant import SimulatedParticipant
-from p2pftl.utils.optional import suggest_install
-from p2pftl.utils.state_codec import pack_state
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
+from p2pftl.twin.io import Peer
+from p2pftl.twin.security.keys import KeyStore, PrivateKeys
+from p2pftl.twin.twin import Twin
 
 
 class ParticipantBuilder(Protocol):

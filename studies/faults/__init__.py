@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pftl.comparison.output.charts import VariantCurves
-from p2pftl.report.figures.figure import Chart
-from p2pftl.results.table import Table
+from p2pftl.experiments.comparison.output.charts import VariantCurves
+from p2pftl.reporting.report.figures.figure import Chart
+from p2pftl.reporting.results.table import Table
 from studies.layout import format_interval, to_percent
 from studies.scanner_twins import METHODS
 from studies.study import Experiment, Results, Study

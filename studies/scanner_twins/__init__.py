@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.comparison.output.charts import ROUND_AXIS, VariantCurves
-from p2pftl.report.figures.figure import Chart
-from p2pftl.results.table import Table
+from p2pftl.experiments.comparison.output.charts import ROUND_AXIS, VariantCurves
+from p2pftl.reporting.report.figures.figure import Chart
+from p2pftl.reporting.results.table import Table
 from studies.layout import chart_means, format_interval, tabulate_scores, to_percent
 from studies.study import Experiment, Results, Study, Variants
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pftl.report.figures.figure import Chart
-from p2pftl.results.table import Table
+from p2pftl.reporting.report.figures.figure import Chart
+from p2pftl.reporting.results.table import Table
 from studies.layout import chart_means, format_interval, tabulate_scores
 from studies.study import Experiment, Results, Study
 

@@ -12,8 +12,9 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from p2pftl import __version__, codes
+from p2pftl import __version__
 from p2pftl.cli.main import app
+from p2pftl.core import codes
 from tests.stand_in_gpu import NAME, use_stand_in_gpu
 
 

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from p2pftl import __version__
 from p2pftl.cli.errors import ErrorHandlingGroup
 from p2pftl.cli.main import app
-from p2pftl.errors import ScenarioError, UsageError
+from p2pftl.core.errors import ScenarioError, UsageError
 
 GOOD = (
     "rounds: 5\nseed: 7\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\nvariants:"

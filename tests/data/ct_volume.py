@@ -12,7 +12,7 @@ from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import ExplicitVRLittleEndian, RTStructureSetStorage, generate_uid
 
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic.dicom_write import DicomStudy, write_slice
+from p2pftl.scanner.synthetic.dicom_write import DicomStudy, write_slice
 
 SECRET = "Erika^Mustermann"
 SHAPE = (6, 20, 20)  # slices, rows, columns

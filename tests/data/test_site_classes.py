@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.cohort import DataSource
 from p2pftl.data.site import get_declared_classes, list_site_samples
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
@@ -17,8 +18,7 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.errors import DataError, ScenarioError
-from p2pftl.synthetic.sources.thorax import SyntheticCT
+from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from tests.data.ct_volume import make_volume, write_nifti, write_series
 from tests.data.sources.test_images import folder
 

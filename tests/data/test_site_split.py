@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
 from p2pftl.data.patients import make_identity, merge_keys, pseudonymize_keys
 from p2pftl.data.shards import split_into_shards
@@ -23,7 +24,6 @@ from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import Iid
-from p2pftl.errors import DataError
 from tests.data.ct_volume import make_volume, write_nifti, write_series
 from tests.data.sources.test_images import levels
 

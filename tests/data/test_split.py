@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.shards import split_into_shards
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.split import ByScanner, Dirichlet, Iid, OneClass, Quantity, majority_label
-from p2pftl.errors import DataError
-from p2pftl.utils.rng import make_generator
 from tests.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))

@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Shard, measure_target_scale
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
-from p2pftl.errors import DataError
-from p2pftl.synthetic.anatomy.outlines import STRUCTURES
-from p2pftl.synthetic.sources.slices import SyntheticSlices
-from p2pftl.synthetic.sources.volumes import SyntheticVolumes
+from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES
+from p2pftl.scanner.synthetic.sources.slices import SyntheticSlices
+from p2pftl.scanner.synthetic.sources.volumes import SyntheticVolumes
 from tests.data.ct_file import elements, write
-from tests.synthetic.in_process import render_volumes_here
+from tests.scanner.synthetic.in_process import render_volumes_here
 
 TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
 

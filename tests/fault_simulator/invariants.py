@@ -9,12 +9,12 @@ from itertools import pairwise
 
 import numpy as np
 
-from p2pftl import events
-from p2pftl.protocol.transport.messages import DISHONEST_CODES
-from p2pftl.runner.round_check import RoundCheck
-from p2pftl.strategies.exchanges.tree_sweep import DEADLINES_PER_TWIN
-from p2pftl.world.incidents import CutLink, Partition
-from p2pftl.world.topology import CLOUD
+from p2pftl.core import events
+from p2pftl.experiments.runner.round_check import RoundCheck
+from p2pftl.policies.exchanges.tree_sweep import DEADLINES_PER_TWIN
+from p2pftl.topology.incidents import CutLink, Partition
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.fault_simulator.scenario import FaultScenario
 from tests.fault_simulator.violation import InvariantViolation
 from tests.history import check_history

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.params import Vector
-from p2pftl.protocol.transport.mailbox import ReceivedUpdate
-from p2pftl.protocol.transport.messages import read_message_header
+from p2pftl.core.params import Vector
 from p2pftl.simulation.event_queue import Envelope
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.transport.messages import read_message_header
 from tests.fault_simulator.merges import MergeLog
 
 

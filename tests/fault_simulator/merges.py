@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.protocol.interfaces import Aggregator, SharedModel, WeightedUpdate
-from p2pftl.protocol.messaging import number_message
-from p2pftl.protocol.transport.mailbox import Mailbox, ReceivedUpdate
-from p2pftl.protocol.twin import Twin
+from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
+from p2pftl.twin.messaging import number_message
+from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
+from p2pftl.twin.twin import Twin
 from tests.fault_simulator.violation import InvariantViolation
 
 MessageId = tuple[str, int]

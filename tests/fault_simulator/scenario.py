@@ -9,26 +9,25 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Recipe
-from p2pftl.protocol.settings import CloudSettings, ProtocolSettings
-from p2pftl.scenario.sections import StopSection
-from p2pftl.strategies.aggregators import PushSum, WeightedMean
-from p2pftl.strategies.codecs import Dense, Half, Int8
-from p2pftl.strategies.exchanges.tree import SpanningTree
-from p2pftl.strategies.mixing import Metropolis, Uniform
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import (
+from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.codecs import Dense, Half, Int8
+from p2pftl.policies.exchanges.tree import SpanningTree
+from p2pftl.policies.mixing import Metropolis, Uniform
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import (
     AllNeighbours,
     DisjointPairs,
     NoPartners,
     RandomNeighbours,
 )
-from p2pftl.strategies.server.clustered import ClusteredFL
-from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.utils.rng import make_generator
-from p2pftl.world import topologies
-from p2pftl.world.incidents import (
+from p2pftl.policies.server.clustered import ClusteredFL
+from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.scenario.sections import StopSection
+from p2pftl.topology import topologies
+from p2pftl.topology.incidents import (
     Crash,
     CutLink,
     Incident,
@@ -39,12 +38,13 @@ from p2pftl.world.incidents import (
     SlowLink,
     SlowScanner,
 )
-from p2pftl.world.links import Link
-from p2pftl.world.timeline import check_incidents
-from p2pftl.world.topology import CLOUD, Topology
-from p2pftl.world.world import World
+from p2pftl.topology.links import Link
+from p2pftl.topology.timeline import check_incidents
+from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.topology.world import World
+from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.task import GoalTask, UnequalTask
-from tests.strategies.own_policies import OneWay
+from tests.policies.own_policies import OneWay
 from tests.toys import Toy
 
 

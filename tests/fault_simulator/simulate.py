@@ -12,15 +12,15 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pftl.events import Event
-from p2pftl.protocol.io import Peer
-from p2pftl.protocol.twin import Twin
-from p2pftl.runner.early_stopping import EarlyStopping
+from p2pftl.core.events import Event
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.experiments.runner.early_stopping import EarlyStopping
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.held_events import MAX_HELD_EVENTS, incident_events
-from p2pftl.utils.rng import make_generator
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
+from p2pftl.twin.io import Peer
+from p2pftl.twin.twin import Twin
 from tests.fault_simulator.invariants import check_events
 from tests.fault_simulator.mass import sum_mass
 from tests.fault_simulator.merges import MergeLog

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pftl.errors import CheckpointError
-from p2pftl.params import Vector
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import Envelope, QueueEventKind, StepResult
 from p2pftl.simulation.interfaces import (

@@ -9,14 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
     TrainingDiverged,
 )
-from p2pftl.params import Vector
-from p2pftl.utils.rng import make_generator
 from tests.toys import Pull
 
 

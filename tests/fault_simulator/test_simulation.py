@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.protocol.interfaces import SharedModel
-from p2pftl.protocol.transport.mailbox import Mailbox, SeenMessages
+from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.exchanges import tree_parts as tree
 from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.simulation.lookahead import SafeTimes
-from p2pftl.strategies.aggregators import PushSum, WeightedMean
-from p2pftl.strategies.exchanges import tree_parts as tree
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
+from p2pftl.twin.interfaces import SharedModel
+from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
 from tests.fault_simulator.__main__ import explain_seed
 from tests.fault_simulator.simulate import check_seed
 

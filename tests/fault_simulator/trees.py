@@ -8,11 +8,11 @@ from itertools import product
 
 import numpy as np
 
-from p2pftl import events
-from p2pftl.params import Vector
-from p2pftl.protocol import io
-from p2pftl.protocol.twin import Twin
-from p2pftl.strategies.exchanges.tree_sweep import TreeExchange
+from p2pftl.core import events
+from p2pftl.core.params import Vector
+from p2pftl.policies.exchanges.tree_sweep import TreeExchange
+from p2pftl.twin import io
+from p2pftl.twin.twin import Twin
 from tests.fault_simulator.violation import InvariantViolation
 
 

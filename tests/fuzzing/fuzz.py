@@ -13,29 +13,29 @@ from unittest.mock import patch
 
 import numpy as np
 
-from p2pftl import events
-from p2pftl.params import ParameterLayout, Vector
-from p2pftl.protocol import io
-from p2pftl.protocol.security.encryption import Payload
-from p2pftl.protocol.transport.messages import (
-    DISHONEST_CODES,
-    Message,
-    MessageHeader,
-    pack_message_header,
-)
-from p2pftl.protocol.transport.round_proofs import pack_proofs
+from p2pftl.core import events
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.core.utils.state_codec import pack_state
+from p2pftl.policies.mixing import Similarity
+from p2pftl.policies.pace import Synchronous
+from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.server.optimizers import FedAdam, FedAvgM
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
-from p2pftl.strategies.mixing import Similarity
-from p2pftl.strategies.pace import Synchronous
-from p2pftl.strategies.server.fedavg import FedAvg
-from p2pftl.strategies.server.optimizers import FedAdam, FedAvgM
-from p2pftl.utils.rng import make_generator
-from p2pftl.utils.state_codec import pack_state
-from p2pftl.world.world import World
+from p2pftl.topology.world import World
+from p2pftl.twin import io
+from p2pftl.twin.security.encryption import Payload
+from p2pftl.twin.transport.messages import (
+    DISHONEST_CODES,
+    Message,
+    MessageHeader,
+    pack_message_header,
+)
+from p2pftl.twin.transport.round_proofs import pack_proofs
 from tests.fault_simulator.scenario import draw_scenario
 from tests.fault_simulator.simulate import MemoryStore
 from tests.fault_simulator.task import GoalTask

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.params import ParameterLayout, Ranges, count_elements
-from p2pftl.protocol.interfaces import LIFECYCLES, DeviceStatus
-from p2pftl.protocol.security.encryption import Payload
-from p2pftl.protocol.settings import ProtocolSettings
-from p2pftl.protocol.transport.messages import (
+from p2pftl.core.params import ParameterLayout, Ranges, count_elements
+from p2pftl.twin.interfaces import LIFECYCLES, DeviceStatus
+from p2pftl.twin.security.encryption import Payload
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.messages import (
     HEADER_INTEGER_RANGES,
     MAX_HEADER_NUMBER,
     ROUND_KINDS,

@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from p2pftl.protocol.security.keys import ParticipantKeys
-from p2pftl.protocol.transport.messages import HEADER_INTEGER_RANGES
+from p2pftl.twin.security.keys import ParticipantKeys
+from p2pftl.twin.transport.messages import HEADER_INTEGER_RANGES
 from tests.fuzzing.__main__ import fuzz_messages
 from tests.fuzzing.fuzz import Mode
 
@@ -36,7 +36,7 @@ def test_the_fuzzer_finds_a_missing_defence(defence: str, monkeypatch: pytest.Mo
     if defence == "signatures":
         monkeypatch.setattr(ParticipantKeys, "is_signed_by", lambda *_: True)
     elif defence == "round limit":
-        monkeypatch.setattr("p2pftl.protocol.twin.find_round_limit", lambda *_, **__: math.inf)
+        monkeypatch.setattr("p2pftl.twin.twin.find_round_limit", lambda *_, **__: math.inf)
     else:
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "incarnation", range(2**64))
         monkeypatch.setitem(HEADER_INTEGER_RANGES, "seq", range(2**64))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl import codes, events
+from p2pftl.core import codes, events
 from tests.hosts.hospitals import DEADLINE, Hospital, add_three, federate, launch, wait_until
 from tests.hosts.namespaces import Network
 

@@ -10,8 +10,8 @@ from ipaddress import ip_address
 
 import pytest
 
-from p2pftl import codes, events
-from p2pftl.results.record import EVENTS_FILE, read_events
+from p2pftl.core import codes, events
+from p2pftl.reporting.results.record import EVENTS_FILE, read_events
 from tests.hosts.hospitals import (
     COLUMNS,
     PORT,

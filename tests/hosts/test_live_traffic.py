@@ -19,9 +19,9 @@ import pytest
 
 from p2pftl.live.membership.federation_file import read_federation
 from p2pftl.live.network.spool import MessageId
-from p2pftl.protocol.security.encryption import MessageCipher
-from p2pftl.protocol.security.key_files import KeyFolder
-from p2pftl.protocol.transport.messages import Message
+from p2pftl.twin.security.encryption import MessageCipher
+from p2pftl.twin.security.key_files import KeyFolder
+from p2pftl.twin.transport.messages import Message
 from tests import test_privacy as canaries
 from tests.hosts.hospitals import PORT, Hospital, add_three, federate, wait_until
 from tests.hosts.namespaces import ROOT, Network

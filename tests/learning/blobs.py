@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.utils.rng import make_generator
 
 
 def blobs(n: int, size: int = 32, seed: int = 0) -> Cohort:

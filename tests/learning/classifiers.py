@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import CustomModelSpec, FeatureCache, Recipe
 from p2pftl.learning.distillation.interfaces import Student
@@ -17,12 +18,11 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.metrics import Score, iterate_logits, score_logits
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.training_loop import TrainingKey, TrainingResult, train_network
 from p2pftl.learning.transfer import Full, TrainingPlan, Transfer
-from p2pftl.params import Vector
-from p2pftl.tasks.classification.policy import Classification
-from p2pftl.tasks.classification.task import ClassificationTask
-from p2pftl.tasks.network_objective import NetworkObjective
 
 
 def build_classifier(*fields: Any, **more: Any) -> ClassificationTask:

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import numpy as np
 
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.augmentation import augment_images
 from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
-from p2pftl.params import Vector
-from p2pftl.utils.rng import make_generator
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
 

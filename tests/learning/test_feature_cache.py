@@ -10,8 +10,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.errors import DataError
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures, View
 from p2pftl.learning.feature_store import ENTRY_BYTES
@@ -21,8 +23,6 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import Full, Head, Transfer
-from p2pftl.params import Vector
-from p2pftl.utils.rng import make_generator
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, fit_model, score_model
 from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, Recipe
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.build import build_model

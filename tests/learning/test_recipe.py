@@ -13,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
-from p2pftl.errors import ScenarioError, UsageError
+from p2pftl.core.errors import ScenarioError, UsageError
+from p2pftl.core.utils.state_codec import join_pieces, pack_state, unpack_state
+from p2pftl.experiments.runner.checkpoints import check_resumable
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.distillation.interfaces import Student
 from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
@@ -24,11 +26,9 @@ from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
 from p2pftl.learning.torch_optimizers import CLASSES, UNUSABLE, check_optimizer
 from p2pftl.learning.training_loop import Objective, RowIndices, train_network
 from p2pftl.learning.transfer import Full, Phase, TrainingPlan
-from p2pftl.runner.checkpoints import check_resumable
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.utils.state_codec import join_pieces, pack_state, unpack_state
 from tests.learning.classifiers import flatten_module
 from tests.scenario.conftest import text
 

@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 import torch
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.errors import DataError
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.interfaces import TrainingDiverged
@@ -18,8 +20,6 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import Full, TrainingPlan, Transfer
-from p2pftl.params import Vector
-from p2pftl.utils.rng import make_generator
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, score_model
 from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody

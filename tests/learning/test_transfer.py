@@ -4,7 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
@@ -19,8 +21,6 @@ from p2pftl.learning.transfer import (
     Head,
     Transfer,
 )
-from p2pftl.params import ParameterLayout
-from p2pftl.plugins.registry import find_policy, list_policies
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
 from tests.learning.unfreezing import FrozenStatistics, GradualUnfreezing, HeadThenBody

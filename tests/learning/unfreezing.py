@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
+from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
-from p2pftl.params import ParameterLayout
 
 
 @dataclass(frozen=True)

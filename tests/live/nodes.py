@@ -19,9 +19,9 @@ import yaml
 from PIL import Image
 from typer.testing import CliRunner, Result
 
-from p2pftl import events
 from p2pftl.cli.main import app
-from p2pftl.errors import P2pftlError
+from p2pftl.core import events
+from p2pftl.core.errors import P2pftlError
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.membership.records import Signed
@@ -34,8 +34,8 @@ from p2pftl.live.network.status import StatusBoard
 from p2pftl.live.node.driver import Occupant, RunClock
 from p2pftl.live.node.host import ThreadHost
 from p2pftl.live.node.node import Node
-from p2pftl.protocol.security.key_files import KeyFolder
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.security.key_files import KeyFolder
 from tests.toys import LARGE, Toy
 
 FINGERPRINT = bytes(range(32))

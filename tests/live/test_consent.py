@@ -16,7 +16,7 @@ import pytest
 import yaml
 from typer.testing import Result
 
-from p2pftl import codes
+from p2pftl.core import codes
 from p2pftl.live import admission
 from p2pftl.live.membership.cards import MemberList
 from p2pftl.live.membership.federation_file import read_federation, write_federation
@@ -27,7 +27,7 @@ from tests.live.nodes import SCENARIO, federate, init_sites, p2pftl, read_error,
 CODE = """\
 import os, pathlib
 from dataclasses import dataclass
-from p2pftl.strategies.mixing import Uniform
+from p2pftl.policies.mixing import Uniform
 pathlib.Path(os.environ["RAN"]).touch()
 @dataclass(frozen=True)
 class Mine(Uniform):

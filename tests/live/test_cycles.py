@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pftl import codes
+from p2pftl.core import codes
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.cycles import find_goal

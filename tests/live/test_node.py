@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from p2pftl import codes, events
+from p2pftl.core import codes, events
 from p2pftl.live.node import host
 from p2pftl.live.node.host import HostDied
-from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
-from p2pftl.protocol.settings import CloudSettings
-from p2pftl.protocol.transport.messages import DISHONEST_CODES
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.world.links import Link
-from p2pftl.world.topologies import Complete
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Complete
+from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.settings import CloudSettings
+from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.live.nodes import LiveToy, Sites, wait_until
 from tests.toys import Large, Pull, Toy, play, toy
 

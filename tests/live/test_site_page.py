@@ -20,12 +20,12 @@ from p2pftl.live import site_page
 from p2pftl.live.membership.site import Site, create_site
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.view import NetworkView, SiteView
+from p2pftl.live.pacs.overview import MAX_MODELS, StudyCounts, TwinOverview, read_overview
+from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 from p2pftl.live.site_content import build_model_figure, build_model_table
 from p2pftl.live.site_page import SitePage, format_overview
-from p2pftl.pacs.overview import MAX_MODELS, StudyCounts, TwinOverview, read_overview
-from p2pftl.pacs.store import ScannerStatus, StudyStore
-from p2pftl.report.figures.figure import Figure
-from p2pftl.report.scanner.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.scanner.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
 from p2pftl.scanner.state.log import DeviceLog
 
 HEALTHY = ScannerStatus("active", qa="pass", reason="a baseline of 20 phantoms")

@@ -12,15 +12,15 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "p2pftl"
 MAX_FILES_PER_FOLDER = 20
-MAX_MODULES_AT_ROOT = 6
+MAX_MODULES_AT_ROOT = 3
 MAX_LINES_PER_MODULE = 800
 FORBIDDEN_BUILTINS = {"compile", "__import__"}  # ruff covers eval and exec
 FORBIDDEN_TEXT = {
-    r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.codes",
+    r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.core.codes",
     r"\b(?!README)[A-Z_]{4,}\.md\b": "refers to a file that is not in the repository",
     r"(?i)\bliars?\b": "write attacker or Byzantine node",
 }
-CORE = ("comparison", "live", "protocol", "runner", "scenario")
+CORE = ("experiments", "live", "scenario", "twin")
 MAY_NAME_POLICIES = ("methods.py", "robustness.py")  # the presets; the limits of robust rules
 METHOD_PARTS = (
     "aggregator", "attack", "cloud", "codec", "exchange", "knowledge", "mixing", "pace",

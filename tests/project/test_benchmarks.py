@@ -26,12 +26,12 @@ from benchmarks.results import environment
 from benchmarks.watch import watch
 from benchmarks.workload import LR, MODELS, Workload, scenario, write_noise
 from p2pftl.cli.main import app
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.utils.rng import make_generator
 from tests.hub import require_hub_model
 from tests.project.test_docs import blocks
 

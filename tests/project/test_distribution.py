@@ -166,7 +166,7 @@ def test_the_site_is_whole_and_loads_nothing_from_the_internet(source: Path) -> 
     for sheet in site.rglob("*.css"):
         assert not re.search(r"""(url\(|@import )["']?(https?:)?//""", sheet.read_text()), sheet
     for page, expected in {
-        "reference/api.html": 'id="p2pftl.api.Model.predict"',
+        "reference/api.html": 'id="p2pftl.experiments.api.Model.predict"',
         "reference/scenario-keys.html": "learning rate in the first round",
         "reference/error-messages.html": "exists already; choose another name",
         "how-to/extend.html": "centred clipping",

@@ -23,11 +23,11 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from p2pftl import codes
 from p2pftl.cli.main import app
-from p2pftl.events import EVENT_TYPES, Event
+from p2pftl.core import codes
+from p2pftl.core.events import EVENT_TYPES, Event
+from p2pftl.core.plugins import registry
 from p2pftl.live.membership.site import create_site
-from p2pftl.plugins import registry
 from p2pftl.scenario.load import load_scenario
 from tests.live.nodes import SCENARIO, write_pictures
 

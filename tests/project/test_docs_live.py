@@ -17,7 +17,7 @@ from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
 from p2pftl.live.membership.site import open_site
-from p2pftl.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.model_files import locate_model, require_card
 from tests.hub import require_hub_model
 from tests.live.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
 from tests.project.test_docs import blocks, commands

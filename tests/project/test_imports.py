@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl import api
+from p2pftl.experiments import api
 from tests.project.check_source import MAX_FILES_PER_FOLDER, find_faults
 
-CORE = ("protocol.twin", "protocol.cloud", "simulation.local", "simulation.conductor")
+CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.conductor")
 
 
 def test_the_core_loads_without_ray_rich_pydantic_typer_and_torch() -> None:
@@ -43,11 +43,11 @@ def test_a_forbidden_line_is_found(tmp_path: Path, line: str) -> None:
     ["isinstance(policy, Other | LdaHead)", "get_policy_name(policy) == 'lda'", "policy == Head()"],
 )
 def test_only_the_core_must_not_test_for_one_policy(tmp_path: Path, line: str) -> None:
-    for folder in ("runner", "strategies"):
+    for folder in ("twin", "policies"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "module.py").write_text(f"isinstance(policy, Aggregator)\n{line}\n")
     (fault,) = find_faults(tmp_path)
-    assert fault.startswith(f"{tmp_path / 'runner' / 'module.py'}:2:")
+    assert fault.startswith(f"{tmp_path / 'twin' / 'module.py'}:2:")
 
 
 def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -> None:
@@ -58,6 +58,6 @@ def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -
 
 
 def test_completion_lists_the_public_names_without_importing_them() -> None:
-    program = "import sys, p2pftl; print(*dir(p2pftl), *{'torch', 'p2pftl.api'} & set(sys.modules))"
+    program = "import sys, p2pftl; print(*dir(p2pftl), *{'torch', 'p2pftl.experiments.api'} & set(sys.modules))"
     listed = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert set(listed) == {*api.__all__, "__version__"}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.guard import list_hub_models
-from p2pftl.errors import DataError, ScenarioError
+from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.load import load_scenario

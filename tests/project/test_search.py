@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 import p2pftl
-from p2pftl.comparison.tuning import average_validation_scores
+from p2pftl.experiments.comparison.tuning import average_validation_scores
 from tests.runs import ROOT, write_scenario
 
 SCRIPT = ROOT / "examples" / "optuna_search.py"

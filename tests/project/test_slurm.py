@@ -144,7 +144,7 @@ ALARM = """
 import os, signal
 from contextlib import contextmanager
 from dataclasses import dataclass
-from p2pftl.events import RoundDone
+from p2pftl.core.events import RoundDone
 
 @dataclass(frozen=True)
 class Alarm:

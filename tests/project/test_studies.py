@@ -13,7 +13,7 @@ import yaml
 from PIL import Image
 
 from benchmarks.guard import list_hub_models
-from p2pftl.errors import UsageError
+from p2pftl.core.errors import UsageError
 from studies import pages
 from studies.__main__ import main
 from studies.layout import format_difference

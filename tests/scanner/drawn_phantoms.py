@@ -9,7 +9,7 @@ import numpy.typing as npt
 from scipy import ndimage
 
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic.dicom_write import DicomStudy, create_ct_slice
+from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
 
 # material -> degrees clockwise from the right, HU; places as in pylinac
 CTP404_INSERTS = {

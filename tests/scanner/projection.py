@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F  # noqa: N812
 
-from p2pftl.synthetic import acquisition
+from p2pftl.scanner.synthetic import acquisition
 
 HALF = 2  # a full turn measures each line twice
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.errors import P2pftlError
+from p2pftl.core.errors import P2pftlError
 from p2pftl.scenario.load import load_scenario
 
 BASE = {

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 from safetensors.numpy import load
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.protocol.twin import Twin
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import list_unequal_settings
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_method
+from p2pftl.twin.twin import Twin
 from tests.learning import unfreezing
 from tests.runs import here
 from tests.scenario.test_methods import write

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scenario.load import load_scenario

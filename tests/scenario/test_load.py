@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import P2pftlError, ScenarioError
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scenario.load import load_scenario
 from tests.learning import unfreezing

@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 import p2pftl
 from benchmarks.guard import list_hub_models
 from p2pftl.cli.main import app
-from p2pftl.comparison.methods import load_methods
-from p2pftl.comparison.run_matrix import expand_grid, load_variants
-from p2pftl.errors import P2pftlError
-from p2pftl.plugins.registry import get_policy_name
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.experiments.comparison.methods import load_methods
+from p2pftl.experiments.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS, describe_overridden_method, identify_method
 from p2pftl.scenario.schema import Scenario

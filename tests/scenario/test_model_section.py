@@ -12,9 +12,9 @@ from pathlib import Path
 import jsonschema
 import pytest
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.policy_files import copy_policy_files
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
-from p2pftl.plugins.policy_files import copy_policy_files
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import compile_plan

@@ -21,26 +21,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 from typer.testing import CliRunner
 
-from p2pftl import events
 from p2pftl.cli.main import app
+from p2pftl.core import events
+from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.images import Images
-from p2pftl.errors import DataError, ScenarioError
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
+from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.participant_factory import describe_twin
 from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
-from p2pftl.synthetic.sources.thorax import SyntheticCT
-from p2pftl.world.device_incidents import HuDrift
-from p2pftl.world.incidents import DeviceFault
-from p2pftl.world.topologies import Complete, Ring
-from p2pftl.world.topology import CLOUD, Topology
+from p2pftl.topology.device_incidents import HuDrift
+from p2pftl.topology.incidents import DeviceFault
+from p2pftl.topology.topologies import Complete, Ring
+from p2pftl.topology.topology import CLOUD, Topology
 from tests.runs import Ran, here, write_scenario
 
 CALM: dict[str, Any] = {

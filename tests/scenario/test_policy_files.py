@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.errors import ScenarioError
-from p2pftl.plugins.policy_files import copy_policy_files
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.policy_files import copy_policy_files
 from p2pftl.scenario.load import load_scenario, load_source_task
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import Scenario
@@ -25,7 +25,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 QUAKE = '''
 from dataclasses import dataclass
 from typing import ClassVar
-from p2pftl.world.incidents import Outage
+from p2pftl.topology.incidents import Outage
 
 @dataclass(frozen=True)
 class Quake(Outage):
@@ -160,7 +160,7 @@ def test_a_source_task_finds_its_files_beside_itself(beside: Path, write: Write)
         ("own_aggregator:CentredCliping", "E126", "did you mean CentredClipping?"),
         ("own_aggregator:replace", "E126", "no class replace in"),
         ("own_aggregator:", "E126", "must be the name of a policy, or FILE:CLASS"),
-        ("own_policy:InTurn", "E126", "InTurn lacks weight; see p2pftl.protocol.interfaces.Mixing"),
+        ("own_policy:InTurn", "E126", "InTurn lacks weight; see p2pftl.twin.interfaces.Mixing"),
         ("faulty:Mutable", "E126", "is not a frozen dataclass"),
         ("faulty:Empty", "E126", "Empty lacks weight"),
         ("faulty:Array", "E126", "cannot be keys of a scenario"),
@@ -189,7 +189,7 @@ def test_a_subclass_that_leaves_out_what_has_no_default_is_refused(
 ) -> None:
     (tmp_path / "half.py").write_text(
         "from dataclasses import dataclass\n"
-        "from p2pftl.protocol.interfaces import Aggregator\n\n"
+        "from p2pftl.twin.interfaces import Aggregator\n\n"
         "@dataclass(frozen=True)\nclass Half(Aggregator):\n    x: int = 1\n"
     )
     assert "Half lacks merge" in str(refusal(aggregator="half:Half"))

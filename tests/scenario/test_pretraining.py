@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from p2pftl import codes
-from p2pftl.errors import P2pftlError
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.pretraining import pin_scenario

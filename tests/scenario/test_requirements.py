@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl import codes
+from p2pftl.core import codes
 from p2pftl.scenario.load import load_scenario
 from tests.scenario.conftest import Refusal, Write
 
 POLICIES = """
 from dataclasses import dataclass
-from p2pftl.plugins.requirements import Conflict, Requires
-from p2pftl.strategies.aggregators import WeightedMean
-from p2pftl.strategies.server.fedavg import FedAvg
+from p2pftl.core.plugins.requirements import Conflict, Requires
+from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.server.fedavg import FedAvg
 
 NEEDS_SGD = (Requires("training.optimizer", "sgd", "it reads SGD steps"),)
 
@@ -72,7 +72,7 @@ def test_a_policy_can_check_the_whole_scenario(write: Write, refusal: Refusal) -
 @pytest.mark.slow
 def test_no_knowledge_method_imports_torch_while_it_is_read() -> None:
     program = (
-        "import sys; from p2pftl.plugins.registry import find_policy, list_policies;"
+        "import sys; from p2pftl.core.plugins.registry import find_policy, list_policies;"
         "[find_policy('knowledge', name)() for name in list_policies('knowledge')];"
         "print('torch' in sys.modules)"
     )

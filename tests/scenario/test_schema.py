@@ -10,8 +10,8 @@ from typing import Any
 import jsonschema
 import pytest
 
-from p2pftl.errors import ScenarioError, UsageError
-from p2pftl.plugins import registry
+from p2pftl.core.errors import ScenarioError, UsageError
+from p2pftl.core.plugins import registry
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing import dataclass_forms
 from p2pftl.scenario.parsing.yaml_text import parse_yaml

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from p2pftl.errors import ScenarioError
-from p2pftl.events import MessageSent, RunPlanned, SecureSumAborted, SecureSumCompleted
-from p2pftl.runner.exchange_check import ExchangeCheck
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.events import MessageSent, RunPlanned, SecureSumAborted, SecureSumCompleted
+from p2pftl.experiments.runner.exchange_check import ExchangeCheck
+from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.scenario.checks import find_conflicts
 from p2pftl.scenario.load import load_scenario
-from p2pftl.strategies.aggregators import WeightedMean
 from tests.runs import finished, here, write_scenario
 
 SECURE: dict[str, Any] = {

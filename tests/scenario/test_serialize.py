@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario

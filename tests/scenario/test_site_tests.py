@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from p2pftl.errors import ScenarioError
-from p2pftl.results.formatting import format_test_sets
+from p2pftl.core.errors import ScenarioError
+from p2pftl.reporting.results.formatting import format_test_sets
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.scenario.conftest import Write

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pftl.errors import DataError
+from p2pftl.core.errors import DataError
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.sections import StopSection

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.tasks.segmentation.policy import Segmentation
 from tests.scenario.conftest import Refusal, Write
 
 VOLUMES = {"data": "{use: synthetic_volumes, patients: 40}"}

@@ -19,20 +19,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pftl import events as facts
-from p2pftl.errors import CheckpointError
-from p2pftl.plugins.registry import find_policy, list_policies
-from p2pftl.protocol.checkpoint import TwinState
-from p2pftl.protocol.twin import Twin
+from p2pftl.core import events as facts
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.core.utils.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEMA
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import NoPartners
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.simulation.worker import Worker
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import NoPartners
-from p2pftl.utils.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEMA
-from p2pftl.world.incidents import Crash
+from p2pftl.topology.incidents import Crash
+from p2pftl.twin.checkpoint import TwinState
+from p2pftl.twin.twin import Twin
 from tests.runs import keep_fast
 from tests.toys import Frozen, Heavy, list_aggregator_cases, play, toy
 

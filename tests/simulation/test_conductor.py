@@ -12,9 +12,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl import events as facts
-from p2pftl.errors import CheckpointError
-from p2pftl.events import Event
+from p2pftl.core import events as facts
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.events import Event
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import NoPartners, RandomNeighbours
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import MAX_REVIVALS, Conductor
 from p2pftl.simulation.event_queue import StepResult
@@ -26,17 +30,13 @@ from p2pftl.simulation.interfaces import (
     ParticipantsDied,
 )
 from p2pftl.simulation.local import LocalExecutor
-from p2pftl.strategies.aggregators import PushSum
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import NoPartners, RandomNeighbours
-from p2pftl.utils.rng import make_generator
-from p2pftl.world.incidents import Crash, Leave, Outage, Partition
-from p2pftl.world.links import Link
-from p2pftl.world.topologies import Complete, Ring, Star
-from p2pftl.world.topologies import Epidemic as EpidemicGraph
+from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Complete, Ring, Star
+from p2pftl.topology.topologies import Epidemic as EpidemicGraph
 from tests.history import check_history
+from tests.policies.own_policies import OneWay
 from tests.runs import keep_fast
-from tests.strategies.own_policies import OneWay
 from tests.toys import Toy, conduct, play, storm, toy
 
 PACES = pytest.mark.parametrize(

@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
+from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.codecs import Half
+from p2pftl.policies.mixing import Uniform
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import AllNeighbours, RandomNeighbours
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
-from p2pftl.strategies.aggregators import PushSum, WeightedMean
-from p2pftl.strategies.codecs import Half
-from p2pftl.strategies.mixing import Uniform
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import AllNeighbours, RandomNeighbours
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
+from tests.policies.own_policies import OneWay, SampleWeighted
 from tests.runs import keep_fast
-from tests.strategies.own_policies import OneWay, SampleWeighted
 from tests.toys import Heavy, play, storm, toy
 
 RUNS: dict[str, dict[str, Any]] = {

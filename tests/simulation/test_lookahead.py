@@ -16,10 +16,10 @@ from p2pftl.simulation.lookahead import (
     SafeTimes,
     compute_reachability,
 )
-from p2pftl.world.links import Link, LinkOverride
-from p2pftl.world.topologies import Clusters, Complete, Epidemic, OnePeerExponential, Ring, Star
-from p2pftl.world.topology import CLOUD
-from p2pftl.world.world import World
+from p2pftl.topology.links import Link, LinkOverride
+from p2pftl.topology.topologies import Clusters, Complete, Epidemic, OnePeerExponential, Ring, Star
+from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.world import World
 
 Said = dict[str, tuple[float, float]]
 

@@ -9,17 +9,17 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.events import Event
+from p2pftl.core.events import Event
+from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
-from p2pftl.strategies.aggregators import PushSum
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from tests.protocol.test_device_link import UPGRADED, felt, ward
+from tests.policies.own_policies import OneWay
 from tests.runs import keep_fast
-from tests.strategies.own_policies import OneWay
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
+from tests.twin.test_device_link import UPGRADED, felt, ward
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},

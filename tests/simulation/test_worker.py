@@ -9,17 +9,17 @@ from typing import Any
 
 import pytest
 
-from p2pftl.events import (
+from p2pftl.core.events import (
     Event,
     RoundDone,
     TrainingStarted,
     TwinDone,
     TwinReady,
 )
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import NoPartners
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.worker import Worker
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.strategies.partners import NoPartners
 from tests.toys import toy
 
 

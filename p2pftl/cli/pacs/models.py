@@ -8,23 +8,23 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from p2pftl import codes
 from p2pftl.cli.options import argument, option
 from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder
-from p2pftl.errors import UsageError, suggest_name
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, suggest_name
+from p2pftl.core.utils.terminal_text import print_text
 
 if TYPE_CHECKING:
-    from p2pftl.pacs.store import StudyStore
+    from p2pftl.live.pacs.store import StudyStore
 
 Twin = Annotated[str | None, option(metavar="NAME", help="The twin, if several have models.")]
 
 
 def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     """Show the kept models with their validation scores, and which one answers the PACS."""
-    from p2pftl.pacs.models import get_serving, is_kept
-    from p2pftl.report.terminal.console import TerminalConsole, format_table
-    from p2pftl.results.table import Table
+    from p2pftl.live.pacs.models import get_serving, is_kept
+    from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
+    from p2pftl.reporting.results.table import Table
 
     headings, rows = (
         ["twin", "model", "time", "round", "score", "to match", "patients", "state"],
@@ -58,7 +58,7 @@ def pin(
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
     """Let one model answer, whatever new ones score; a running node follows at once."""
-    from p2pftl.pacs.models import pin_model
+    from p2pftl.live.pacs.models import pin_model
 
     with _open_store(folder) as store:
         twin = _choose_twin(store, twin)
@@ -68,7 +68,7 @@ def pin(
 
 def rollback(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
     """Go back to the model that answered before, and pin it."""
-    from p2pftl.pacs.models import roll_back_model
+    from p2pftl.live.pacs.models import roll_back_model
 
     with _open_store(folder) as store:
         twin = _choose_twin(store, twin)
@@ -78,7 +78,7 @@ def rollback(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
 
 def unpin(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
     """Let new models answer again if they score no worse."""
-    from p2pftl.pacs.models import unpin_model
+    from p2pftl.live.pacs.models import unpin_model
 
     with _open_store(folder) as store:
         twin = _choose_twin(store, twin)

@@ -6,14 +6,14 @@ import sys
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
-from p2pftl import codes
 from p2pftl.cli.options import argument, option
 from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder
-from p2pftl.errors import UsageError
-from p2pftl.utils.terminal_text import format_count, print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
-    from p2pftl.pacs.withdrawal import Withdrawal
+    from p2pftl.live.pacs.withdrawal import Withdrawal
 
 NOT_UNDONE = (
     "models that are trained or shared, and statistics that are sent, still contain the patient."
@@ -43,8 +43,8 @@ def withdraw(
     """Delete a patient's received studies, and refuse later ones. The node may be running."""
     from p2pftl.data.dicom.patient_ids import names_nobody
     from p2pftl.live.membership.site import open_site
-    from p2pftl.pacs.store import PACS_FOLDER
-    from p2pftl.pacs.withdrawal import is_known_patient, withdraw_patient
+    from p2pftl.live.pacs.store import PACS_FOLDER
+    from p2pftl.live.pacs.withdrawal import is_known_patient, withdraw_patient
 
     site = open_site(folder)
     if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():

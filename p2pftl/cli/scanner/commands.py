@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pftl import codes
 from p2pftl.cli.options import argument, option
 from p2pftl.cli.scanner import monitor as twin_monitor
 from p2pftl.cli.scanner.phantom_tables import print_phantom_checks, print_unused_limits
-from p2pftl.errors import DataError, UsageError, suggest_name
-from p2pftl.results.formatting import format_count
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError, suggest_name
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.reporting.results.formatting import format_count
 
 if TYPE_CHECKING:
     from p2pftl.scanner.qa.verdicts import QaPolicy

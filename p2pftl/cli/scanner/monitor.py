@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pftl.cli.options import option
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core.utils.terminal_text import print_text
 
 if TYPE_CHECKING:
-    from p2pftl.results.scanners.record import ScannerRecord
+    from p2pftl.reporting.results.scanners.record import ScannerRecord
     from p2pftl.scanner.state.log import DeviceLog
 
 AlarmCommand = Annotated[
@@ -53,7 +53,7 @@ class Monitor:
         timeout: float,
         once: bool = False,
     ) -> None:
-        from p2pftl.report.scanner.watch_pages import PAGES_FOLDER, PageUpdater
+        from p2pftl.reporting.report.scanner.watch_pages import PAGES_FOLDER, PageUpdater
         from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
         from p2pftl.scanner.monitor.alarm_dispatch import AlarmDispatcher
 
@@ -91,7 +91,7 @@ def write_pages(
         out: folder to write to, None for `pages` in `place`
         days: days that the charts reach back
     """
-    from p2pftl.report.scanner.watch_pages import PAGES_FOLDER, write_watch_pages
+    from p2pftl.reporting.report.scanner.watch_pages import PAGES_FOLDER, write_watch_pages
 
     now = time.time()
     scanners = load_scanner_records(place, names, run, now, days)
@@ -102,10 +102,10 @@ def load_scanner_records(
     place: Path, names: Sequence[str], run: Path | None, now: float, days: int
 ) -> list["ScannerRecord"]:
     """Read what the pages show at the time `now`, POSIX seconds; the rest as of `write_pages`."""
-    from p2pftl.events import RunPlanned
-    from p2pftl.results import record
-    from p2pftl.results.plan_facts import PlanFacts
-    from p2pftl.results.scanners.record import ScannerRecord, note_overdue_phantom
+    from p2pftl.core.events import RunPlanned
+    from p2pftl.reporting.results import record
+    from p2pftl.reporting.results.plan_facts import PlanFacts
+    from p2pftl.reporting.results.scanners.record import ScannerRecord, note_overdue_phantom
     from p2pftl.scanner.state.text_view import load_twin_log
 
     events = record.read_events(run / record.EVENTS_FILE) if run else ()

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pftl.results.formatting import format_count
-from p2pftl.utils.terminal_text import print_text
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.reporting.results.formatting import format_count
 
 if TYPE_CHECKING:
     from p2pftl.scanner.monitor.external_phantoms import PhantomCheck, PhantomCheckReport

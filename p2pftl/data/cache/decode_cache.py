@@ -23,6 +23,15 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.cache_folder import (
+    ORIGIN_FILE,
+    get_cache_folder,
+    make_cache_part,
+    translate_cache_errors,
+)
+from p2pftl.core.utils.state_codec import pack_state, unpack_state
 from p2pftl.data.archives import stamp_file
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.entry_file import Array
@@ -30,15 +39,6 @@ from p2pftl.data.cache.progress import report_progress
 from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.findings import Fault, NotASliceError, Reason
 from p2pftl.data.manifest import ManifestRow
-from p2pftl.errors import DataError
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.utils.cache_folder import (
-    ORIGIN_FILE,
-    get_cache_folder,
-    make_cache_part,
-    translate_cache_errors,
-)
-from p2pftl.utils.state_codec import pack_state, unpack_state
 
 SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
 QUIET_SECONDS = 1.0  # without a progress bar, which would only flicker for a few files

@@ -21,9 +21,9 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, UsageError
-from p2pftl.utils.state_codec import pack_state, unpack_state
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.utils.state_codec import pack_state, unpack_state
 
 Array = npt.NDArray[Any]
 

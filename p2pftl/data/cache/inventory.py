@@ -11,7 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import get_args
 
-from p2pftl.utils.cache_folder import ORIGIN_FILE, Part, get_cache_folder, translate_cache_errors
+from p2pftl.core.utils.cache_folder import (
+    ORIGIN_FILE,
+    Part,
+    get_cache_folder,
+    translate_cache_errors,
+)
 
 # The cache may have been placed in a folder that has other `datasets` or `features`.
 _OWN_NAME = re.compile(r"[0-9a-f]{16,}|\.p2pftl-.*")

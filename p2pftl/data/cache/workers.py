@@ -23,9 +23,9 @@ from operator import call
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
-from p2pftl.utils.cpu_count import count_usable_cores
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.cpu_count import count_usable_cores
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

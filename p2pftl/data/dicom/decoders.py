@@ -11,7 +11,8 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.dicom.dicom_file import PREAMBLE_BYTES, begins_like_dicom
@@ -21,7 +22,6 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Fault, Reason
 from p2pftl.data.patients import hash_pixels, is_distinctive
 from p2pftl.data.slice_geometry import fit_into_square
-from p2pftl.errors import DataError
 
 
 @dataclass(frozen=True)

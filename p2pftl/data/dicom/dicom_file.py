@@ -13,12 +13,12 @@ from typing import BinaryIO, cast
 
 from pydicom.filereader import read_dataset
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.dicom.elements import Elements, get_tag, make_header_error, silence_pydicom
 from p2pftl.data.dicom.file_kinds import Kind, classify_elements
 from p2pftl.data.files import translate_os_error
-from p2pftl.errors import DataError
 
 HEADER_CAP = 16 * 2**20  # bytes; a slice has under 0.3 MB, enhanced CT 1 to 3 kB for each frame
 FILE_CAP = 256 * 2**20  # bytes

@@ -19,8 +19,8 @@ from pydicom.datadict import keyword_dict
 from pydicom.dataelem import convert_raw_data_element
 from pydicom.dataset import Dataset
 
-from p2pftl import codes
-from p2pftl.errors import DataError
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 
 Key = str | int
 """The keyword of an element, such as "Modality", or the tag of a private one."""

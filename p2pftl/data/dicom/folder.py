@@ -13,7 +13,8 @@ from functools import cache
 from pathlib import Path
 from typing import Literal, TypeVar
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import explain_other_file
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cohort import SiteSource
@@ -31,7 +32,6 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow, list_table_paths
-from p2pftl.errors import DataError
 
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
 _NOT_DICOM = Reason(codes.NOT_DICOM, "left out: not DICOM")

@@ -6,7 +6,8 @@ import math
 import re
 from typing import NoReturn
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import PIXEL_DATA, UNDEFINED_LENGTH, BulkData, FileMeta
 from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.dicom.file_kinds import classify_elements, read_image_type, require_image
@@ -14,7 +15,6 @@ from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
 from p2pftl.data.dicom.pixels import UNCOMPRESSED_SYNTAXES
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
-from p2pftl.errors import DataError
 
 SIDE_CAP = 4096  # pixels; the largest CT matrix on the market is 2048
 

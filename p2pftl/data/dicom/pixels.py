@@ -11,7 +11,8 @@ import numpy.typing as npt
 from pydicom.encaps import encapsulate, get_frame
 from pydicom.pixels.decoders.base import get_decoder
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import (
     BIG_ENDIAN,
     DEFLATED,
@@ -21,7 +22,6 @@ from p2pftl.data.dicom.dicom_file import (
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.slice_geometry import Turn
-from p2pftl.errors import DataError
 
 Stored = npt.NDArray[np.integer[Any]]
 

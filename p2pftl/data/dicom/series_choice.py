@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.kernels import is_same_kernel
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
 from p2pftl.data.slice_geometry import find_plane
-from p2pftl.errors import DataError
 
 Phase = Literal["native", "contrast", "arterial", "venous", "delayed"]
 Series = Sequence[SliceHeader]

@@ -7,7 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.optional import format_install_command, list_extra_packages
 from p2pftl.data.dicom.dicom_file import (
     MULTI_FRAME_FILE_CAP,
     open_dicom_file,
@@ -19,8 +21,6 @@ from p2pftl.data.dicom.file_kinds import classify_sop_class, require_image
 from p2pftl.data.dicom.header_parser import HeaderParser
 from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.errors import DataError
-from p2pftl.utils.optional import format_install_command, list_extra_packages
 
 
 @contextmanager

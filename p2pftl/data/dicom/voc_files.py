@@ -7,10 +7,10 @@ from collections.abc import Container
 from pathlib import Path
 from xml.etree import ElementTree
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files, name_file_by_rank, translate_os_error
-from p2pftl.errors import DataError
 
 BoxKey = tuple[str, int | None]
 """SOPInstanceUID, and the number of a frame from 1 if the name of the file has one."""

@@ -13,7 +13,8 @@ from xml.etree import ElementTree
 import numpy as np
 from annotated_types import Ge, Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_missing_names
@@ -40,7 +41,6 @@ from p2pftl.data.sources.listing import (
     explain_missing_patients,
     pseudonymize_patients,
 )
-from p2pftl.errors import DataError, suggest_name
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 _NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')

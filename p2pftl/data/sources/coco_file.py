@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.manifest import read_json
-from p2pftl.errors import DataError
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,8 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
@@ -42,7 +43,6 @@ from p2pftl.data.sources.listing import (
     pseudonymize_patients,
     unify_labels,
 )
-from p2pftl.errors import DataError
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")

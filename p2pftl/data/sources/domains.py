@@ -13,7 +13,12 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Interval, MultipleOf
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, suggest_name
+from p2pftl.core.plugins.registry import NestedPolicy, find_policy, get_policy_name
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.core.utils.terminal_text import rename_patients
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -28,11 +33,6 @@ from p2pftl.data.files import resize_to_square
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.shards import split_into_shards
 from p2pftl.data.split import Iid
-from p2pftl.errors import DataError, suggest_name
-from p2pftl.plugins.registry import NestedPolicy, find_policy, get_policy_name
-from p2pftl.plugins.requirements import Conflict
-from p2pftl.utils.rng import derive_seed, make_generator
-from p2pftl.utils.terminal_text import rename_patients
 
 Bound = Annotated[float, Interval(ge=0, le=1)]
 # sources of volumes, or of images with boxes instead of a class

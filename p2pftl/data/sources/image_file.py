@@ -13,14 +13,14 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageOps
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import Turn, fit_into_square
-from p2pftl.errors import DataError
 
 FORMATS = {
     ".png": "PNG",

@@ -14,7 +14,8 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import (
     explain_other_file,
     find_archive,
@@ -66,7 +67,6 @@ from p2pftl.data.sources.listing import (
     pseudonymize_patients,
     unify_labels,
 )
-from p2pftl.errors import DataError
 
 MIN_GREY_LEVELS = 48  # of 256, that 16-bit images must be left with
 _OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: no image format that is read")

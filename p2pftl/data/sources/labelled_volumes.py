@@ -11,7 +11,8 @@ from typing import Annotated, ClassVar
 import numpy as np
 from annotated_types import Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.findings import Reason
@@ -29,7 +30,6 @@ from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_box, resample_image
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFacts, VolumeFiles, read_volume
-from p2pftl.errors import DataError
 
 AIR_HU = -500.0  # what is darker does not count for where the patient lies
 _OTHER_NIFTI = Reason(

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
 from p2pftl.data.findings import Finding
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
-from p2pftl.errors import DataError
 
 NO_ROW = ManifestRow("", Path(), "")
 

@@ -13,15 +13,15 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, ScenarioError, suggest_name
+from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
 from p2pftl.data.findings import Finding, unwrap
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.npz import MEMBER_CAP, Npz
-from p2pftl.errors import DataError, ScenarioError, suggest_name
-from p2pftl.utils.optional import require_extra
 
 _SUFFIXES = {28: "", 64: "_64", 128: "_128", 224: "_224"}  # of file names and keys, by resolution
 _NO_PATIENTS = Finding(

@@ -15,7 +15,8 @@ import numpy.typing as npt
 from annotated_types import Interval
 from numpy.lib import format as npy
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import DecodeCache, Decoded, Decoder
 from p2pftl.data.cohort import Catalogue, Cohort, Identity, Sample, SiteSource
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
@@ -23,7 +24,6 @@ from p2pftl.data.findings import Reason, count_reasons, unwrap
 from p2pftl.data.patients import hash_pixels, hash_samples
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.listing import explain_missing_patients
-from p2pftl.errors import DataError
 
 ARCHIVE_PARTS = ("train", "val", "test")
 MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held together

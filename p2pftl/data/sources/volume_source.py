@@ -8,7 +8,7 @@ from typing import Annotated, Any, cast
 
 from annotated_types import Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
 from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.dicom.folder import DicomSource

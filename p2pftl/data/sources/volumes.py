@@ -11,7 +11,8 @@ from typing import ClassVar, cast
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.class_names import check_missing_names
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.findings import Finding
@@ -31,7 +32,6 @@ from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, lis
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
-from p2pftl.errors import DataError, suggest_name
 
 MAX_STRUCTURES = 255
 NESTED_SHARE = 0.9  # of a structure that lies inside another; contours stick out a little

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 
-from p2pftl import codes
+from p2pftl.core import codes
 from p2pftl.data.findings import Finding
 
 MAX_LISTED_VALUES = 20

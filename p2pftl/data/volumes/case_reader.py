@@ -11,7 +11,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Window
 from p2pftl.data.volumes.accounts import Account, Fate
@@ -40,7 +41,6 @@ from p2pftl.data.volumes.regions import (
 from p2pftl.data.volumes.structures import FoundStructures
 from p2pftl.data.volumes.volume_finder import MASK_KINDS, NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFacts, VolumeFiles, read_volume
-from p2pftl.errors import DataError
 
 
 def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:

@@ -10,14 +10,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
 from p2pftl.data.files import list_files, natural_sort_key
 from p2pftl.data.findings import Finding
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
-from p2pftl.errors import DataError, suggest_name
 
 SiteKind = Literal["institute", "scanner"]
 

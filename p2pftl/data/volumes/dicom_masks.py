@@ -16,7 +16,8 @@ from pydicom import dcmread
 from pydicom.dataset import Dataset
 from pydicom.errors import InvalidDicomError
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import MULTI_FRAME_FILE_CAP, open_dicom_file, read_elements
 from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
@@ -24,7 +25,6 @@ from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
 from p2pftl.data.volumes.regions import Mask, Region, intersect_boxes, join_boxes, measure_box
 from p2pftl.data.volumes.structures import FoundStructures
-from p2pftl.errors import DataError
 
 TOLERANCE = 0.1  # voxels by which a contour or a frame may miss its place
 XOR = "CLOSEDPLANAR_XOR"

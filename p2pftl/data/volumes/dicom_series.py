@@ -13,7 +13,8 @@ from typing import ClassVar
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.dicom.decoders import fingerprint_slice
 from p2pftl.data.dicom.dicom_file import read_elements
@@ -24,7 +25,6 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import allocate
-from p2pftl.errors import DataError
 
 MIN_GAP_MM = 0.01
 # as multiples of the usual distance: one slice may be missing, with a note, but not two in a row

@@ -11,11 +11,11 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.data.cache.entry_file import map_temporary
 from p2pftl.data.dicom.pixels import PADDING_HU
 from p2pftl.data.volumes.geometry import Affine, Array, Geometry, Shape, Vector
-from p2pftl.errors import UsageError
 
 # larger arrays lie in a file without a name, so that the system can take them out of memory
 MEMORY_CAP = 64 * 2**20  # bytes

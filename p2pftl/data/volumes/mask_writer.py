@@ -14,7 +14,9 @@ from pydicom.multival import MultiValue
 from pydicom.uid import generate_uid
 from pydicom.valuerep import DS
 
-from p2pftl import __version__, codes
+from p2pftl import __version__
+from p2pftl.core import codes
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.dicom.derived_object import (
     COMMENT,
     MANUFACTURER,
@@ -30,7 +32,6 @@ from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, resample_labels
 from p2pftl.data.volumes.nifti import RAS_TO_LPS
 from p2pftl.data.volumes.volume_reader import VolumeFiles
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
 
 Structures = Mapping[str, Sequence[int]]
 

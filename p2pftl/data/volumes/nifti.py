@@ -12,13 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.files import check_regular_file
 from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.geometry import Affine, Array
-from p2pftl.errors import DataError
-from p2pftl.utils.optional import require_extra
 
 SIDE_CAP = 4096  # voxels
 LABELS_CAP = 1000  # different values in a mask; an image has more

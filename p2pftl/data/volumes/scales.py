@@ -6,11 +6,11 @@ from collections.abc import Collection
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Window
 from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.geometry import Array
-from p2pftl.errors import DataError
 
 HU, NO_AIR, SHIFTED, OTHER = SCALES = ("HU", "HU without air", "HU + 1024", "other")
 _DESCRIPTIONS = {

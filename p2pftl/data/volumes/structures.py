@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import SupportsInt
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.geometry import Shape
 from p2pftl.data.volumes.regions import Region, join_regions
-from p2pftl.errors import DataError
 
 
 @dataclass

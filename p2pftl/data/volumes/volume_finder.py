@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.archives import explain_other_file, find_archive, unfold_archives
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Window
@@ -19,7 +20,6 @@ from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.scales import expect_scale, judge_scale
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
-from p2pftl.errors import DataError
 
 NIFTI = "NIfTI"
 MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")

@@ -10,7 +10,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import Decoder, Facts
 from p2pftl.data.dicom.pixels import PADDING_HU
 from p2pftl.data.dicom.slice_file import open_slices
@@ -21,7 +22,6 @@ from p2pftl.data.volumes.geometry import Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate
 from p2pftl.data.volumes.nifti import read_nifti
 from p2pftl.data.volumes.scales import find_scale
-from p2pftl.errors import DataError
 
 MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
 MIN_EXTENT_MM, MAX_EXTENT_MM = 3.0, 3000.0  # of the longest side

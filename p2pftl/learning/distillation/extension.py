@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, TypeGuard
 
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.requirements import Requires
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.interfaces import NoDistillation, Student
 from p2pftl.learning.interfaces import DistillationLoss, Teacher
 from p2pftl.learning.transfer import TrainingPlan, Transfer
-from p2pftl.params import ParameterLayout, Vector
-from p2pftl.plugins.registry import get_policy_name
-from p2pftl.plugins.requirements import Requires
 
 
 class ParameterExtension(ABC):

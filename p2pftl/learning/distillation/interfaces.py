@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.interfaces import Batch, Teacher
 from p2pftl.learning.transfer import Phase
-from p2pftl.params import ParameterLayout, Vector
-from p2pftl.utils.rng import make_generator
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -10,7 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import kl_div, log_softmax
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.distillation.interfaces import Student, count_equal_groups
 from p2pftl.learning.feature_cache import CachedFeatures
@@ -21,7 +22,6 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
 from p2pftl.learning.training_loop import TrainingResult, train_network
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
-from p2pftl.params import Vector
 
 
 def compute_kl_loss(teacher: Tensor, student: Tensor, temperature: float = 1.0) -> Tensor:

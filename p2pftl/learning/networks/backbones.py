@@ -12,6 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.inputs import (
     GREY_MEAN,
@@ -22,8 +24,6 @@ from p2pftl.learning.networks.inputs import (
 )
 from p2pftl.learning.networks.multilevel_head import replace_with_linear_head, run_level
 from p2pftl.learning.networks.structure import GroupedNetwork, read_structure
-from p2pftl.params import Vector
-from p2pftl.utils.rng import make_generator
 
 HEAD_STD = 0.01
 """Standard deviation of the initial weights of a head."""

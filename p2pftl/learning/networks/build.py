@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.rng import derive_seed
 from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.backbones import build_seeded_backbone
 from p2pftl.learning.networks.custom_model import (
@@ -36,7 +37,6 @@ from p2pftl.learning.networks.structure import (
 from p2pftl.learning.networks.trial import find_tail, returns_probabilities, try_step
 from p2pftl.learning.networks.weights import load_module_weights
 from p2pftl.learning.transfer import Full, PartialTransfer, Transfer
-from p2pftl.utils.rng import derive_seed
 
 FULL_TRANSFER = Full()
 

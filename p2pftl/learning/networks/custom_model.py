@@ -14,8 +14,10 @@ from typing import get_type_hints
 
 from torch import Tensor, nn
 
-from p2pftl import codes
-from p2pftl.errors import P2pftlError, ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
+from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, import_policy_file
+from p2pftl.core.utils.optional import suggest_install
 from p2pftl.learning.config import CustomModelSpec, ModelSpec
 from p2pftl.learning.networks.inputs import (
     GREY_MEAN,
@@ -25,8 +27,6 @@ from p2pftl.learning.networks.inputs import (
     Normalise,
 )
 from p2pftl.learning.networks.structure import CONVOLUTIONS
-from p2pftl.plugins.policy_files import MAX_ERROR_LENGTH, import_policy_file
-from p2pftl.utils.optional import suggest_install
 
 CLASSES_ARGUMENTS = ("num_classes", "classes", "n_classes", "out_features", "out_channels")
 """Names of the argument that gets the number of classes if the scenario does not set it."""

@@ -17,10 +17,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pftl.core.params import Vector
 from p2pftl.learning.config import Compute
 from p2pftl.learning.networks.precision import autocast_compute
 from p2pftl.learning.networks.structure import GroupedNetwork, SelectOutputs, Structure
-from p2pftl.params import Vector
 
 CPU_FP32 = Compute(precision="fp32", device="cpu")
 _CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}

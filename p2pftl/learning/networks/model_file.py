@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError
-from p2pftl.params import Vector
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.params import Vector
 
 CARD_KEY = "p2pftl"  # one entry, because safetensors writes several in random order
 CARD_FORMAT = 1

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import torch
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import Backbone, Compute, Device, Precision
 
 FASTER_IN_BF16: dict[str, tuple[Backbone, ...]] = {

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
-from p2pftl.params import ParameterLayout, TensorKind
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.params import ParameterLayout, TensorKind
 
 MAX_GROUPS = 6
 """Most layer groups that a network is divided into by itself."""

@@ -20,8 +20,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import Vector, gather_ranges
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
@@ -37,8 +39,6 @@ from p2pftl.learning.training_loop import (
     use_own_random_state,
 )
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
-from p2pftl.params import Vector, gather_ranges
-from p2pftl.utils.rng import make_generator
 
 MAX_STACKED_VALUES = 2**22  # elements of all gradients that vmap computes at once
 Unit = Sequence[int]

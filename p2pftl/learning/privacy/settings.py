@@ -8,15 +8,15 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Gt, Interval, Le, Lt
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cohort import Sample
-from p2pftl.errors import ScenarioError
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import Recipe
 from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, compute_epsilon
 from p2pftl.learning.transfer import TrainingPlan
-from p2pftl.plugins.requirements import Conflict
-from p2pftl.utils.terminal_text import join_names
 
 PrivacyUnit = Literal["patient", "image"]
 UnitRows = tuple[tuple[int, ...], ...]

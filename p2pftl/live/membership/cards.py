@@ -11,11 +11,11 @@ from typing import Annotated
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from pydantic import AfterValidator, Field
 
-from p2pftl import codes
-from p2pftl.errors import UsageError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.live.membership.certificates import check_certificate
 from p2pftl.live.membership.records import Count, Key, Name, Record, Signed, format_fingerprint
-from p2pftl.protocol.security.keys import KeyRing, PublicKeys
+from p2pftl.twin.security.keys import KeyRing, PublicKeys
 
 CARD_SUFFIX = ".card"
 MAX_CARD_BYTES = 1 << 16

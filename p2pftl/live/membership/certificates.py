@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from p2pftl.utils.atomic_write import write_atomically
+from p2pftl.core.utils.atomic_write import write_atomically
 
 # So long that no wrong clock can lock a site out. A certificate ends with its site's removal.
 VALIDITY = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)

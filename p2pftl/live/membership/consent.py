@@ -12,19 +12,19 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.policy_files import CODE_FOLDER
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
 from p2pftl.live.membership.records import Record, Signed, format_fingerprint
 from p2pftl.live.membership.site import Site
-from p2pftl.plugins.policy_files import CODE_FOLDER
-from p2pftl.protocol.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.scenario.load import iterate_texts
 from p2pftl.scenario.parsing.dataclass_forms import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
 
 LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 """Keys that would write, read or load something at a site, so that no terms may have them."""

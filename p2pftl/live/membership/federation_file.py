@@ -16,12 +16,12 @@ from typing import Annotated
 
 from pydantic import Field
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import MemberList, Members, check_cards
 from p2pftl.live.membership.records import RELEASE, Amount, Count, Key, Name, Record, Signed
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
 
 FEDERATION_SUFFIX = ".federation"
 SCENARIO_ENTRY = "scenario.yaml"

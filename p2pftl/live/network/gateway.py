@@ -21,8 +21,8 @@ from pathlib import Path
 from aiohttp import ClientPayloadError, web
 from aiohttp.http import HttpProcessingError
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.spool import MessageId, QuotaExceeded

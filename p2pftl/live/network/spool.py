@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.scenario.schema import NAME_PATTERN
-from p2pftl.utils.atomic_write import make_private_folder
 
 KEPT_ROUNDS = 2
 QUOTA_MESSAGES = 4  # of the largest size, for each pair

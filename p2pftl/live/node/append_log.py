@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from p2pftl.utils.atomic_write import make_private_folder
+from p2pftl.core.utils.atomic_write import make_private_folder
 
 SENT_FOLDER = "sent"
 

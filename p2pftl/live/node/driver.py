@@ -14,8 +14,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes, events
-from p2pftl.errors import CheckpointError, P2pftlError
+from p2pftl.core import codes, events
+from p2pftl.core.errors import CheckpointError, P2pftlError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.experiments.runner.run_folder import STATE_FOLDER
 from p2pftl.live.network.courier import Courier
 from p2pftl.live.network.spool import MessageId
 from p2pftl.live.network.station import Signal, Station
@@ -24,10 +26,8 @@ from p2pftl.live.node.cycles import find_goal
 from p2pftl.live.node.host import Arrival, HostDied, HostHandle, Step
 from p2pftl.live.node.presence import Presence
 from p2pftl.live.node.tally import Tally
-from p2pftl.protocol import io
-from p2pftl.runner.run_folder import STATE_FOLDER
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.twin import io
 
 IDLE_SECONDS = 1.0  # between two looks at the host, the partners and a full disk
 RECORDED_PER_ROUND = 100  # messages of one sender; its status counts all refused ones

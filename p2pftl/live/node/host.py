@@ -18,28 +18,28 @@ from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
-from p2pftl import events
+from p2pftl.core import events
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.errors import P2pftlError
+from p2pftl.experiments.runner.evaluation import ask_twin
+from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
+from p2pftl.experiments.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.live.network.spool import MessageId
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
-from p2pftl.pacs.site_link import SiteLink
-from p2pftl.params import Vector
-from p2pftl.protocol import io
-from p2pftl.protocol.cloud import Cloud
-from p2pftl.protocol.messaging import number_message
-from p2pftl.protocol.security.keys import KeyRing
-from p2pftl.protocol.transport.mailbox import Mailbox
-from p2pftl.protocol.transport.messages import Message
-from p2pftl.protocol.twin import Twin
-from p2pftl.results.evaluation.summary import TwinAnswers
-from p2pftl.runner.evaluation import ask_twin
-from p2pftl.runner.final_models import save_final_models, store_frozen_layers
-from p2pftl.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
+from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.reporting.results.evaluation.summary import TwinAnswers
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_models
-from p2pftl.utils.atomic_write import write_atomically
+from p2pftl.twin import io
+from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.messaging import number_message
+from p2pftl.twin.security.keys import KeyRing
+from p2pftl.twin.transport.mailbox import Mailbox
+from p2pftl.twin.transport.messages import Message
+from p2pftl.twin.twin import Twin
 
 OUTBOX_FOLDER = "outbox"
 MAX_WAITING_UPDATES = 8  # of one sender

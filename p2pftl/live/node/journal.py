@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from p2pftl import events
-from p2pftl.errors import CheckpointError
+from p2pftl.core import events
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.experiments.runner.event_sinks import EventSink, SinkGroup
 from p2pftl.live.node.append_log import AppendLog
-from p2pftl.results import record
-from p2pftl.runner.event_sinks import EventSink, SinkGroup
+from p2pftl.reporting.results import record
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.utils.atomic_write import write_atomically
 
 
 class Journal(SinkGroup):

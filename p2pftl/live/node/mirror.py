@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from p2pftl import events
+from p2pftl.core import events
+from p2pftl.core.metrics import MetricSet
 from p2pftl.live.network.status import Scores, TwinStatus
 from p2pftl.live.node.node import Node
-from p2pftl.metrics import MetricSet
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
 
 OUTAGE = "outage"
 MIRROR_SECONDS = 0.5

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
-from p2pftl.events import Event
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.events import Event
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.live.membership.cards import Card, Members
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.membership.site import Site
@@ -23,7 +24,6 @@ from p2pftl.live.network.status import StatusBoard, Swap, TwinStatus
 from p2pftl.live.node.driver import Driver, Occupant, RunClock, Surroundings
 from p2pftl.live.node.host import OUTBOX_FOLDER
 from p2pftl.live.node.presence import Presence
-from p2pftl.utils.atomic_write import write_atomically
 
 INBOX_FOLDER = "inbox"
 STATUSES_FILE = "statuses.json"

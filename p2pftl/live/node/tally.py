@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from typing import Any
 
-from p2pftl import events
+from p2pftl.core import events
 from p2pftl.live.network.status import Scores, TwinStatus
 
 KEPT_SCORES = 4  # so that a site which misses a status misses no evaluation

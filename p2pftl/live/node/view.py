@@ -10,8 +10,8 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.records import Record
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.simulation.processes import find_process, is_process_alive

@@ -17,8 +17,8 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.scanner.monitor.alarms import Alarm
 
 ALARM_TIMEOUT_S = 30.0

@@ -16,10 +16,10 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.scanner.monitor.alarm_channels import AlarmChannel
 from p2pftl.scanner.monitor.alarms import Alarm, find_alarms
 from p2pftl.scanner.state.log import DeviceLog
-from p2pftl.utils.atomic_write import write_atomically
 
 ALARMS_FILE = "alarms.json"
 TERMINAL = "terminal"

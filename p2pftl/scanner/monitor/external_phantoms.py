@@ -17,10 +17,10 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.files import list_files
-from p2pftl.errors import DataError
 from p2pftl.scanner.monitor.phantom_reading import (
     MeasuredSlice,
     combine_phantom_slices,

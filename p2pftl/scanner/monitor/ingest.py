@@ -18,9 +18,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, DataError
 from p2pftl.data.dicom.dicom_file import read_dicom_header
-from p2pftl.errors import CheckpointError, DataError
 from p2pftl.scanner.monitor.exam_log import record_changed_exams
 from p2pftl.scanner.monitor.ingest_outcomes import (
     FILE_GONE,

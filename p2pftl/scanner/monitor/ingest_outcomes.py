@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, P2pftlError
 from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.files import translate_os_error
-from p2pftl.errors import DataError, P2pftlError
 
 FILE_GONE = "gone"  # the file was deleted before it was read
 NOT_DICOM = "other"  # not DICOM, and its name does not suggest it

@@ -16,8 +16,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.irradiation import SeriesSummary
 from p2pftl.scanner.readers.rdsr import DoseReport

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pftl import codes
+from p2pftl.core import codes
 
 ODD_VALUE = "odd value: "  # prefix of an outcome in the store; the name of the attribute follows
 

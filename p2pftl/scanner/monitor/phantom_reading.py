@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
-from p2pftl.errors import DataError
 from p2pftl.scanner.qa.limits import WATER, QaProtocol
 from p2pftl.scanner.qa.phantom_ranges import ACR, ACR_MODULE_1, CATPHAN, CTP404, UNIFORM_MODULES
 from p2pftl.scanner.qa.protocol import MAX_MAS, PhantomProtocol

@@ -19,7 +19,9 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 from weakref import WeakKeyDictionary
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.dicom_file import (
     EXPLICIT_LITTLE_ENDIAN,
     IMPLICIT_LITTLE_ENDIAN,
@@ -29,8 +31,6 @@ from p2pftl.data.dicom.dicom_file import (
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
 from p2pftl.data.dicom.pixels import can_decode
-from p2pftl.errors import DataError, UsageError
-from p2pftl.utils.optional import require_extra
 
 DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
 MAX_OBJECT_BYTES = 64 * 2**20  # a CT slice has 0.5 to 2 MB, a dose report less

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, UsageError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError, suggest_name
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 from p2pftl.scanner.qa import lifecycle
@@ -16,7 +17,6 @@ from p2pftl.scanner.qa.lifecycle import REBASELINING_SERVICES, LifecycleTransiti
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import load_twin_log
-from p2pftl.utils.atomic_write import write_atomically
 
 QUEUED_SERVICE_SUFFIX = ".service.json"
 

@@ -20,9 +20,9 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.files import translate_os_error
-from p2pftl.errors import DataError, UsageError
 from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, SERIES_QUIET_S, DicomIngest
 from p2pftl.scanner.monitor.ingest_outcomes import FILE_GONE, NOT_DICOM, is_counted_outcome
 from p2pftl.scanner.monitor.left_out import ODD_VALUE, SET_ASIDE, format_left_out

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.scanner.qa.verdicts import QaPolicy, QaStatus
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import DeviceLog

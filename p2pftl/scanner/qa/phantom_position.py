@@ -13,9 +13,9 @@ import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.padding import find_padding
-from p2pftl.errors import DataError
 
 Pixels = npt.NDArray[np.float64]
 Mask = npt.NDArray[np.bool_]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, Mtf, find_kernel
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import ScenarioError
-from p2pftl.synthetic.hardware_condition import RING_AT_50_MM
+from p2pftl.scanner.synthetic.hardware_condition import RING_AT_50_MM
 
 MAX_MAS = 10_000.0
 

@@ -21,14 +21,14 @@ from p2pftl.scanner.qa.phantom_position import (
     make_phantom_error,
 )
 from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
-from p2pftl.synthetic.acquisition import (
+from p2pftl.scanner.synthetic.acquisition import (
     image_noise,
     photons_in_air,
     ray_variance,
     simulate_acquisition,
     water_mu,
 )
-from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 WATER_HU = (-150.0, 150.0)
 EDGE_BIN = 0.1  # sampling step of the circular edge, pixels

@@ -16,7 +16,8 @@ from typing import Any, BinaryIO
 
 from pydicom.datadict import dictionary_VR
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import UNDEFINED_LENGTH, DicomHeader, read_dicom_header
 from p2pftl.data.dicom.elements import Elements, get_tag, parse_decimal
 from p2pftl.data.dicom.file_kinds import require_image
@@ -28,7 +29,6 @@ from p2pftl.data.dicom.kernels import (
     parse_kernel,
     parse_vendor,
 )
-from p2pftl.errors import DataError
 from p2pftl.scanner.readers.header_text import (
     Salt,
     classify_reconstruction,

@@ -9,10 +9,10 @@ from typing import BinaryIO, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.pixels import read_marked_hounsfield
 from p2pftl.data.dicom.slice_file import parse_headers
-from p2pftl.errors import DataError
 from p2pftl.scanner.readers.headers import AcquisitionParameters
 
 MIN_IMAGE_SIDE = 64

@@ -15,10 +15,10 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.elements import Elements, parse_decimal
 from p2pftl.data.dicom.kernels import parse_vendor
-from p2pftl.errors import DataError
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.headers import (
     CTDI_PHANTOMS,

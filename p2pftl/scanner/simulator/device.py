@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.qa import lifecycle, water_phantom
 from p2pftl.scanner.qa import update as qa_update
@@ -53,8 +54,7 @@ from p2pftl.scanner.state.tube import (
     draw_tube_lifetime,
     simulate_exposures,
 )
-from p2pftl.synthetic.hardware_condition import HardwareCondition
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 
 FIRST_PATIENT_S, PATIENT_INTERVAL_S = 8 * 3600.0, 600.0
 

@@ -8,19 +8,19 @@ from dataclasses import dataclass, field, replace
 from operator import ge, gt, le
 from typing import Any, get_args, get_type_hints
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.data.kernel_table import Kernel, find_kernel
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import ScenarioError
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.tube import (
     Tube,
 )
-from p2pftl.synthetic.hardware_condition import RING_AT_50_MM, HardwareCondition, ring_peak
-from p2pftl.world import device_incidents
-from p2pftl.world.device_incidents import DeviceIncident, LastingDeviceIncident
+from p2pftl.scanner.synthetic.hardware_condition import RING_AT_50_MM, HardwareCondition, ring_peak
+from p2pftl.topology import device_incidents
+from p2pftl.topology.device_incidents import DeviceIncident, LastingDeviceIncident
 
 _INCIDENTS = {
     incident.kind: incident

@@ -13,17 +13,17 @@ from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, ScenarioError, UsageError, suggest_name
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import CheckpointError, ScenarioError, UsageError, suggest_name
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import FAULT_KINDS, ScheduledFault
 from p2pftl.scanner.state.log import append_log_entries
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
-from p2pftl.synthetic.dicom_write import DicomStudy, create_ct_slice
-from p2pftl.utils.rng import make_generator
-from p2pftl.utils.terminal_text import format_count
+from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
 
 MAX_PARAMETER = 1e6
 SIGNED_PARAMETERS = frozenset({"rate", "hu"})

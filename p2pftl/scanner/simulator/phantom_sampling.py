@@ -17,9 +17,13 @@ from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.qa.water_phantom import predict_phantom_noise
-from p2pftl.synthetic.acquisition import TYPICAL_GEOMETRY, compute_mean_nps_frequency, compute_mtf50
-from p2pftl.synthetic.artefacts import make_ring_artefact
-from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+from p2pftl.scanner.synthetic.acquisition import (
+    TYPICAL_GEOMETRY,
+    compute_mean_nps_frequency,
+    compute_mtf50,
+)
+from p2pftl.scanner.synthetic.artefacts import make_ring_artefact
+from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 # standard deviation of the mean of a region, relative to the noise
 MEAN_SCATTER = {"soft": 0.020, "standard": 0.020, "lung": 0.012, "bone": 0.012}

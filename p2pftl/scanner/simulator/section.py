@@ -8,12 +8,12 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Interval
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, P2pftlError, ScenarioError
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import DataError, P2pftlError, ScenarioError
-from p2pftl.plugins.registry import get_policy_name
-from p2pftl.plugins.requirements import Conflict
 from p2pftl.scanner.qa import protocol as phantoms
 from p2pftl.scanner.simulator.config import SimulationConfig
 from p2pftl.scanner.simulator.faults import (
@@ -22,9 +22,9 @@ from p2pftl.scanner.simulator.faults import (
     find_rescan_reason,
     validate_faults,
 )
-from p2pftl.world.device_incidents import convert_to_seconds
-from p2pftl.world.incidents import DeviceFault, Incident
-from p2pftl.world.world import World
+from p2pftl.topology.device_incidents import convert_to_seconds
+from p2pftl.topology.incidents import DeviceFault, Incident
+from p2pftl.topology.world import World
 
 DAY_DIGITS = 9  # so that days converted to seconds and back are the same days
 

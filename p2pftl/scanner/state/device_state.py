@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
 from p2pftl.scanner.state.schema import QUALITIES, SOURCES, STATE_SCHEMA, ValueQuality
 from p2pftl.scanner.state.tube import Tube, TubeConstants
 

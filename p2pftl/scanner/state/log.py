@@ -21,8 +21,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
 from p2pftl.scanner.state.device_state import DeviceFact, DeviceState, apply_fact
 
 LOG_FORMAT = 1

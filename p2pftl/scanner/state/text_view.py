@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, UsageError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError, suggest_name
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.exam_doses import Quartiles, read_exam_doses, summarize_protocol_doses
 from p2pftl.scanner.state.log import DeviceLog, DeviceLogEntry, load_device_log

@@ -31,17 +31,17 @@ from pydantic import (
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema, to_jsonable_python
 from typing_extensions import TypedDict  # pydantic refuses that of `typing` before Python 3.12
 
-from p2pftl import codes
-from p2pftl.errors import P2pftlError, suggest_name
-from p2pftl.plugins.policy_files import (
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, suggest_name
+from p2pftl.core.plugins.policy_files import (
     REFERENCE_PATTERN,
     NetworkFile,
     OwnFunction,
     find_policy_file,
     load_policy_class,
 )
-from p2pftl.plugins.registry import FunctionOrName, NestedPolicy, find_policy, list_policies
-from p2pftl.utils.optional import suggest_install
+from p2pftl.core.plugins.registry import FunctionOrName, NestedPolicy, find_policy, list_policies
+from p2pftl.core.utils.optional import suggest_install
 
 PATH_KEYS = frozenset(
     {"path", "manifest", "boxes", "annotations", "folder", "file", "config_file", "scenario"}

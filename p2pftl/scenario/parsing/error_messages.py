@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError, suggest_name
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
 
 _KINDS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from p2pftl import codes
+from p2pftl.core import codes
 
 Scalar = str | int | float | bool | None
 

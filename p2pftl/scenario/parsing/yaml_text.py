@@ -18,10 +18,10 @@ from typing import Any
 
 import yaml
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.scenario.parsing.scalars import Scalar, ScalarError, parse_scalar
-from p2pftl.utils.terminal_text import CONTROL_CHARACTERS
 
 KeyPath = tuple[str | int, ...]
 

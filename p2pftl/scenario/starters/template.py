@@ -11,15 +11,15 @@ from importlib.resources import files
 from pathlib import Path
 from string import Template
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.optional import format_install_command, list_missing_packages
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import is_folder
 from p2pftl.data.recognition import RecognisedData, recognise_data
-from p2pftl.errors import DataError, UsageError
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
-from p2pftl.utils.atomic_write import write_atomically
-from p2pftl.utils.optional import format_install_command, list_missing_packages
-from p2pftl.utils.terminal_text import format_count
 
 PATIENTS_PER_TWIN = 8
 MIN_TWINS, MAX_TWINS = 2, 4

@@ -23,8 +23,7 @@ from typing import Any, TypeVar
 import psutil
 import ray
 
-from p2pftl.params import Vector
-from p2pftl.protocol.security.keys import PrivateKeys
+from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
 from p2pftl.simulation.event_queue import Envelope, StepResult
@@ -44,6 +43,7 @@ from p2pftl.simulation.worker import (
     Worker,
     convert_error,
 )
+from p2pftl.twin.security.keys import PrivateKeys
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 
 CONNECT_TIMEOUT = 2.0
 USE_LOCAL_HINT = "use --executor local"

@@ -12,8 +12,9 @@ from typing import Any
 import psutil
 import ray
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.cpu_count import count_usable_cores
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
     RAY_ENVIRONMENT,
@@ -23,7 +24,6 @@ from p2pftl.simulation.ray.environment import (
 )
 from p2pftl.simulation.ray.placement import Machine
 from p2pftl.simulation.reaper import start_reaper
-from p2pftl.utils.cpu_count import count_usable_cores
 
 DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pftl import codes
-from p2pftl.errors import UsageError
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.simulation.reaper import start_reaper
 
 MAX_TEMPORARY_PATH = 24  # letters, so that Ray's sockets in a folder below it can be opened

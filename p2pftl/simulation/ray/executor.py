@@ -20,10 +20,10 @@ from typing import Any
 import ray
 from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
 
-from p2pftl import codes
-from p2pftl.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
-from p2pftl.params import Vector
-from p2pftl.protocol.security.keys import PrivateKeys
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
@@ -44,8 +44,8 @@ from p2pftl.simulation.worker import (
     ParticipantBuilder,
     split_private_keys,
 )
-from p2pftl.utils.terminal_text import format_count
-from p2pftl.world.topology import CLOUD
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.security.keys import PrivateKeys
 
 ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round

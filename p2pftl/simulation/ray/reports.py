@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pftl.errors import P2pftlError
+from p2pftl.core.errors import P2pftlError
 from p2pftl.simulation.event_queue import StepResult
 
 MessageId = tuple[str, int]

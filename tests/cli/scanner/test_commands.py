@@ -11,7 +11,7 @@ from pydicom import dcmread
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from p2pftl.errors import P2pftlError
+from p2pftl.core.errors import P2pftlError
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.simulator.fleet import parse_incident
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX

@@ -18,13 +18,13 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cache import decode_cache
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
-from p2pftl.errors import DataError, UsageError
 from tests.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 
 

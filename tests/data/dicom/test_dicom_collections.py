@@ -21,11 +21,11 @@ import pytest
 from pydicom import dcmread, uid
 from pydicom.dataset import Dataset
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import begins_like_dicom
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import parse_headers
-from p2pftl.errors import DataError
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 
 PACKAGES = ("pydicom", "data_store", "pynetdicom", "nibabel")  # data_store is pydicom-data

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from pydicom.dataset import Dataset, FileMetaDataset
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import HEADER_CAP, read_elements
-from p2pftl.errors import DataError
 from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, elements, text, write
 
 

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.boxes import BoxCohort, draw_box_frames, find_bounding_slices, project_boxes
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Sample, Shard
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
-from p2pftl.errors import DataError
-from p2pftl.synthetic.anatomy.patient import SyntheticPatient
-from p2pftl.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View
+from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
+from p2pftl.scanner.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View
 from tests.data.ct_file import SECRET, elements, encode
 
 SMALL = SyntheticBoxes(patients=4, slices=2, size=64)

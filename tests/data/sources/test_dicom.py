@@ -15,6 +15,8 @@ import pytest
 from PIL import Image
 from pydicom.uid import JPEG2000Lossless, RLELossless
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
 from p2pftl.data.dicom.pixels import read_hounsfield, read_stream_size
 from p2pftl.data.dicom.slice_file import open_slices
@@ -23,8 +25,6 @@ from p2pftl.data.dicom.voc_files import find_boxed_slices
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import Reason
 from p2pftl.data.sources.dicom import Dicom
-from p2pftl.errors import DataError
-from p2pftl.utils.rng import make_generator
 from tests.data.ct_file import (  # fmt: skip
     BIG_ENDIAN,
     DEFLATED,

@@ -9,6 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort, Sample
 from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import (
@@ -20,9 +22,7 @@ from p2pftl.data.sources.domains import (
 )
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.split import Iid
-from p2pftl.errors import DataError
-from p2pftl.synthetic.sources.thorax import SyntheticCT
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 
 TWINS = ("ct-01", "ct-02")
 

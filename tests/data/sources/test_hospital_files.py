@@ -14,13 +14,13 @@ import pytest
 from pydicom import dcmread, uid
 from pydicom.dataset import Dataset
 
+from p2pftl.core.errors import ScenarioError
 from p2pftl.data.cohort import Catalogue
 from p2pftl.data.dicom.pixels import read_stream_size
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
-from p2pftl.errors import ScenarioError
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from tests.data.ct_file import SECRET

@@ -14,16 +14,16 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import UsageError
+from p2pftl.core.events import RunPlanned
 from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.errors import UsageError
-from p2pftl.events import RunPlanned
-from p2pftl.runner.checkpoints import check_same_data
-from p2pftl.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.checkpoints import check_same_data
+from p2pftl.experiments.runner.run_pass import create_planned_event
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.data.ct_file import SECRET

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import Images
-from p2pftl.errors import DataError
-from p2pftl.utils.rng import make_generator
 from tests.data.wording import has_parts, list_counts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from pydicom import dcmread
 
+from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
-from p2pftl.errors import DataError, ScenarioError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.data.ct_volume import SECRET, write_nifti, write_rtstruct, write_series

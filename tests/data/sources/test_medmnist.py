@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.core.utils.optional import list_missing_packages
 from p2pftl.data.sources.medmnist import MedMnist
-from p2pftl.errors import DataError, ScenarioError
-from p2pftl.utils.optional import list_missing_packages
 from tests.data.sources.test_npz import REAL, catch_archive_error
 
 pytestmark = pytest.mark.skipif(

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.sources.npz import Npz
-from p2pftl.errors import DataError
-from p2pftl.utils.rng import make_generator
 
 REAL = (
     Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
-from p2pftl.errors import DataError
 from tests.data.hospital import draw_slice, make_enhanced, make_slice, save
 from tests.data.sources.test_boxes import VOC
 from tests.data.sources.test_images import folder

@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.shards import split_into_shards
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import BySite
 from p2pftl.data.volumes import grid
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.errors import DataError
 from tests.data.ct_volume import (
     PIXEL_MM,
     SECRET,

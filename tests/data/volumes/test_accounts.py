@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 from pydicom import dcmread
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes import case_reader
 from p2pftl.data.volumes.accounts import Fate
-from p2pftl.errors import DataError
-from p2pftl.tasks.segmentation.metrics import compute_segmentation_metrics
+from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 from tests.data.volumes.drawn_case import (
     Contour,
     Layout,

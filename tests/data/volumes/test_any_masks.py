@@ -17,7 +17,7 @@ from p2pftl.data.volumes.accounts import LOSSES, Fate
 from p2pftl.data.volumes.case_reader import CaseDecoder, find_case_files
 from p2pftl.data.volumes.cases import list_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from p2pftl.tasks.segmentation.metrics import compute_segmentation_metrics
+from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 from tests.data.volumes import drawn_case
 from tests.data.volumes.drawn_case import Layout
 

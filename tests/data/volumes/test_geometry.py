@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.grid import choose_grid, resample_image, resample_labels, restore_labels
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
-from p2pftl.errors import DataError
 from tests.data.volumes.scans import (
     BALL_HU,
     BALL_ML,

@@ -9,8 +9,8 @@ import nibabel
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.errors import DataError
 from tests.data.ct_volume import PIXEL_MM, SECRET, SLICE_MM, make_volume, write_nifti
 
 HU, MASK = make_volume()

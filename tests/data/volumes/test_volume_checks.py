@@ -9,9 +9,9 @@ import nibabel
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.volumes.volume_reader import read_volume
-from p2pftl.errors import DataError
 from tests.data.ct_volume import write_nifti
 from tests.data.volumes.scans import BALL_HU, BALL_ML, find_volume, scan_nifti
 

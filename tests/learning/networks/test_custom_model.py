@@ -12,14 +12,14 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
-from p2pftl.tasks.model_info import check_embeddings
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, score_model
 from tests.learning.unfreezing import HeadThenBody

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.learning.networks.deep_supervision import (
     SeveralOutputs,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import iterate_tensors
 from tests.learning.classifiers import flatten_module

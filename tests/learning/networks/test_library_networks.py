@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.structure import iterate_tensors

@@ -14,9 +14,9 @@ import torchvision
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from p2pftl import codes
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.data.cohort import Cohort
-from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule

@@ -9,15 +9,15 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec, Recipe
 from p2pftl.learning.networks.build import build_model, describe_normalisation
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.tasks.interfaces import DataShape
+from p2pftl.learning.tasks.multilabel.policy import Multilabel
+from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Full, Head, Transfer
-from p2pftl.tasks.interfaces import DataShape
-from p2pftl.tasks.multilabel.policy import Multilabel
-from p2pftl.tasks.regression.policy import Regression
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
 

@@ -9,18 +9,18 @@ import numpy as np
 import pytest
 import torch
 
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import gather_ranges
 from p2pftl.data.cohort import Cohort
-from p2pftl.errors import ScenarioError
 from p2pftl.learning.config import ModelSpec, Recipe
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, UnitGradients
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
+from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import FedProx, Full, Head, Transfer
-from p2pftl.params import gather_ranges
-from p2pftl.tasks.classification.policy import Classification
-from p2pftl.tasks.network_objective import NetworkObjective
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, make_objective, uncached
 from tests.learning.unfreezing import FrozenStatistics

@@ -17,7 +17,7 @@ from typing import Any
 import psutil
 import pytest
 
-from p2pftl.errors import UsageError
+from p2pftl.core.errors import UsageError
 from p2pftl.scanner.monitor import alarm_dispatch
 from p2pftl.scanner.monitor.alarm_channels import AlarmChannel, create_alarm_channels
 from p2pftl.scanner.monitor.alarm_dispatch import ALARMS_FILE, AlarmDispatcher

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.errors import CheckpointError, UsageError
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.monitor import ingest
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 from p2pftl.scanner.state.log import append_log_entries, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
-from p2pftl.utils.rng import make_generator
 from tests.data.ct_file import SECRET, text
 from tests.scanner.ct_headers import (  # fmt: skip
     CTDI,

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 from pydicom import dcmread
 
-from p2pftl.errors import CheckpointError, UsageError
-from p2pftl.results.scanners.record import ScannerRecord
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.phantoms import judge_pending_phantoms
@@ -28,9 +29,8 @@ from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import DeviceLog, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, format_device_history
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
-from p2pftl.synthetic.dicom_write import DicomStudy, create_ct_slice
-from p2pftl.synthetic.hardware_condition import HardwareCondition
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
+from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 from tests.data.ct_file import SECRET, text
 from tests.data.hospital import make_enhanced, save
 from tests.data.wording import has_parts

@@ -13,8 +13,8 @@ from typing import Any
 import pydicom
 import pytest
 
-from p2pftl.errors import DataError, UsageError
-from p2pftl.pacs.intake.service import check_writable
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.live.pacs.intake.service import check_writable
 from p2pftl.scanner.monitor import receive
 from p2pftl.scanner.monitor.receive import VERIFICATION, Association, DicomReceiver, Refusal
 from tests.data.ct_file import PIXELS, SECRET, encode, text, uid

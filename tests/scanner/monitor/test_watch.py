@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.errors import DataError, UsageError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.watch import (
     FolderWatcher,

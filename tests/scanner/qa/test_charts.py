@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from scipy import special
 
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.qa import verdicts as qa
 from p2pftl.scanner.qa.charts import ChartPolicy, ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.protocol import PhantomReading
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy, judge_phantom
-from p2pftl.utils.rng import make_generator
 
 POLICY = ChartPolicy()
 BASE = PhantomBaseline(0.0, 5.7, 20)

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from p2pftl.errors import UsageError
+from p2pftl.core.errors import UsageError
 from p2pftl.scanner.qa import update as qa_update
 from p2pftl.scanner.qa.health import (
     build_shared_status,

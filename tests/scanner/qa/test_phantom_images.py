@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pftl.errors import DataError
+from p2pftl.core.errors import DataError
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.monitor.phantom_reading import OTHER, UNIFORM, analyse_phantom_image
 from p2pftl.scanner.qa.phantom_ranges import ACR_MODULE_1, CTP404

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.scanner.qa import lifecycle
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.lifecycle import LifecycleTransition

@@ -8,7 +8,8 @@ import pytest
 import torch
 from scipy import ndimage
 
-from p2pftl.errors import DataError
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.qa.charts import ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
 from p2pftl.scanner.qa.verdicts import QaPolicy, judge_phantom
@@ -20,9 +21,8 @@ from p2pftl.scanner.qa.water_phantom import (
     scan_water_phantom,
 )
 from p2pftl.scanner.simulator.phantom_sampling import sample_phantom_reading
-from p2pftl.synthetic.acquisition import compute_mean_nps_frequency, compute_mtf50
-from p2pftl.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic.acquisition import compute_mean_nps_frequency, compute_mtf50
+from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 DAILY = PhantomProtocol(size=256)  # the reference protocol
 FINE = PhantomProtocol()  # the daily phantom: what frequencies and rings need

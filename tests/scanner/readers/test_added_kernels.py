@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from pydicom import dcmread
 
+from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
-from p2pftl.errors import DataError
 from p2pftl.scanner.state.text_view import load_twin_log
 from tests.cli.scanner.test_commands import run_twin_command
 from tests.data.hospital import draw_slice, make_slice, save

@@ -5,9 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import DataError
 from p2pftl.scanner.readers.header_text import Salt, clean_model_name, clean_software_version
 from p2pftl.scanner.readers.headers import (
     NUMERIC_ATTRIBUTES,
@@ -15,8 +16,7 @@ from p2pftl.scanner.readers.headers import (
     parse_dicom_datetime,
     read_frames,
 )
-from p2pftl.synthetic.dicom_write import VENDOR_PROFILES, DicomStudy, write_slice
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic.dicom_write import VENDOR_PROFILES, DicomStudy, write_slice
 from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, SECRET, encode, text
 from tests.data.wording import has_parts
 from tests.scanner.ct_headers import (

@@ -5,12 +5,12 @@ from pathlib import Path
 import pydicom
 import pytest
 
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.dicom.dicom_file import open_dicom_file, read_dicom_header
-from p2pftl.errors import DataError
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.headers import NO_SITE_RULE
 from p2pftl.scanner.readers.rdsr import DoseReport, parse_dose_report
-from p2pftl.utils.rng import make_generator
 from tests.data.ct_file import SECRET, encode, text, uid
 from tests.data.wording import has_parts
 from tests.scanner.ct_headers import (

@@ -6,8 +6,9 @@ import time
 import numpy as np
 import pytest
 
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.scanner import Scanner
-from p2pftl.errors import ScenarioError
 from p2pftl.scanner.qa import lifecycle
 from p2pftl.scanner.qa.lifecycle import compute_device_quality, is_quarantined
 from p2pftl.scanner.qa.protocol import PhantomProtocol
@@ -21,8 +22,7 @@ from p2pftl.scanner.simulator.faults import (
 )
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY, TubeConstants
-from p2pftl.synthetic.acquisition import simulate_acquisition
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 
 CALM = SimulationConfig(workload=PatientWorkload(exams=2), ageing=Ageing(day_hu=0.2))
 

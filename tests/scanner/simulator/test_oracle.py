@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.scanner import Scanner
-from p2pftl.synthetic import acquisition
-from p2pftl.synthetic.acquisition import Geometry, generate_noise, noise_sigma
-from p2pftl.synthetic.hardware_condition import ring_peak
-from p2pftl.utils.rng import make_generator
+from p2pftl.scanner.synthetic import acquisition
+from p2pftl.scanner.synthetic.acquisition import Geometry, generate_noise, noise_sigma
+from p2pftl.scanner.synthetic.hardware_condition import ring_peak
 from tests.scanner import projection
 
 GEOMETRY = Geometry(views=500)

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from p2pftl.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError
 from p2pftl.scanner.state.device_state import replay_facts
 from p2pftl.scanner.state.log import (
     GENESIS_HASH,

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from p2pftl.errors import CheckpointError, UsageError
+from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.state import text_view

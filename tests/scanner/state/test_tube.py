@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.qa.dosimeter import compute_noise_residual, estimate_tube_output
 from p2pftl.scanner.qa.health import summarize_health
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -21,7 +22,6 @@ from p2pftl.scanner.state.tube import (
     draw_tube_lifetime,
     simulate_exposures,
 )
-from p2pftl.utils.rng import make_generator
 
 WEAR = TubeConstants()
 

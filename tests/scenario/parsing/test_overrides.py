@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.errors import P2pftlError, ScenarioError
+from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.scenario.load import load_scenario, load_with_variants
 from tests.scenario.conftest import Refusal, Write
 

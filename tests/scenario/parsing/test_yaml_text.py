@@ -12,7 +12,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pftl.errors import ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.serialize import dump_yaml
 

@@ -12,7 +12,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from p2pftl.errors import DataError, UsageError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.scenario.load import load_scenario, load_with_variants
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.starters.template import write_starter

@@ -19,14 +19,14 @@ pytest.importorskip("ray")
 import ray
 from ray.cluster_utils import Cluster
 
-from p2pftl import events
-from p2pftl.errors import DataError
-from p2pftl.events import Event
+from p2pftl.core import events
+from p2pftl.core.errors import DataError
+from p2pftl.core.events import Event
+from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.ray.executor import RayExecutor
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.world.topologies import Ring
+from p2pftl.topology.topologies import Ring
 from tests.private_data import write_private_scenario
 from tests.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
 from tests.toys import Toy, conduct, play, toy
@@ -146,7 +146,7 @@ def test_a_run_by_address_ends_with_the_digest_of_a_local_one(
 WIRETAP = """
 import os
 
-from p2pftl.protocol.security.encryption import ENCRYPTED_MAGIC, MessageCipher
+from p2pftl.twin.security.encryption import ENCRYPTED_MAGIC, MessageCipher
 
 open_message = MessageCipher.open
 

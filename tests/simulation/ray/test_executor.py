@@ -21,23 +21,23 @@ import pytest
 
 pytest.importorskip("ray")
 
-from p2pftl import events
-from p2pftl.errors import CheckpointError, P2pftlError, UsageError
-from p2pftl.events import Event
+from p2pftl.core import events
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.events import Event
+from p2pftl.core.params import Vector
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
-from p2pftl.params import Vector
-from p2pftl.protocol.settings import ProtocolSettings
+from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.ray import watchdog
 from p2pftl.simulation.ray.executor import RayExecutor
-from p2pftl.strategies.pace import Asynchronous, Synchronous
-from p2pftl.world.incidents import Crash
-from p2pftl.world.links import Link
-from p2pftl.world.topologies import Ring
-from p2pftl.world.world import World
+from p2pftl.topology.incidents import Crash
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Ring
+from p2pftl.topology.world import World
+from p2pftl.twin.settings import ProtocolSettings
 from tests.runs import keep_fast
 from tests.toys import Large, Leaky, Mortal, Pull, Toy, conduct, make_outcome, play, storm, toy
 

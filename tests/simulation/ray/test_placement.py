@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pftl.errors import UsageError
+from p2pftl.core.errors import UsageError
 from p2pftl.simulation.ray.placement import (
     Machine,
     compute_gpu_share,

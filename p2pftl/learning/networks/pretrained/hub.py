@@ -17,11 +17,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.optional import require_extra
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.model_file import hash_tensors
-from p2pftl.utils.optional import require_extra
 
 CONFIG, PREPROCESSOR, WEIGHTS = "config.json", "preprocessor_config.json", "model.safetensors"
 LOCAL_OWNER = "local"

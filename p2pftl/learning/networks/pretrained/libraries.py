@@ -16,11 +16,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.utils.optional import require_extra
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.weights import check_weights, shorten_names
-from p2pftl.utils.optional import require_extra
 
 Weights = Mapping[str, Tensor] | None
 

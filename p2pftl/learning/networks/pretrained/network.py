@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate, layer_norm
 
-from p2pftl import codes
-from p2pftl.errors import ScenarioError
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.backbones import HEAD_STD
 from p2pftl.learning.networks.inputs import Normalise

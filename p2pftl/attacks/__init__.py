@@ -1,4 +1,0 @@
-"""Scripted Byzantine attacks: model poisoning, data poisoning and protocol attacks.
-
-May import `strategies` and the packages below it.
-"""

@@ -1,0 +1,4 @@
+"""Events, errors, metrics, parameter vectors, plugins and utilities.
+
+May import no other package.
+"""

@@ -1,0 +1,69 @@
+"""User-facing errors, each with a code, a location and a suggested fix."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+
+
+class P2pftlError(Exception):
+    """Base class of all errors that a user sees; printed as one line, with exit code 2.
+
+    Never put a raw DICOM value, patient text or another exception's message into an argument.
+
+    Args:
+        code: a constant of `p2pftl.core.codes`
+        where: place of the error, such as "quickstart.yaml:12:3", or ""
+        fix: how to fix it, or ""
+    """
+
+    def __init__(self, code: str, problem: str, *, where: str = "", fix: str = "") -> None:
+        super().__init__(code, problem)
+        self.code = code
+        self.problem = problem
+        self.where = where
+        self.fix = fix
+
+    def __str__(self) -> str:
+        place = f"{self.where}: " if self.where else ""
+        return f"{self.code} {place}{self.problem}" + (f"; {self.fix}" if self.fix else "")
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _rebuild_error, (type(self), self.code, self.problem, self.where, self.fix)
+
+
+def _rebuild_error(
+    kind: type[P2pftlError], code: str, problem: str, where: str, fix: str
+) -> P2pftlError:
+    return kind(code, problem, where=where, fix=fix)
+
+
+class ScenarioError(P2pftlError):
+    """The scenario cannot be run as written (E1xx)."""
+
+
+class TopologyError(P2pftlError):
+    """The topology does not fit the scenario (E2xx)."""
+
+
+class DataError(P2pftlError):
+    """A study, image or manifest cannot be used (E3xx)."""
+
+
+class MessageError(P2pftlError):
+    """A message is refused (E4xx); counted per sender, never fatal."""
+
+
+class CheckpointError(P2pftlError):
+    """A saved state is damaged or does not fit (E5xx)."""
+
+
+class UsageError(P2pftlError):
+    """The command cannot be carried out here (E6xx)."""
+
+
+def suggest_name(found: str, allowed: Iterable[str]) -> str:
+    """Return a hint for the unknown name `found`: "did you mean rounds?" or "allowed: a, b, c"."""
+    options = sorted(set(allowed))
+    matches = difflib.get_close_matches(found, options, n=1, cutoff=0.6)
+    return f"did you mean {matches[0]}?" if matches else "allowed: " + ", ".join(options)

@@ -1,0 +1,92 @@
+"""Event types that record everything that happens in a run.
+
+Everything a user sees (live view, report, metrics) is computed from this stream. Events
+hold no wall-clock time, so the digest of the stream identifies the run.
+
+May import: no other package of p2pftl.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from typing import Any
+
+import msgpack
+
+from p2pftl.core.events.base import Event as Event
+from p2pftl.core.events.base import SinkPolicy as SinkPolicy
+from p2pftl.core.events.exchange import CloudMerged as CloudMerged
+from p2pftl.core.events.exchange import CloudMissed as CloudMissed
+from p2pftl.core.events.exchange import Merged as Merged
+from p2pftl.core.events.exchange import MessageReceived as MessageReceived
+from p2pftl.core.events.exchange import MessageRefused as MessageRefused
+from p2pftl.core.events.exchange import MessageSent as MessageSent
+from p2pftl.core.events.exchange import OfferWithheld as OfferWithheld
+from p2pftl.core.events.exchange import RecordsMerged as RecordsMerged
+from p2pftl.core.events.exchange import SecureSumAborted as SecureSumAborted
+from p2pftl.core.events.exchange import SecureSumCompleted as SecureSumCompleted
+from p2pftl.core.events.exchange import UpdateRefused as UpdateRefused
+from p2pftl.core.events.learning import OwnPredictionsRecorded as OwnPredictionsRecorded
+from p2pftl.core.events.learning import OwnPriorCompared as OwnPriorCompared
+from p2pftl.core.events.learning import PredictionsRecorded as PredictionsRecorded
+from p2pftl.core.events.learning import PrivacySpent as PrivacySpent
+from p2pftl.core.events.learning import RoundDone as RoundDone
+from p2pftl.core.events.learning import Scored as Scored
+from p2pftl.core.events.learning import TrainingFinished as TrainingFinished
+from p2pftl.core.events.learning import TrainingRejected as TrainingRejected
+from p2pftl.core.events.learning import TrainingStarted as TrainingStarted
+from p2pftl.core.events.learning import TwinDone as TwinDone
+from p2pftl.core.events.learning import TwinReady as TwinReady
+from p2pftl.core.events.learning import fits_prediction_limit as fits_prediction_limit
+from p2pftl.core.events.run import Crashed as Crashed
+from p2pftl.core.events.run import IncidentBegan as IncidentBegan
+from p2pftl.core.events.run import IncidentEnded as IncidentEnded
+from p2pftl.core.events.run import Notice as Notice
+from p2pftl.core.events.run import Revived as Revived
+from p2pftl.core.events.run import RunFinished as RunFinished
+from p2pftl.core.events.run import RunPlanned as RunPlanned
+from p2pftl.core.events.run import StoppedEarly as StoppedEarly
+from p2pftl.core.events.run import TwinLost as TwinLost
+from p2pftl.core.events.run import TwinReported as TwinReported
+from p2pftl.core.events.scanner import DeviceChanged as DeviceChanged
+from p2pftl.core.events.scanner import DeviceLogged as DeviceLogged
+from p2pftl.core.events.scanner import StudiesArrived as StudiesArrived
+from p2pftl.core.events.scanner import StudiesWithdrawn as StudiesWithdrawn
+from p2pftl.core.events.scanner import UpdateWithheld as UpdateWithheld
+
+EVENT_TYPES: dict[str, type[Event]] = {kind.__name__: kind for kind in Event.__subclasses__()}
+
+
+_FIELDS = {kind: sorted(item.name for item in fields(kind)) for kind in EVENT_TYPES.values()}
+_DIGEST_FIELDS = {
+    kind: sorted(item.name for item in fields(kind) if item.metadata.get("digest", True))
+    for kind in EVENT_TYPES.values()
+}
+
+
+def pack_event(event: Event) -> bytes:
+    """Return the canonical bytes of `event`: msgpack of [kind, {field: value}], keys sorted."""
+    return _pack_fields(event, _FIELDS[type(event)])
+
+
+def select_digest_bytes(event: Event, packed: bytes) -> bytes:
+    """Return what the run's digest covers of `event`, whose canonical bytes are `packed`."""
+    names = _DIGEST_FIELDS[type(event)]
+    return packed if names == _FIELDS[type(event)] else _pack_fields(event, names)
+
+
+def _pack_fields(event: Event, names: Sequence[str]) -> bytes:
+    content = {name: _sort_keys(getattr(event, name)) for name in names}
+    packed: bytes = msgpack.packb([type(event).__name__, content], use_bin_type=True)
+    return packed
+
+
+def _sort_keys(value: Any) -> Any:
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, Mapping):
+        return {key: _sort_keys(value[key]) for key in sorted(value)}
+    if isinstance(value, list | tuple):
+        return [_sort_keys(item) for item in value]
+    return value

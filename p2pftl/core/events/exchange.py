@@ -1,0 +1,167 @@
+"""Events of messages and merges."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from p2pftl.core.events.base import Event
+
+
+@dataclass(frozen=True, kw_only=True)
+class MessageSent(Event):
+    """A message was sent.
+
+    Attributes:
+        round: round of the sender
+        bytes: size with header, counted once at the sender even if the message is lost
+        arrives: virtual time of arrival; None if the message is lost
+        lost: why it is lost, or ""
+    """
+
+    to: str
+    round: int
+    bytes: int
+    arrives: float | None
+    lost: str = ""
+    copies: int = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class MessageReceived(Event):
+    """A message was accepted and waits to be merged.
+
+    Attributes:
+        round: round of the sender
+        staleness: its age on arrival, virtual seconds
+    """
+
+    sender: str
+    round: int
+    bytes: int
+    staleness: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class MessageRefused(Event):
+    """A message was refused.
+
+    Attributes:
+        sender: who really sent it over the link, whatever its header says
+        round: round of the receiver
+        code: error code E4xx (docs/reference/errors.md)
+        reason: short text, such as "duplicate" or "late"
+    """
+
+    sender: str
+    round: int
+    code: str
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class UpdateRefused(Event):
+    """The update filter rejected a model that arrived in a valid message.
+
+    Attributes:
+        round: round of the sender
+    """
+
+    sender: str
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Merged(Event):
+    """A twin merged the updates it received into its own model.
+
+    Attributes:
+        weights: sender -> weight of its update
+        staleness: mean age of the updates, virtual seconds
+        missing: partners whose update did not arrive in time
+    """
+
+    round: int
+    weights: Mapping[str, float]
+    staleness: float
+    missing: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordsMerged(Event):
+    """A twin computed its head from the records of class statistics that it holds.
+
+    Attributes:
+        head: hash of the result; equal hashes are equal heads
+        temperature: by which calibration divides the logits
+        missing: members of which it has no record
+        silent: twins whose record is empty
+        excluded: twins whose record is refused, with the reason
+        suspects: twins without which the others predict each other much better
+        dropped: whether the suspects are left out
+    """
+
+    round: int
+    head: str
+    temperature: float
+    used: int
+    missing: tuple[str, ...]
+    silent: tuple[str, ...]
+    excluded: Mapping[str, str]
+    suspects: tuple[str, ...]
+    dropped: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecureSumCompleted(Event):
+    """Secure aggregation gave a twin the weighted sum of the models of `members` neighbours."""
+
+    round: int
+    members: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecureSumAborted(Event):
+    """Secure aggregation was aborted; the twin keeps its own model.
+
+    Attributes:
+        reason: "too few neighbours", "unequal weights", "a member fell silent" or "pads did not
+            cancel"
+        silent: neighbours that did not answer its last request
+    """
+
+    round: int
+    reason: str
+    silent: tuple[str, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class OfferWithheld(Event):
+    """A twin stays out of its neighbours' secure aggregation in this round."""
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class CloudMerged(Event):
+    """The cloud merged uploads and answered.
+
+    Attributes:
+        samples: training samples behind the uploads
+        groups: twins that share a model; empty if there is one model for all
+    """
+
+    round: int
+    twins: tuple[str, ...]
+    samples: int
+    groups: tuple[tuple[str, ...], ...] = ()
+    figures: Mapping[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CloudMissed(Event):
+    """A twin continued without the cloud's answer."""
+
+    round: int

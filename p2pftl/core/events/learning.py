@@ -1,0 +1,167 @@
+"""Events of a twin's training and evaluation."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pftl.core.events.base import Event
+
+MAX_PREDICTION_BYTES = 1 << 24  # bytes of all `PredictionsRecorded` events of a run
+
+
+@dataclass(frozen=True, kw_only=True)
+class TwinReady(Event):
+    """A twin has read its studies.
+
+    Attributes:
+        incarnation: 1, and one more for each revival of the twin
+        patients: patients with training samples
+        labels: samples of each class
+        scanner: public configuration of the scanner (vendor, kernel, dose...)
+    """
+
+    incarnation: int
+    train: int
+    validation: int
+    test: int
+    patients: int
+    labels: tuple[int, ...]
+    scanner: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingStarted(Event):
+    """Local training started; it ends at virtual time `until`, which is `t` in live mode."""
+
+    round: int
+    until: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingFinished(Event):
+    """Local training ended.
+
+    Attributes:
+        samples: samples seen, repeats counted
+        trained: fraction of the parameters that was trained
+    """
+
+    round: int
+    loss: float
+    samples: int
+    steps: int
+    trained: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingRejected(Event):
+    """Local training gave non-finite parameters; the twin keeps its previous ones."""
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class PrivacySpent(Event):
+    """Local training with DP-SGD ended, or was skipped.
+
+    Attributes:
+        steps: noisy steps of the twin so far, with those that a crash may have taken
+        epsilon: what they spend
+        exhausted: whether training was skipped, because the budget is too small for it
+    """
+
+    round: int
+    steps: int
+    epsilon: float
+    exhausted: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scored(Event):
+    """A twin's model was scored.
+
+    Attributes:
+        split: "validation" or "test"
+        metrics: the metrics that the plan declares, None if undefined, and what a task adds, such
+            as the confusion matrix (rows are true classes, columns predicted ones)
+    """
+
+    round: int
+    split: str
+    metrics: Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PredictionsRecorded(Event):
+    """Predictions of a twin's final model for each common test image, in order.
+
+    They allow patients to be resampled. The plan's facts hold the patient and the class of each
+    image, as numbers. Runs that are too large have no such events (`fits_prediction_limit`).
+
+    Attributes:
+        classes: predicted class, one byte per image
+        probabilities: probability of every class in units of 1/255, one byte each
+    """
+
+    round: int
+    classes: bytes
+    probabilities: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnPredictionsRecorded(Event):
+    """Predictions of a twin's final model for the test images of its own site, in order.
+
+    Only where they can differ from those in `PredictionsRecorded`: with `training.own_prior`.
+
+    Attributes:
+        classes: predicted class, one byte per image
+    """
+
+    round: int
+    classes: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnPriorCompared(Event):
+    """Scores on the test images of a twin's own site, without and with `training.own_prior`.
+
+    Attributes:
+        confusions: the two confusion matrices; rows are true classes
+        losses: the two mean cross-entropies, None if one is not finite
+        frequent: the most frequent class among the twin's training images
+    """
+
+    round: int
+    confusions: Sequence[Sequence[Sequence[int]]]
+    losses: Sequence[float | None]
+    frequent: int
+
+
+def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:
+    """Return whether all `twins` may record such predictions: up to MAX_PREDICTION_BYTES in all."""
+    return twins * sum(map(len, predictions.values())) <= MAX_PREDICTION_BYTES
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundDone(Event):
+    """A twin finished a round, having sent `bytes_sent` bytes and accepted `heard` messages."""
+
+    round: int
+    bytes_sent: int
+    heard: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class TwinDone(Event):
+    """A twin finished its rounds.
+
+    Attributes:
+        model: hash of its final parameters
+    """
+
+    rounds: int
+    model: str

@@ -1,0 +1,130 @@
+"""Events of the run as a whole, of its incidents and of its processes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from p2pftl.core.events.base import Event
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunPlanned(Event):
+    """The plan of the whole run, before anything is trained.
+
+    Attributes:
+        synthetic: whether no patient data is used
+        facts: `Plan.facts()`, see scenario/plan.py
+        metrics: what is measured, as `MetricSet.to_list` gives it; the digest does not cover it,
+            because how a metric is shown is no result
+        goal: what is learned, such as "to find nodule"; the digest does not cover it either
+        data_notes: what the reader left out, changed or guessed; nor does it cover their wording
+        data_checksum: `Catalogue.checksum`, for resuming; nor is it covered
+    """
+
+    name: str
+    seed: int
+    rounds: int
+    classes: tuple[str, ...]
+    synthetic: bool
+    facts: Mapping[str, Any] = field(default_factory=dict)
+    metrics: tuple[Mapping[str, Any], ...] = field(default=(), metadata={"digest": False})
+    goal: str = field(default="", metadata={"digest": False})
+    data_notes: tuple[str, ...] = field(default=(), metadata={"digest": False})
+    data_checksum: str = field(default="", metadata={"digest": False})
+
+
+@dataclass(frozen=True, kw_only=True)
+class IncidentBegan(Event):
+    """A scripted incident began, or an outage in live mode; `text` describes it in one sentence."""
+
+    kind: str
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class IncidentEnded(Event):
+    """A scripted incident ended; `text` describes it in one sentence."""
+
+    kind: str
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Crashed(Event):
+    """A participant's process died."""
+
+    incarnation: int
+    scripted: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Revived(Event):
+    """A twin was restored from its last saved state, with a higher incarnation."""
+
+    incarnation: int
+    round: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class TwinLost(Event):
+    """A twin could not be restored after a crash."""
+
+    incarnation: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class TwinReported(Event):
+    """In live mode, the status of a twin or the cloud changed.
+
+    Attributes:
+        site: member that runs it; "" if its seat is vacant
+        state: such as "starting", "training" or "alone"
+        test: test samples; 0 unless its site shares scores
+        partners: whose updates it merged last
+    """
+
+    site: str
+    state: str
+    round: int = 0
+    train: int = 0
+    test: int = 0
+    bytes_sent: int = 0
+    partners: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Notice(Event):
+    """One line for the operator of a live node; `tone` is "good", "info", "warn" or "bad"."""
+
+    text: str
+    tone: Literal["good", "info", "warn", "bad"] = "warn"
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoppedEarly(Event):
+    """The run will end before its planned number of rounds, because a metric does not improve.
+
+    Attributes:
+        metric: key of the metric, on the validation data of the twins
+        best: its best mean over the twins
+        evaluations: number of evaluations since then
+    """
+
+    rounds: int
+    metric: str
+    best: float
+    evaluations: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunFinished(Event):
+    """The run is over.
+
+    Attributes:
+        status: "done", "degraded", "interrupted" or "failed"
+    """
+
+    status: str

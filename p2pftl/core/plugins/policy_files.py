@@ -1,0 +1,335 @@
+"""Policies in a Python file beside the scenario: `use: "my_file:MyClass"`.
+
+The module is made from the content of the file, and its name contains the SHA-256. So a process on
+a machine without the file can import the same content under the same name and unpickle its objects.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import re
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from importlib import import_module
+from importlib.abc import SourceLoader
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_loader
+from pathlib import Path
+from types import ModuleType
+from typing import Any, cast
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.utils.optional import suggest_install
+
+CODE_FOLDER = "code"
+"""Folder beside a resolved scenario with copies of the policy files that it names."""
+REFERENCE_PATTERN = r"([\w-]+)(?:\.py)?:([A-Za-z_]\w*)(?:@sha256:([0-9a-f]{64}))?"
+"""FILE:CLASS, or FILE:CLASS@sha256:HASH to require a certain content of the file."""
+MAX_ERROR_LENGTH = 200  # characters of an exception's text that are shown
+_import_lock = threading.RLock()
+_provided_files: ContextVar[tuple[PolicyFile, ...]] = ContextVar("provided_files", default=())
+
+
+@dataclass(frozen=True)
+class PolicyFile(SourceLoader):
+    """Python file that a scenario names, and the loader of its module.
+
+    Unpickling it also imports the module, so that objects of its classes can be unpickled next.
+    """
+
+    path: str
+    source: bytes
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _import_shipped_file, (self.path, self.source)
+
+    @property
+    def stem(self) -> str:
+        return Path(self.path).stem
+
+    @property
+    def sha256(self) -> str:
+        return hashlib.sha256(self.source).hexdigest()
+
+    def get_filename(self, fullname: str) -> str:
+        return self.path
+
+    def get_data(self, path: str) -> bytes:
+        return self.source
+
+    @property
+    def module_name(self) -> str:
+        return f"{self.stem}_{self.sha256[:16]}"
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Find the module of this file, as an entry of `sys.meta_path`."""
+        return spec_from_loader(name, self) if name == self.module_name else None
+
+    def import_module(self) -> ModuleType:
+        """Return the module; its code runs once per process, and its exceptions are passed on."""
+        with _import_lock:
+            sys.meta_path.append(self)  # last, so that no import in another thread skips a finder
+            try:
+                return import_module(self.module_name)
+            finally:
+                sys.meta_path.remove(self)
+
+
+class NetworkFile(PolicyFile):
+    """Python file with a network, which is imported only where torch is.
+
+    Unpickling it does not import the module.
+    """
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return NetworkFile, (self.path, self.source)
+
+
+@dataclass(frozen=True)
+class OwnFunction:
+    """Function in a Python file beside the scenario, imported only where it is used."""
+
+    file: NetworkFile
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.file.stem}:{self.name}@sha256:{self.file.sha256}"
+
+    def load(self) -> Callable[..., Any]:
+        """Return the function.
+
+        Raises:
+            ScenarioError: E139 if the file cannot be imported, E126 if it has no such function
+        """
+        module = import_policy_file(self.file)
+        function = getattr(module, self.name, None)
+        if not callable(function):
+            names = [key for key, value in vars(module).items() if callable(value)]
+            fix = suggest_name(self.name, names) if names else "define it there"
+            raise ScenarioError(
+                codes.UNKNOWN_POLICY, f"no function {self.name} in {self.file.path}", fix=fix
+            )
+        return cast("Callable[..., Any]", function)
+
+
+def _import_shipped_file(path: str, source: bytes) -> PolicyFile:
+    file = PolicyFile(path, source)
+    import_policy_file(file)
+    return file
+
+
+def get_policy_file(module_name: str) -> PolicyFile | None:
+    """Return the policy file of a module; None for any other module."""
+    spec = getattr(sys.modules.get(module_name), "__spec__", None)
+    loader = getattr(spec, "loader", None)
+    return loader if isinstance(loader, PolicyFile) else None
+
+
+def locate_error(error: BaseException) -> str:
+    """Return FILE:LINE of the innermost line that is in p2pftl or in a policy file."""
+    places = [
+        f"{Path(frame.f_code.co_filename).name}:{line}"
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if "p2pftl" in frame.f_code.co_filename
+        or get_policy_file(frame.f_globals.get("__name__", ""))
+    ]
+    return places[-1] if places else "outside p2pftl"
+
+
+def locate_own_error(error: BaseException) -> str:
+    """Return FILE:LINE of the innermost line that is in a policy file, "" if there is none."""
+    places = [
+        f"{Path(frame.f_code.co_filename).name}:{line}"
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if get_policy_file(frame.f_globals.get("__name__", ""))
+    ]
+    return places[-1] if places else ""
+
+
+def find_policy_files(value: object) -> frozenset[PolicyFile]:
+    """Return the policy files in `value`, and those that define a class of anything inside it."""
+    if isinstance(value, PolicyFile):
+        return frozenset([value])
+    file = get_policy_file(type(value).__module__)
+    parts: Iterable[object] = ()
+    if isinstance(value, Mapping):
+        parts = value.values()
+    elif isinstance(value, tuple | list | frozenset):
+        parts = value
+    elif dataclasses.is_dataclass(value):
+        parts = (getattr(value, item.name) for item in dataclasses.fields(value))
+    return frozenset([file] if file else []).union(*map(find_policy_files, parts))
+
+
+def format_reference(policy: object) -> str:
+    """Return FILE:CLASS@sha256:HASH for a policy from a policy file, else ""."""
+    file = get_policy_file(type(policy).__module__)
+    return f"{file.stem}:{type(policy).__name__}@sha256:{file.sha256}" if file else ""
+
+
+def copy_policy_files(files: Iterable[PolicyFile], folder: Path) -> None:
+    """Copy policy files to where a scenario in `folder` finds them.
+
+    Raises:
+        OSError: if a copy cannot be written
+    """
+    for file in files:
+        copy = folder / CODE_FOLDER / f"{file.stem}.py"
+        if copy.is_file() and copy.read_bytes() == file.source:
+            continue  # another run may be reading it now
+        copy.parent.mkdir(exist_ok=True)
+        copy.write_bytes(file.source)
+
+
+def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
+    """Return the file that `reference` names, and the name in it.
+
+    Args:
+        reference: FILE:NAME, or FILE:NAME@sha256:HASH
+        folder: folder of the scenario; the file is there, or in its folder `code`
+
+    Raises:
+        ScenarioError: E126 if it is no such reference, E139 if the file is missing, cannot be read
+            or has another hash
+    """
+    parts = re.fullmatch(REFERENCE_PATTERN, reference)
+    if parts is None:
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY,
+            "must be the name of a policy, or FILE:CLASS",
+            fix='for example use: "my_file:MyClass", for MyClass of my_file.py beside the scenario',
+        )
+    stem, name, sha256 = parts.groups()
+    file = _read_policy_file(stem, folder)
+    if sha256 not in (None, file.sha256):
+        raise ScenarioError(
+            codes.USER_CODE_NOT_LOADED,
+            f"{file.path} has changed: its SHA-256 is {file.sha256}",
+            fix="restore the original file, or remove @sha256:... to use this one",
+        )
+    return file, name
+
+
+def load_policy_class(reference: str, folder: Path, protocol: type) -> type:
+    """Return the policy class that `reference` names.
+
+    Args:
+        reference: FILE:CLASS, or FILE:CLASS@sha256:HASH
+        folder: folder of the scenario; the file is there, or in its folder `code`
+        protocol: protocol that the class must implement
+
+    Raises:
+        ScenarioError: E126 if the class is missing or does not implement `protocol`, E139 if the
+            file is missing, has another hash or cannot be imported
+    """
+    file, name = find_policy_file(reference, folder)
+    module = import_policy_file(file)
+    classes = {
+        key: value
+        for key, value in vars(module).items()
+        if isinstance(value, type) and value.__module__ == module.__name__
+    }
+    if name not in classes:
+        fix = suggest_name(name, classes) if classes else "define it there"
+        raise ScenarioError(codes.UNKNOWN_POLICY, f"no class {name} in {file.path}", fix=fix)
+    _check_policy_class(classes[name], protocol)
+    return classes[name]
+
+
+@contextmanager
+def provide_policy_file(file: PolicyFile) -> Iterator[None]:
+    """Let scenarios find a file that is in memory only, within the `with` block."""
+    token = _provided_files.set((file, *_provided_files.get()))
+    try:
+        yield
+    finally:
+        _provided_files.reset(token)
+
+
+def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
+    for provided in _provided_files.get():
+        if provided.stem == stem:
+            return provided
+    folders = [folder, folder / CODE_FOLDER]
+    paths = [path for place in folders if (path := place / f"{stem}.py").is_file()]
+    if not paths:
+        names = [file.stem for place in folders if place.is_dir() for file in place.glob("*.py")]
+        hint = suggest_name(stem, names)
+        raise ScenarioError(
+            codes.USER_CODE_NOT_LOADED,
+            f"no file {stem}.py beside the scenario",
+            fix=hint if hint.startswith("did") else f"put it into {folder}",
+        )
+    try:
+        return PolicyFile(str(paths[0]), paths[0].read_bytes())
+    except OSError as error:
+        raise ScenarioError(
+            codes.USER_CODE_NOT_LOADED,
+            f"{paths[0]} cannot be read (errno {error.errno})",
+            fix="check its permissions",
+        ) from None
+
+
+def import_policy_file(file: PolicyFile) -> ModuleType:
+    """Return the module of a policy file.
+
+    Raises:
+        ScenarioError: E139 with the line, if it cannot be imported
+    """
+    try:
+        return file.import_module()
+    except (Exception, SystemExit) as error:
+        lines = [
+            frame.lineno
+            for frame in traceback.extract_tb(error.__traceback__)
+            if frame.filename == file.path
+        ]
+        if isinstance(error, SyntaxError) and error.filename == file.path:
+            lines.append(error.lineno)
+        place = f"{file.path}:{lines[-1]}" if lines else file.path
+        text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
+        fix = "correct the error in the file"
+        if isinstance(error, ImportError):
+            neighbour = Path(file.path).parent / (error.name or "")
+            is_neighbour = neighbour.is_dir() or Path(f"{neighbour}.py").is_file()
+            fix = "the file can import installed packages, but not other files beside it"
+            fix = fix if is_neighbour else suggest_install(error) or fix
+        raise ScenarioError(
+            codes.USER_CODE_NOT_LOADED,
+            f"cannot be imported: {type(error).__name__} at {place}: {text}",
+            fix=fix,
+        ) from None
+
+
+def _check_policy_class(policy_class: type, protocol: type) -> None:
+    """Check that a class is a frozen dataclass with all members of `protocol`.
+
+    Raises:
+        ScenarioError: E126 if it is not
+    """
+    if (
+        not dataclasses.is_dataclass(policy_class)
+        or policy_class.__setattr__ is object.__setattr__  # not frozen
+    ):
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY,
+            f"{policy_class.__name__} is not a frozen dataclass",
+            fix="write @dataclass(frozen=True) above the class",
+        )
+    members = {*dir(policy_class), *(item.name for item in dataclasses.fields(policy_class))}
+    required = {*dir(protocol), *getattr(protocol, "__annotations__", ())}
+    missing = {name for name in required - members if not name.startswith("_")}
+    missing |= getattr(policy_class, "__abstractmethods__", frozenset())
+    if missing:
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY,
+            f"{policy_class.__name__} lacks {', '.join(sorted(missing))}",
+            fix=f"see {protocol.__module__}.{protocol.__name__}",
+        )

@@ -1,0 +1,70 @@
+"""Requirements that a policy declares on the other keys of a scenario.
+
+The core reads the attribute `requires` and calls the method `find_conflicts(scenario)` of every
+policy and section that has them. It never compares a policy's name, so a user's policy gets the
+same checks as a built-in one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from p2pftl.core import codes
+
+LEAVE_OUT = "leave it out"
+
+
+class Conflict(NamedTuple):
+    """A key of a scenario that does not fit the others.
+
+    Attributes:
+        path: the key to report, dotted or as its parts: "training.lr" or ("attacks", 0, "use")
+        where: place of the error if it is in another file, such as a topology file
+        key: whether the key is wrong, not its value
+    """
+
+    path: str | tuple[str | int, ...]
+    problem: str
+    fix: str = LEAVE_OUT
+    code: str = codes.CONFLICTING_SETTINGS
+    where: str = ""
+    key: bool = False
+
+
+@dataclass(frozen=True)
+class Requires:
+    """A condition on one key of a scenario.
+
+    Attributes:
+        key: dotted key, such as "training.optimizer"; the error points at it. If a section on the
+            way is null, the condition holds.
+        value: the value that it must have, or a function that tells whether a value is allowed
+        fix: how to fix it; by default "use KEY: VALUE"
+        unless: tells of a whole scenario whether the condition does not apply to it
+    """
+
+    key: str
+    value: Any | Callable[[Any], object]
+    because: str
+    fix: str = ""
+    code: str = codes.CONFLICTING_SETTINGS
+    unless: Callable[[Any], object] | None = None
+
+    def is_met(self, scenario: Any) -> bool:
+        """Return whether a scenario meets the condition."""
+        if self.unless is not None and self.unless(scenario):
+            return True
+        found = scenario
+        for name in self.key.split("."):
+            if found is None:
+                return True
+            found = getattr(found, name)
+        return bool(self.value(found) if callable(self.value) else found == self.value)
+
+    def describe_fix(self) -> str:
+        """Return how to meet the condition."""
+        words: dict[Any, str] = {None: "null", True: "true", False: "false"}
+        is_word = self.value is None or isinstance(self.value, bool)
+        return self.fix or f"use {self.key}: {words[self.value] if is_word else self.value}"

@@ -1,0 +1,335 @@
+"""Copy PyTorch datasets to image files with a table, which the data source `images` reads."""
+
+from __future__ import annotations
+
+import csv
+import hashlib
+import re
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from PIL import Image
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    default_collate,
+    default_convert,
+)
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.atomic_write import make_private_folder
+from p2pftl.core.utils.cache_folder import make_cache_part, translate_cache_errors
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.data.sources.images import Images
+from p2pftl.experiments.api import images
+
+TABLE_FILE = "images.csv"
+MIN_SIDE, MAX_SIDE = 16, 1024  # pixels, as the data source allows
+MAX_CLASSES = 1000
+MIN_LEVELS = 16  # of 256, that rounding must leave a usual image
+_EXACT = 0.01  # grey levels; float32 errs by less
+_REPEATED_ITEMS = 20  # read twice; a random flip is missed once in a million times
+
+
+class _Item(NamedTuple):
+    """One image of a dataset; `values` are [C, H, W], and `patient` is "" if none is given."""
+
+    site: str
+    where: str
+    values: images.Values
+    label: int
+    patient: str
+
+
+@dataclass(frozen=True)
+class _Survey:
+    """What a first pass over all datasets shows.
+
+    Attributes:
+        size: side of the images in pixels
+        places: how errors name each image, in order
+    """
+
+    size: int
+    value_range: images.ValueRange
+    classes: Sequence[str]
+    places: Sequence[str]
+
+
+def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Write datasets to a private folder in the cache; print where, and what was changed.
+
+    The folder is named after its content, so the same data are stored once.
+
+    Args:
+        data: site -> dataset, DataLoader, or arrays of images, labels and maybe patients
+
+    Returns:
+        The section `data` of a scenario, and the names of the twins.
+
+    Raises:
+        DataError: E3xx
+    """
+    names = _name_twins(data)
+    sites = {name: _get_dataset(data[key], f"data[{name!r}]") for key, name in names.items()}
+    survey = _survey_datasets(sites)
+    with translate_cache_errors():
+        root = make_cache_part("datasets")
+        with tempfile.TemporaryDirectory(prefix=".p2pftl-", dir=root) as temporary:
+            unfinished = Path(temporary, "images")
+            folder = root / _write_images(sites, survey, unfinished)
+            _check_images(unfinished, survey)
+            if not (folder / TABLE_FILE).exists():
+                shutil.rmtree(folder, ignore_errors=True)
+                unfinished.rename(folder)
+    print_text(f"note a copy of the images is in {folder}: patient data, readable by you only")
+    section = {"use": "images", "manifest": folder / TABLE_FILE, "size": survey.size}
+    section |= {"classes": survey.classes, "dataset_range": survey.value_range, "split": "site"}
+    return section, list(sites)
+
+
+def _name_twins(data: Mapping[Any, Any]) -> dict[Any, str]:
+    """Return key -> name of its twin, with "-" for the characters that a name cannot have."""
+    names = {key: re.sub(r"[^A-Za-z0-9._-]+", "-", str(key)).strip("-._")[:64] for key in data}
+    if "" in names.values() or len(set(names.values())) < len(names):
+        problem = "the keys do not give each twin a name of its own"
+        fix = "use letters from A to Z, digits, '.', '_' and '-'"
+        raise DataError(codes.INVALID_NAME, problem, where="data", fix=fix)
+    for key, name in names.items():
+        if name != str(key):
+            print_text(f"note the twin of {key} is called {name}")
+    return names
+
+
+def _get_dataset(value: Any, where: str) -> Any:
+    """Return something that has a length, and an item for each index."""
+    if isinstance(value, DataLoader):
+        sampler = getattr(value.batch_sampler, "sampler", value.batch_sampler or value.sampler)
+        is_plain = type(sampler) in (RandomSampler, SequentialSampler)
+        if not is_plain or value.collate_fn not in (default_collate, default_convert):
+            problem = "the DataLoader has a sampler or a collate_fn, which would be ignored"
+            fix = "pass loader.dataset, or a Subset of it"
+            raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
+        value = value.dataset
+    if isinstance(value, tuple | list) and len(value) in (2, 3) and _are_columns(value):
+        if len({len(column) for column in value}) > 1:
+            problem = f"the arrays have {' and '.join(str(len(part)) for part in value)} rows"
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix="give one per image")
+        value = list(zip(*value, strict=True))
+    is_indexed = hasattr(value, "__len__") and hasattr(value, "__getitem__")
+    if not is_indexed or isinstance(value, str | Mapping | IterableDataset):
+        problem = f"is a {type(value).__name__}, not a map-style dataset"
+        fix = "pass a Dataset, a list of (image, label), or (images, labels)"
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
+    if not len(value):
+        raise DataError(codes.DATA_NOT_FOUND, "has no images", where=where, fix="leave it out")
+    return value
+
+
+def _are_columns(value: Sequence[Any]) -> bool:
+    """Return whether these are (images, labels), and not two or three items."""
+    is_long = all(hasattr(part, "__len__") for part in value)
+    return is_long and not isinstance(value[0], tuple)
+
+
+@contextmanager
+def _fix_random_state() -> Iterator[None]:
+    """Let torch's random transforms give the same images in each pass and each call."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        yield
+
+
+def _read_items(sites: Mapping[str, Any]) -> Iterator[_Item]:
+    for site, dataset in sites.items():
+        yield from (_read_item(site, dataset, index) for index in range(len(dataset)))
+
+
+def _read_item(site: str, dataset: Any, index: int) -> _Item:
+    where = f"data[{site!r}][{index}]"
+    try:
+        item = dataset[index]
+    except Exception as error:  # its text may name a patient's file
+        problem = f"reading it raises {type(error).__name__}"
+        fix = "read this item yourself to see the error"
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix) from None
+    if not isinstance(item, tuple | list) or len(item) not in (2, 3):
+        fix = "let the dataset return (image, label) or (image, label, patient)"
+        raise DataError(codes.INVALID_LABEL, "is no image with a label", where=where, fix=fix)
+    label = images.convert_to_array(item[1])
+    if label.size != 1 or label.dtype.kind not in "biuf" or label.item() not in range(MAX_CLASSES):
+        problem = f"the label is not one class index from 0 to {MAX_CLASSES - 1}"
+        fix = "number the classes, and name them in dataset.classes; for other tasks use files"
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+    has_patient = len(item) == 3 and item[2] is not None
+    patient = str(images.convert_to_array(item[2]).squeeze().tolist()) if has_patient else ""
+    return _Item(site, where, images.read_values(item[0], where), int(label.item()), patient)
+
+
+def _survey_datasets(sites: Mapping[str, Any]) -> _Survey:
+    """Read all images once, without keeping them, and check that they fit together."""
+    extremes, places, labels, patients = [], [], set(), set()
+    with _fix_random_state():
+        first = next(_read_items(sites))
+        _warn_of_random_transforms(sites)
+    with _fix_random_state():
+        for item in _read_items(sites):
+            _check_like_first(item, first)
+            extremes.append((item.values.min((1, 2)), item.values.max((1, 2))))
+            places.append(item.where)
+            labels.add(item.label)
+            patients.add((item.site, item.patient))
+    if shared := sum(n > 1 for n in Counter(name for _, name in patients if name).values()):
+        print_text(
+            f"warning {codes.PATIENT_IDENTITY} {shared} patient ids occur at several sites, and are"
+            " taken for different patients; if they are the same, scores are optimistic"
+        )
+    value_range = _choose_range(np.array(extremes))
+    return _Survey(first.values.shape[1], value_range, _name_classes(sites, max(labels)), places)
+
+
+def _warn_of_random_transforms(sites: Mapping[str, Any]) -> None:
+    for site, dataset in sites.items():
+        for index in np.linspace(0, len(dataset) - 1, _REPEATED_ITEMS, dtype=int).tolist():
+            first, second = (_read_item(site, dataset, index).values for _ in range(2))
+            if not np.array_equal(first, second):
+                print_text(
+                    f"warning {codes.IMAGE_CONVERTED} data[{site!r}] has random transforms: they"
+                    " are drawn once, for test images too; leave them out, and set training.flip,"
+                    " training.shift or training.augment"
+                )
+                break
+
+
+def _check_like_first(item: _Item, first: _Item) -> None:
+    shape, (_, height, width) = item.values.shape, first.values.shape
+    if shape != first.values.shape or height != width or not MIN_SIDE <= width <= MAX_SIDE:
+        other = f", {first.where} {list(first.values.shape)}" * (shape != first.values.shape)
+        raise DataError(
+            codes.INVALID_ARRAY_SHAPE,
+            f"the image has the shape {list(shape)}{other}; all must have the same channels, and"
+            f" be squares of one size from {MIN_SIDE} to {MAX_SIDE} pixels",
+            where=item.where,
+            fix="add a transform such as transforms.Resize((224, 224))",
+        )
+    if bool(item.patient) != bool(first.patient):
+        problem = f"only one of it and {first.where} has a patient"
+        fix = "name the patient of every image, or of none"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
+
+
+def _choose_range(extremes: images.Values) -> images.ValueRange:
+    """Return black and white of each channel, from the minima and maxima [N, 2, C] of all images.
+
+    Values from 0 to 1 and whole numbers up to 255 keep their scale, so 8-bit images stay exact.
+    """
+    lows, highs = extremes[:, 0].min(0), extremes[:, 1].max(0)
+    low, high = float(lows.min()), float(highs.max())
+    if high - low > 256:
+        problem = f"the images have values from {low:.0f} to {high:.0f}, too many for 8 bits"
+        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where="data", fix=images.WINDOW_FIX)
+    if low >= 0 and high <= 1 + 1e-6:
+        return [[0.0, 1.0]] * len(lows)
+    if low >= 0 and high <= 255 and not (extremes % 1).any():
+        return [[0.0, 255.0]] * len(lows)
+    return [[a, b if b > a else a + 1] for a, b in zip(lows.tolist(), highs.tolist(), strict=True)]
+
+
+def _name_classes(sites: Mapping[str, Any], highest_label: int) -> Sequence[str]:
+    """Return the class names on which the datasets agree; without any, "0", "1", ..."""
+    found = {names: site for site, dataset in sites.items() for names in _find_classes(dataset)}
+    if len(found) > 1:
+        lists = "; ".join(f"{site}: {', '.join(names[:10])}" for names, site in found.items())
+        problem = f"dataset.classes differ, so a label would mean different things ({lists})"
+        fix = "give all sites the same classes in the same order (ImageFolder: allow_empty=True)"
+        raise DataError(codes.INVALID_LABEL, problem, where="data", fix=fix)
+    classes = next(iter(found), tuple(map(str, range(highest_label + 1))))
+    if highest_label >= len(classes) or len(set(classes)) < len(classes):
+        problem = f"labels run up to {highest_label}, dataset.classes has {len(set(classes))} names"
+        raise DataError(codes.INVALID_LABEL, problem, where="data", fix="name each class once")
+    return classes
+
+
+def _find_classes(dataset: Any) -> Iterator[tuple[str, ...]]:
+    """Yield the class names of a dataset, or of those that it is made of."""
+    if hasattr(dataset, "classes"):
+        if getattr(dataset, "target_transform", None) is None:  # else they are of other labels
+            yield tuple(str(name).strip() for name in dataset.classes)
+    elif isinstance(dataset, Subset):
+        yield from _find_classes(dataset.dataset)
+    elif isinstance(dataset, ConcatDataset):
+        yield from (names for part in dataset.datasets for names in _find_classes(part))
+
+
+def _write_images(sites: Mapping[str, Any], survey: _Survey, folder: Path) -> str:
+    """Write a PNG file for each image, and their table; return a hash of all of it."""
+    make_private_folder(folder)
+    digest, rows = hashlib.sha256(), []
+    changes: dict[str, list[tuple[float, int]]] = {site: [] for site in sites}
+    numbers: dict[tuple[str, str], int] = {}  # the ids of patients are not written
+    with _fix_random_state():
+        for index, item in enumerate(_read_items(sites)):
+            levels = images.scale_to_grey(item.values, survey.value_range, item.where)
+            pixels = images.round_levels(levels)
+            changes[item.site].append((np.abs(levels - pixels).max(), int(np.ptp(pixels))))
+            Image.fromarray(pixels).save(folder / f"{index}.png", compress_level=1)
+            patient = item.patient and numbers.setdefault((item.site, item.patient), len(numbers))
+            rows.append((f"{index}.png", survey.classes[item.label], patient, item.site))
+            digest.update(repr(rows[-1]).encode() + pixels.tobytes())
+    with (folder / TABLE_FILE).open("w", newline="", encoding="utf-8") as table:
+        csv.writer(table).writerows([("file", "label", "patient", "scanner"), *rows])
+    _report_rounding(changes, survey.value_range)
+    return digest.hexdigest()[:16]
+
+
+def _report_rounding(
+    changes: Mapping[str, Sequence[tuple[float, int]]], value_range: images.ValueRange
+) -> None:
+    """Say how much 8 bits change the values, and refuse if they leave a site too little.
+
+    Args:
+        changes: site -> for each image its largest change and its contrast, in grey levels
+    """
+    black, white = np.min(value_range), np.max(value_range)
+    text, largest = f"values from {black:.3g} to {white:.3g} are rounded to 256 grey levels", 0.0
+    for site, rows in changes.items():
+        errors, contrasts = np.array(rows).T
+        if errors.max() < _EXACT:
+            continue
+        if (contrast := np.median(contrasts)) < MIN_LEVELS:
+            problem = f"{text}, of which a usual image has only {contrast:.0f}"
+            fix = f"scale all sites alike and clip outliers, or {images.WINDOW_FIX}"
+            raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=f"data[{site!r}]", fix=fix)
+        largest = max(largest, errors.max() / 255 * (white - black))
+    if largest:
+        print_text(
+            f"note {codes.IMAGE_CONVERTED} {text}, which changes them by up to {largest:.2g}"
+        )
+
+
+def _check_images(folder: Path, survey: _Survey) -> None:
+    """Run the checks of the data source, so that its errors name items and not table lines."""
+    table = str(folder / TABLE_FILE)
+
+    def name_items(text: str) -> str:
+        text = re.sub(rf"{re.escape(table)}:(\d+)", lambda at: survey.places[int(at[1]) - 2], text)
+        return text.replace(table, "data")
+
+    try:
+        Images(manifest=table, classes=tuple(survey.classes), cache_folder=None).list_samples({}, 0)
+    except DataError as error:
+        where, fix = name_items(error.where), name_items(error.fix)
+        raise DataError(error.code, error.problem, where=where, fix=fix) from None

@@ -1,0 +1,203 @@
+"""Turn a module, class or factory function into the section `model` of a scenario."""
+
+from __future__ import annotations
+
+import ast
+import copy
+import hashlib
+import inspect
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, PolicyFile, import_policy_file
+from p2pftl.experiments.api.images import ValueRange
+from p2pftl.learning import given_network
+from p2pftl.learning.config import GIVEN_NETWORK
+from p2pftl.learning.networks.custom_model import CLASSES_ARGUMENTS
+from p2pftl.scenario.notebook_code import write_module
+
+Builder = Callable[[int], nn.Module]
+_FILE_STEM = "python_model"
+_PLAIN_TYPES = (int, float, str, tuple, list, dict, Tensor, type(None))
+
+
+class DatasetInput(nn.Module):
+    """A network for grey images from 0 to 1 that takes the values of datasets, [B, C, H, W]."""
+
+    def __init__(self, network: nn.Module, value_range: ValueRange) -> None:
+        super().__init__()
+        self.network, (self.black, self.white) = network, value_range[0]
+
+    def forward(self, images: Tensor) -> Any:
+        return self.network((images[:, :1] - self.black) / (self.white - self.black))
+
+
+def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:
+    """Return the section `model` for an object, and the Python file that it names, if any.
+
+    A class or function is written to a file if that builds the same network, so that other
+    processes and model files can rebuild it. Anything else stays in this process.
+
+    Raises:
+        ScenarioError: E140 if it gives no network
+    """
+    if not isinstance(model, nn.Module):
+        state, name = _hash_state(_try_builder(_make_builder(model))), f"build_{_get_name(model)}"
+        with suppress(ScenarioError):  # the source is not known, or needs more than it can take
+            file = PolicyFile(f"{_FILE_STEM}.py", _write_builder(model, name).encode())
+            if _hash_state(_try_builder(getattr(import_policy_file(file), name))) == state:
+                return {"use": f"{_FILE_STEM}:{name}"}, file
+    return register_network(model), None
+
+
+def register_network(model: Any) -> dict[str, Any]:
+    """Keep a factory, or a copy of a module, in this process; return the section that names it.
+
+    Raises:
+        ScenarioError: E140 if it gives no network
+    """
+    builder = _make_builder(model)
+    if isinstance(model, nn.Module):  # the caller may go on training it
+        builder = _make_builder(_try_builder(builder))
+    fingerprint = compute_fingerprint(builder)
+    given_network.BUILDERS[fingerprint] = builder
+    return {"use": GIVEN_NETWORK, "name": _get_name(model), "fingerprint": fingerprint}
+
+
+def compute_fingerprint(builder: Builder) -> str:
+    """Return a hash of the layers, code and initial weights of a network."""
+    network = _try_builder(builder)
+    parts = [_hash_state(network)]
+    for _, function in _list_attributes(network):
+        if inspect.isfunction(function):
+            code = function.__code__
+            cells = [cell.cell_contents for cell in function.__closure__ or ()]
+            values = [*cells, *map(function.__globals__.get, code.co_names)]
+            constants = [value for value in values if isinstance(value, int | float | str | tuple)]
+            parts.append(repr((code.co_code, code.co_names, code.co_consts, constants)))
+    # addresses, and the file and line of inner functions, differ between sessions
+    text = re.sub(r" at 0x[^>]*", "", "".join(parts))
+    return f"sha256-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
+
+
+def _make_builder(model: Any) -> Builder:
+    """Return a function of the number of classes that never returns a tensor of the caller's."""
+    if isinstance(model, nn.Module):
+        return lambda _: copy.deepcopy(model).cpu()
+    key = _find_classes_argument(model)
+
+    def build(classes: int) -> nn.Module:
+        network = model(**{key: classes} if key else {})
+        if not isinstance(network, nn.Module):
+            raise TypeError(f"it returns a {type(network).__name__}, not a torch.nn.Module")
+        return copy.deepcopy(network).cpu()  # it may contain a backbone that exists already
+
+    return build
+
+
+def _find_classes_argument(factory: Any) -> str | None:
+    """Return the name of the argument that takes the number of classes, None if there is none."""
+    if isinstance(factory, partial) and factory.keywords.keys() & CLASSES_ARGUMENTS:
+        return None
+    parameters = inspect.signature(factory).parameters.values()
+    named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+    keys = [key for key in CLASSES_ARGUMENTS if key in {p.name for p in named}]
+    keys += [p.name for p in named if p.default is p.empty]
+    is_bare_module = getattr(factory, "__init__", None) is nn.Module.__init__
+    if not is_bare_module and any(p.kind is p.VAR_KEYWORD for p in parameters):
+        keys.append(CLASSES_ARGUMENTS[0])  # as torchvision's functions take it
+    return keys[0] if keys else None
+
+
+def _try_builder(builder: Builder) -> nn.Module:
+    """Return the network for two classes and a fixed seed; the caller's random state stays."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        try:
+            return builder(2)
+        except Exception as error:
+            text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
+            raise ScenarioError(
+                codes.USER_CODE_FAILED,
+                f"cannot be built or copied: {type(error).__name__}: {text}",
+                where="model",
+                fix="pass a function that takes the number of classes, or nothing, and returns a"
+                " new nn.Module",
+            ) from error
+
+
+def _hash_state(network: nn.Module) -> str:
+    """Return a hash of a network's layers, attributes, tensors and `requires_grad` flags."""
+    digest = hashlib.sha256(re.sub(r" at 0x[^>]*", "", repr(network)).encode())
+    tensors = (*network.named_parameters(), *network.named_buffers())
+    for name, value in (*tensors, *_list_attributes(network)):
+        if isinstance(value, Tensor) and not nn.parameter.is_lazy(value):
+            digest.update(value.detach().double().contiguous().numpy().tobytes())
+            value = (value.shape, value.requires_grad)
+        elif inspect.isfunction(value):
+            value = value.__qualname__.split(".")[-2:]
+        digest.update(re.sub(r" at 0x[^>]*", "", f"{name}={value!r}").encode())
+    return digest.hexdigest()
+
+
+def _list_attributes(network: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield the plain values and functions of all layers, and of classes of the user's own."""
+    for layer in network.modules():
+        own = [cls for cls in type(layer).__mro__ if not _is_installed(cls.__module__)]
+        for owner in (layer, *own):
+            for name, value in vars(owner).items():
+                is_plain = isinstance(value, _PLAIN_TYPES) and name[0] != "_" and name != "training"
+                if is_plain or inspect.isfunction(value):
+                    yield name, value
+
+
+def _write_builder(factory: Any, name: str) -> str:
+    """Return a Python file whose function `name` calls a class, a function or a partial of one.
+
+    Raises:
+        ScenarioError: E139 if the file could not stand alone
+    """
+    key = _find_classes_argument(factory)
+    call = factory if isinstance(factory, partial) else partial(factory)
+    arguments = [*map(repr, call.args), *(f"{k}={value!r}" for k, value in call.keywords.items())]
+    arguments += [f"{key}=num_classes"] if key else []
+    own_name, module = _get_name(factory), getattr(call.func, "__module__", None) or "__main__"
+    source = f"from {module} import {own_name}\n"
+    if not _is_installed(module):
+        source = write_module({own_name: call.func})
+    if not all(map(_is_installed, _list_imports(source))):
+        raise ScenarioError(codes.USER_CODE_NOT_LOADED, "imports a file that is not installed")
+    return f"{source}\n\ndef {name}(num_classes):\n    return {own_name}({', '.join(arguments)})\n"
+
+
+def _list_imports(source: str) -> Iterator[str]:
+    with suppress(SyntaxError):  # importing it fails too
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                yield node.module or ""
+
+
+def _is_installed(module: str) -> bool:
+    """Return whether another process can import a module, wherever it was started."""
+    package = module.partition(".")[0]
+    folders = Path(getattr(sys.modules.get(package), "__file__", None) or "").parts
+    return package in sys.stdlib_module_names or bool(
+        {"site-packages", "dist-packages"} & {*folders}
+    )
+
+
+def _get_name(model: Any) -> str:
+    named = model.func if isinstance(model, partial) else model
+    return re.sub(r"\W", "", getattr(named, "__name__", type(named).__name__), flags=re.ASCII)

@@ -1,0 +1,150 @@
+"""Open a run, and get its curves, models and figures."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pftl.core import codes, events
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.experiments.api.models import Model, PathOrText, load_model
+from p2pftl.experiments.api.tables import make_table
+from p2pftl.experiments.inference import trained_model
+from p2pftl.reporting.report.figures import Figure, list_figures
+from p2pftl.reporting.report.narrative import describe_cloud_result
+from p2pftl.reporting.report.page import render_page
+from p2pftl.reporting.report.pages.verdict import judge_run
+from p2pftl.reporting.results import record
+from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.run_record import load_run
+from p2pftl.reporting.results.summary import SUMMARY_FILE, read_metrics
+from p2pftl.reporting.results.table import Table
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+
+def open(path: PathOrText) -> Run:
+    """Open the folder of a run.
+
+    Raises:
+        CheckpointError: E501 if it has no summary, E502 if that is damaged or of another program
+    """
+    folder = Path(path).expanduser().absolute()
+    try:
+        content = (folder / SUMMARY_FILE).read_bytes()
+    except (OSError, ValueError):
+        fix = "give the folder of a run that has ended or was interrupted"
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, f"no {SUMMARY_FILE} here", where=str(path), fix=fix
+        ) from None
+    try:
+        opened = Run(folder, json.loads(content))
+        _tabulate_scores(opened.summary)  # reads all that the methods rely on
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        problem = f"its {SUMMARY_FILE} is damaged, or not that of a run of p2pftl"
+        fix = "give the folder of a run; p2pftl run --resume FOLDER writes its summary again"
+        raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None
+    return opened
+
+
+@dataclass(frozen=True, repr=False)
+class Run:
+    """A run that has ended, or was interrupted.
+
+    Attributes:
+        path: its folder
+        summary: content of summary.json
+    """
+
+    path: Path
+    summary: Mapping[str, Any]
+
+    @property
+    def twins(self) -> list[str]:
+        """Names of the twins."""
+        return list(self.summary["twins"])
+
+    @cached_property
+    def curves(self) -> DataFrame:
+        """Every score: round (from 1), virtual_time (s), twin, split, metric, value.
+
+        `split` is train (the loss of local training), validation or test.
+        """
+        rows = []
+        for _, event in record.read_events(self.path / record.EVENTS_FILE):
+            if isinstance(event, events.TrainingFinished):
+                rows.append((event.round + 1, event.t, event.twin, "train", "loss", event.loss))
+            elif isinstance(event, events.Scored):
+                rows += [
+                    (event.round + 1, event.t, event.twin, event.split, metric, float(value))
+                    for metric, value in event.metrics.items()
+                    if isinstance(value, int | float)
+                ]
+        columns = ["round", "virtual_time", "twin", "split", "metric", "value"]
+        return make_table(rows, columns)
+
+    @cached_property
+    def figures(self) -> Mapping[str, Figure]:
+        """The charts of the report by name, such as "accuracy"; `save` writes one to a file."""
+        return list_figures(self.path)
+
+    def twin(
+        self, name: str, *, best: bool = False, model: Any = None, trust: bool = False
+    ) -> Model:
+        """Return the last model of a twin, or the one that was best on its validation images.
+
+        For `model` and `trust` see `load_model`.
+
+        Raises:
+            CheckpointError: E501 if there is none
+        """
+        file = trained_model.find_model_file(self.path, str(name), best)
+        return load_model(file, model=model, trust=trust)
+
+    def compare(self, other: Run | PathOrText) -> DataFrame:
+        """Return the mean test scores of both runs by metric, and this one's minus the other's.
+
+        `other` may be its folder.
+        One run of each decides nothing: `p2pftl compare` runs several seeds and tests them.
+
+        Raises:
+            UsageError: E613 if they have no metric in common
+        """
+        other = other if isinstance(other, Run) else open(other)
+        ours, theirs = self.summary["mean"], other.summary["mean"]
+        keys = [key for key in ours if None not in (ours[key], theirs.get(key))]
+        if not keys:
+            raise UsageError(
+                codes.INVALID_OPTIONS, "the runs have no metric in common", fix="compare like tasks"
+            )
+        names = [self.path.name, other.path.name]
+        names = [str(self.path), str(other.path)] if names[0] == names[1] else names
+        rows = [(key, ours[key], theirs[key], ours[key] - theirs[key]) for key in keys]
+        return make_table(rows, ["metric", *names, "difference"]).set_index("metric")
+
+    def __repr__(self) -> str:
+        return (
+            f"<Run {self.path}: {self.summary['status']}, {format_count(len(self.twins), 'twin')}>"
+        )
+
+    def _repr_html_(self) -> str:
+        """Return the outcome in words and the twins' test scores, for a notebook."""
+        run, scores = load_run(self.path), _tabulate_scores(self.summary)
+        sentences = *judge_run(run).sentences, describe_cloud_result(run.summary, ())
+        return render_page("run/notebook.html", "", sentences=sentences, scores=scores)
+
+
+def _tabulate_scores(summary: Mapping[str, Any]) -> Table:
+    metrics = list(read_metrics(dict(summary)))[:4]
+    scores = {name: twin["test"] for name, twin in summary["twins"].items()}
+    rows = [
+        [name, *(None if test.get(one.key) is None else float(test[one.key]) for one in metrics)]
+        for name, test in (*scores.items(), ("mean", summary["mean"]))
+    ]
+    caption = f"{summary['name']} ({summary['status']}{', synthetic data' * summary['synthetic']})"
+    return Table(["twin", *(f">{metric.title}" for metric in metrics)], rows, caption)

@@ -1,0 +1,197 @@
+"""Turn the arguments of `run` and `compare` into a scenario file and changes to it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.policy_files import PolicyFile, provide_policy_file
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.learning.config import GIVEN_NETWORK
+from p2pftl.scenario.notebook_code import write_module
+from p2pftl.scenario.parsing.yaml_text import parse_yaml, provide_document, read_document
+
+NOTEBOOK = "notebook"  # name of the file that the objects in `classes` are written to
+DEFAULT_SCENARIO = {
+    "name": "python",
+    "rounds": 10,
+    "topology": {"use": "complete"},
+    "training": {"optimizer": "adam", "lr": 0.001},
+}
+_SPLIT_KEYS = ("test", "validation", "permuted_labels")  # of `data`; they suit any source
+
+
+@contextmanager
+def provide_scenario(
+    scenario: Path | Mapping[str, Any] | None,
+    settings: Mapping[str, Any],
+    classes: Mapping[str, Any],
+    executor: str,
+    *,
+    resume: bool = False,
+) -> Iterator[tuple[Path, list[str]]]:
+    """Yield the path of a scenario and its changes as KEY=VALUE, valid within the `with` block.
+
+    Args:
+        scenario: file or content; None for `DEFAULT_SCENARIO`
+        settings: keys to change; `model` and `data` may be Python objects, or None for no change
+        classes: name -> class or function that the scenario names without a file
+        resume: whether it is the scenario of a run, whose other keys of `model` and `data` stay
+
+    Raises:
+        P2pftlError: for an argument that cannot be used
+    """
+    if executor not in ("local", "ray"):
+        problem = f"executor is {executor}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
+    settings = dict(settings)
+    model, data = settings.pop("model", None), settings.pop("data", None)
+    if scenario is None and data is None:
+        fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'
+        raise UsageError(codes.INVALID_OPTIONS, "there are no data", fix=fix)
+    if isinstance(scenario, Path):
+        path, document = scenario, read_document(scenario)
+    else:
+        text = _dump(DEFAULT_SCENARIO if scenario is None else scenario)
+        path, document = Path("scenario"), parse_yaml(text, "", fixed_place="scenario")
+    files = [PolicyFile(f"{NOTEBOOK}.py", write_module(classes).encode())] if classes else []
+    model = _convert_model(model, executor, files) if (is_object := _is_object(model)) else model
+    if _holds_images(data):
+        data, twins = _convert_datasets(data, document.value.get("data"))
+        settings |= _name_twins(twins, settings.get("topology", document.value.get("topology")))
+        if is_object:
+            model = _undo_scaling(data["dataset_range"]) | model
+    sections = {key: part for key, part in (("model", model), ("data", data)) if part is not None}
+    overrides = [
+        *_write_overrides(_refer_to_classes(sections, classes), merge=resume),
+        *_write_overrides(_refer_to_classes(settings, classes)),
+    ]
+    document = replace(document, value=_refer_to_classes(document.value, classes))
+    _note_unused_classes(classes, _dump([document.value, overrides]))
+    with ExitStack() as provided:
+        provided.enter_context(provide_document(path, document))
+        for file in files:
+            provided.enter_context(provide_policy_file(file))
+        yield path, overrides
+
+
+def _is_object(model: Any) -> bool:
+    """Return whether `model`, or its `use`, is a module, class or function."""
+    return callable(model.get("use") if isinstance(model, Mapping) else model)
+
+
+def _convert_model(model: Any, executor: str, files: list[PolicyFile]) -> dict[str, Any]:
+    """Return the section `model` for an object; a Python file that it needs is added to `files`."""
+    from p2pftl.experiments.api.networks import describe_network
+
+    keys = model if isinstance(model, Mapping) else {"use": model}
+    section, file = describe_network(keys["use"])
+    if executor == "ray" and section["use"] == GIVEN_NETWORK:
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"{section['name']} exists in this process only, so Ray actors cannot build it",
+            where="model",
+            fix='use executor="local", or pass a class or a def that needs only installed packages'
+            " and plain constants",
+        )
+    files += [file] if file else []
+    return {**keys, **section}
+
+
+def _holds_images(value: Any) -> bool:
+    """Return whether a value is or contains a dataset or an image, as no scenario does."""
+    if isinstance(value, Mapping):
+        return any(map(_holds_images, value.values()))
+    if isinstance(value, list | tuple):
+        return any(map(_holds_images, value))
+    if hasattr(value, "ndim"):
+        return bool(value.ndim >= 2)
+    return not isinstance(value, str | int | float | PathLike | None)
+
+
+def _convert_datasets(data: Any, section: Any) -> tuple[dict[str, Any], list[str]]:
+    """Return the section `data` that replaces `section`, and the names of the twins."""
+    from p2pftl.experiments.api.datasets import copy_datasets
+
+    if not isinstance(data, Mapping) or "use" in data:
+        fix = 'pass a dataset for each site: data={"north": dataset, "south": dataset}'
+        problem = "is neither a section of a scenario nor a mapping of datasets"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="data", fix=fix)
+    copied, twins = copy_datasets(data)
+    keys = section if isinstance(section, Mapping) else {}
+    return copied | {key: keys[key] for key in _SPLIT_KEYS if key in keys}, twins
+
+
+def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
+    """Return the settings that give a topology these twins, unless it has them already."""
+    keys = topology if isinstance(topology, Mapping) else {"use": topology}
+    if keys.get("use") == "file":
+        problem = "a topology from a file cannot take the names of the datasets"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="choose another topology")
+    if set(keys.get("names") or ()) == set(twins):
+        return {}
+    return {"topology.names": twins} | ({"topology.use": "complete"} if topology is None else {})
+
+
+def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
+    """Return `mean` and `std` that turn images from 0 to 1 into the values of the datasets."""
+    return {
+        "mean": [(0 - black) / (white - black) for black, white in value_range],
+        "std": [1 / (white - black) for black, white in value_range],
+    }
+
+
+def _refer_to_classes(value: Any, classes: Mapping[str, Any]) -> Any:
+    """Return the value with FILE:NAME for each name of `classes`."""
+    if isinstance(value, Mapping):
+        return {k: v if k == "name" else _refer_to_classes(v, classes) for k, v in value.items()}
+    if isinstance(value, list | tuple):
+        return [_refer_to_classes(part, classes) for part in value]
+    return f"{NOTEBOOK}:{value}" if isinstance(value, str) and value in classes else value
+
+
+def _note_unused_classes(classes: Mapping[str, Any], scenario: str) -> None:
+    for name in classes:
+        if not re.search(rf"{NOTEBOOK}:{name}\b", scenario):
+            print_text(
+                f'note {name} is not used: the scenario must name it, as model="{name}" does'
+            )
+
+
+def _write_overrides(
+    settings: Mapping[str, Any], prefix: str = "", *, merge: bool = False
+) -> Iterator[str]:
+    """Yield KEY=VALUE, as `--set` takes it; with `merge`, `use` does not replace a section."""
+    for key, value in settings.items():
+        if isinstance(value, Mapping) and value and (merge or "use" not in value):
+            yield from _write_overrides(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}={_dump(value)}"
+
+
+def _dump(value: Any) -> str:
+    """Return a value as JSON, which is YAML too."""
+    return json.dumps(value, default=_convert_to_plain, ensure_ascii=False)
+
+
+def _convert_to_plain(value: Any) -> Any:
+    """Return a path as text, and any mapping, number or array of numpy as Python's."""
+    if isinstance(value, PathLike):
+        return str(Path(value).expanduser().absolute())
+    if isinstance(value, Mapping):
+        return dict(value)
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    raise UsageError(
+        codes.INVALID_OPTIONS,
+        f"a setting is a {type(value).__name__}",
+        fix='pass a network as model=, datasets as data=, other classes as classes={"Name": Name}',
+    )

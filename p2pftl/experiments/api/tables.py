@@ -1,0 +1,18 @@
+"""Create pandas tables; pandas is an optional dependency."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from p2pftl.core.utils.optional import require_extra
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+
+def make_table(rows: list[Any], columns: list[str] | None) -> DataFrame:
+    """Return the rows as a DataFrame; `columns` is None if they are mappings."""
+    require_extra("pandas", "a table")
+    import pandas
+
+    return pandas.DataFrame(rows, columns=columns)

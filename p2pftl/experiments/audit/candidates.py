@@ -1,0 +1,141 @@
+"""Candidate patients of a membership inference attack: their losses, and shadow models."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pftl.core.params import Vector
+from p2pftl.learning.interfaces import Batch
+from p2pftl.learning.phase_optimizer import FlatOptimizerState
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
+from p2pftl.learning.privacy.settings import GaussianMechanism, UnitRows
+from p2pftl.learning.tasks.local_task import LocalTask
+from p2pftl.learning.training_loop import (
+    Objective,
+    RowIndices,
+    TrainingResult,
+    count_frozen_groups,
+    train_network,
+    use_own_random_state,
+)
+from p2pftl.learning.transfer import Phase
+
+Flags = npt.NDArray[np.bool_]
+LARGEST_LOSS = 1e30  # stands for one that is not finite
+
+
+@dataclass(frozen=True)
+class Candidates:
+    """The training and validation patients of a twin.
+
+    Attributes:
+        task: the twin's task, with all of them as its cohort "train"
+        is_member: whether the twin trained on the patient, [patients]
+        labels: class of each patient's first image, [patients]
+        mechanism: how the twin added noise, None if it did not
+        draws: batches per image, for tasks that cut random patches
+    """
+
+    task: LocalTask
+    patients: UnitRows
+    is_member: Flags
+    labels: npt.NDArray[np.int64]
+    mechanism: GaussianMechanism | None
+    draws: int = 1
+
+    def compute_losses(self, vector: Vector, round: int) -> npt.NDArray[np.float64]:
+        """Return the loss of a model for each image, [images].
+
+        Images are not augmented, and random patches, masks or regions are the same for all models.
+
+        Args:
+            round: round that it is from; the outputs of layers frozen then are computed once
+        """
+        task, network = self.task, self.task.model
+        recipe = replace(task.recipe, shift=0, flip=False, augment=None, views=None)
+        objective = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, 0))
+        phases = task.training_plan(round).phases
+        frozen = count_frozen_groups(task.layout, (n for phase in phases for n in phase.trained))
+        losses = np.zeros((len(objective), self.draws))
+        with task.use_model(), torch.no_grad():
+            network.load(vector)
+            network.set_trainable(())
+            objective.begin_phase(Phase(()), frozen)
+            objective.begin_epoch(0)
+            for step, (row, draw) in enumerate(np.ndindex(losses.shape)):
+                with use_own_random_state(network.device, step):
+                    batch = objective.make_batch(np.array([row]), step)
+                    outputs = objective.compute_outputs(batch)
+                    losses[row, draw] = float(objective.compute_loss(outputs, batch.targets))
+        return np.asarray(np.nan_to_num(losses.mean(1), nan=LARGEST_LOSS, posinf=LARGEST_LOSS))
+
+    def average_by_patient(self, values: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+        """Return the mean of values [images] for each patient, [patients]."""
+        return np.array([values[list(rows)].mean() for rows in self.patients])
+
+    def train_shadow(
+        self, vector: Vector, round: int, state: FlatOptimizerState | None, inside: Flags, seed: int
+    ) -> TrainingResult:
+        """Train for one round as the twin did, but on the patients `inside`.
+
+        Args:
+            inside: whether a patient is trained on, [patients]
+
+        Raises:
+            TrainingDiverged: E340
+        """
+        task, key = self.task, (seed, self.task.name, round)
+        recipe, plan = task.recipe.at_round(round), task.training_plan(round)
+        patients = [rows for rows, chosen in zip(self.patients, inside, strict=True) if chosen]
+        rows = np.concatenate(patients)
+        whole = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, round))
+        part = _ObjectivePart(whole, rows)
+        with task.use_model():
+            if self.mechanism is None:
+                return train_network(
+                    task.model, vector, part, recipe, plan, task.transfer, key, state
+                )
+            by_patient = self.mechanism.privacy.unit == "patient"
+            ends = np.cumsum(list(map(len, patients)) if by_patient else [1] * len(rows))
+            mechanism = replace(
+                self.mechanism,
+                units=tuple(map(tuple, np.split(np.arange(len(rows)), ends[:-1]))),
+                sampling_rate=min(1.0, recipe.batch / len(rows)),
+            )
+            source = NoiseSource(key)
+            training = PrivateTraining(
+                task.model, part, recipe, task.transfer, key, mechanism, source
+            )
+            return training.run(vector, plan, state)
+
+
+class _ObjectivePart(Objective):
+    """Some rows of an objective. Unlike a smaller cohort, they share its cached features."""
+
+    def __init__(self, whole: Objective, rows: RowIndices) -> None:
+        self._whole, self._rows = whole, rows
+        self.max_gradient_norm = whole.max_gradient_norm
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def begin_phase(self, phase: Phase, frozen: int) -> None:
+        self._whole.begin_phase(phase, frozen)
+
+    def begin_epoch(self, epoch: int) -> None:
+        self._whole.begin_epoch(epoch)
+
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        return self._whole.make_batch(self._rows[rows], step)
+
+    def compute_outputs(self, batch: Batch) -> Tensor:
+        return self._whole.compute_outputs(batch)
+
+    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+        return self._whole.compute_loss(outputs, targets)

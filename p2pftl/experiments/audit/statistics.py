@@ -1,0 +1,135 @@
+"""Success metrics of membership inference, and the empirical lower bound on epsilon."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from scipy.stats import beta, binom, mannwhitneyu
+
+from p2pftl.core.utils.rng import make_generator
+
+Scores = npt.NDArray[np.float64]
+"""One number per patient; a higher one says: the model was trained on this patient."""
+
+FALSE_POSITIVE_RATE = 0.01
+RESAMPLES = 1000
+THRESHOLDS = np.array([0.02, 0.05, 0.1, 0.2, 0.5, 0.8, 0.9, 0.95, 0.98])
+"""Quantiles at which epsilon is bounded; fixed, as a threshold chosen afterwards would flatter."""
+MIN_GAP = 0.1  # in standard deviations
+
+
+def convert_to_quantiles(scores: Scores, generator: np.random.Generator) -> Scores:
+    """Return the ranks of scores from 0 to 1, so that those of different models can be pooled.
+
+    Ties are broken at random: many losses are exactly 0, and no threshold would find anybody.
+    """
+    ranks = np.lexsort((generator.random(len(scores)), scores)).argsort()
+    return (ranks + generator.random(len(scores))) / len(scores)
+
+
+def compute_likelihood_ratios(target: Scores, shadows: Scores, inside: Any) -> Scores:
+    """Return the log-likelihood ratio of member against non-member (LiRA, Carlini et al. 2022).
+
+    Both distributions are normal, with one variance for all patients, as the paper advises for few
+    shadow models. The gap between a patient's two means is shrunk towards the mean gap, by as much
+    as it is noise (empirical Bayes), and kept above 0: training does not make a fit worse.
+
+    Args:
+        target: confidence of the attacked model, [patients]
+        shadows: that of the shadow models, [models, patients]
+        inside: whether a shadow model was trained on a patient, bool [models, patients]; true for
+            half of the models, at least two
+    """
+    models = len(shadows)
+    mean_in, mean_out = shadows.mean(0, where=inside), shadows.mean(0, where=~inside)
+    residuals = shadows - np.where(inside, mean_in, mean_out)
+    variance = max(float((residuals**2).sum(0).mean()) / (models - 2), 1e-12)
+    gaps = mean_in - mean_out
+    trust = max(0.0, 1 - 4 * variance / models / max(float(gaps.var()), 1e-12))
+    gaps = np.maximum(gaps.mean() + trust * (gaps - gaps.mean()), MIN_GAP * variance**0.5)
+    return np.asarray(gaps * (target - (mean_in + mean_out) / 2) / variance)
+
+
+def compute_auc(members: Scores, others: Scores) -> float:
+    """Return the probability that a member scores higher than another patient; a tie is half."""
+    ordered = np.sort(others)
+    below = np.searchsorted(ordered, members, "left") + np.searchsorted(ordered, members, "right")
+    return float(below.mean() / 2 / len(others))
+
+
+def compute_true_positive_rate(members: Scores, others: Scores) -> float:
+    """Return the share of members above a threshold that at most 1 % of the others exceed."""
+    threshold = np.sort(others)[-1 - int(FALSE_POSITIVE_RATE * len(others))]
+    return float((members > threshold).mean())
+
+
+def bound_true_positive_rate(members: Scores, others: Scores) -> list[float]:
+    """Return a 95 % interval of the share of members above the true threshold for 1 % of others.
+
+    That threshold lies between two order statistics of `others`, and at each the share has a
+    Clopper-Pearson limit; the four limits share the risk. A bootstrap never draws a score above
+    the largest, so with few others its interval would show a leak where there is none.
+    """
+    level, count = 0.05 / 4, len(members)
+    fewest, most = binom.ppf([level, 1 - level], len(others), FALSE_POSITIVE_RATE).astype(int)
+    descending = np.concatenate(([np.inf], np.sort(others)[::-1], [-np.inf]))
+    low, high = (int((members > descending[rank]).sum()) for rank in (fewest, most + 1))
+    return [
+        float(beta.ppf(level, low, count - low + 1)) if low else 0.0,
+        float(beta.ppf(1 - level, high + 1, count - high)) if high < count else 1.0,
+    ]
+
+
+def compute_chance_rate(others: int) -> float:
+    """Return what `compute_true_positive_rate` gives for guessing; above 1 % for few others."""
+    return (int(FALSE_POSITIVE_RATE * others) + 1) / (others + 1)
+
+
+def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) -> float:
+    """Return a lower bound of epsilon: no attack has TPR > exp(epsilon) FPR + delta.
+
+    The rates are replaced by Clopper-Pearson limits (Jagielski et al. 2020), with Bonferroni's
+    correction over `THRESHOLDS`. Patients count as independent trials.
+
+    Args:
+        others: quantiles of the other patients
+        risk: probability that the bound is too high
+    """
+    level = risk / (2 * len(THRESHOLDS))
+
+    def limit_from_below(successes: Any) -> Any:
+        count, trials = successes.sum(0), len(successes)
+        return np.where(count, beta.ppf(level, np.maximum(count, 1), trials - count + 1), 0.0)
+
+    true_positive = limit_from_below(members[:, None] > THRESHOLDS)
+    true_negative = limit_from_below(others[:, None] <= THRESHOLDS)
+    ratios = (
+        (true_positive - delta) / (1 - true_negative),
+        (true_negative - delta) / (1 - true_positive),
+    )
+    return float(np.log(max(1.0, np.max(ratios))))
+
+
+def measure_attack(members: Scores, others: Scores, delta: float, risk: float) -> dict[str, Any]:
+    """Return the figures of one attack; the arguments are those of `bound_epsilon`.
+
+    The AUC has a 95 % bootstrap interval over patients; `beats_guessing` is a one-sided
+    Mann-Whitney test at the level `risk`.
+    """
+    generator = make_generator(0, "audit", "bootstrap")
+    resampled = [
+        compute_auc(generator.choice(members, len(members)), generator.choice(others, len(others)))
+        for _ in range(RESAMPLES)
+    ]
+    figures: dict[str, Any] = {
+        "auc": round(compute_auc(members, others), 4),
+        "auc_interval": np.quantile(resampled, [0.025, 0.975]).round(4).tolist(),
+        "tpr": round(compute_true_positive_rate(members, others), 4),
+        "tpr_interval": np.round(bound_true_positive_rate(members, others), 4).tolist(),
+    }
+    figures["epsilon_bound"] = round(bound_epsilon(members, others, delta, risk), 3)
+    # With few patients the bootstrap is too narrow to decide this.
+    test = mannwhitneyu(members, others, alternative="greater")
+    return {**figures, "beats_guessing": bool(test.pvalue < risk)}

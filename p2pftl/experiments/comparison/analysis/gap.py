@@ -1,0 +1,22 @@
+"""Say which share of the gap between the bounds a variant closes."""
+
+from __future__ import annotations
+
+from p2pftl.experiments.comparison.analysis.statistics import Ratio
+
+
+def describe_interval(ratio: Ratio) -> str:
+    """Return the interval of a share in percent, or say that there is none."""
+    if ratio.interval is None:
+        return "these seeds give no interval"
+    return f"95 % interval {100 * ratio.interval[0]:.0f} to {100 * ratio.interval[1]:.0f} %"
+
+
+def describe_gap(variant: str, gap: Ratio) -> str:
+    """Return a sentence on the share of the gap between the bounds that a variant closes."""
+    if gap.share is None:
+        return f"{variant} has no gap to close: pooled training is not above local-only training."
+    return (
+        f"{variant} closes {100 * gap.share:.0f} % of the gap between the local-only baseline and"
+        f" pooled training ({describe_interval(gap)})."
+    )

@@ -1,0 +1,271 @@
+"""Read the results of one finished run from its summary and events."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
+from operator import attrgetter, itemgetter
+from statistics import fmean
+from typing import Any
+
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.experiments.comparison.analysis.predictions import (
+    PREDICTION_METRICS,
+    RunPredictions,
+    join_predictions,
+)
+from p2pftl.reporting.results.evaluation.partial_scores import PartialScores, average_twins
+from p2pftl.reporting.results.history import CurvePoint, Curves, RunHistory
+from p2pftl.reporting.results.plan_facts import PlanFacts
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.summary import average_metrics
+from p2pftl.scenario.federation import POOLED_TWIN
+
+OWN_METRICS = tuple(f"own_{metric}" for metric in PREDICTION_METRICS)
+"""Metrics of each twin on test patients of its own site."""
+PATIENT_METRICS = tuple(f"patient_{metric}" for metric in PREDICTION_METRICS)
+"""Metrics per patient instead of per image, where patients have several images."""
+COSTS = (
+    Metric("bytes_sent", "bytes sent", higher_is_better=False, is_share=False),
+    Metric("virtual_seconds", "virtual time", higher_is_better=False, is_share=False),
+    Metric("visits", "images seen in training", higher_is_better=False, is_share=False),
+)
+"""Costs of a run."""
+COST_METRICS = tuple(cost.key for cost in COSTS)
+ROUNDS_AT_TARGET = 2
+"""Number of consecutive evaluations that must reach the target."""
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """Mean of a metric over all twins after one round.
+
+    Attributes:
+        t: virtual time at which the last twin was scored, in seconds
+        bytes: bytes sent until then
+        steps: optimizer steps until then, mean over the twins
+    """
+
+    round: int
+    t: float
+    bytes: float
+    value: float
+    steps: float = 0.0
+
+
+@dataclass(frozen=True)
+class TwinSelection:
+    """Twins whose results count.
+
+    Attributes:
+        names: names of the twins; empty for all twins. The pool of all studies always counts.
+        exclude: whether `names` are the twins to leave out
+        honest: whether the scripted attackers are among those left out
+    """
+
+    names: tuple[str, ...] = ()
+    exclude: bool = False
+    honest: bool = False
+
+    def __contains__(self, twin: object) -> bool:
+        return not self.names or twin == POOLED_TWIN or (twin in self.names) != self.exclude
+
+    def __str__(self) -> str:
+        if not self.names:
+            return "all twins"
+        if self.honest:
+            return f"the honest twins (all except {', '.join(self.names)})"
+        return ("all twins except " if self.exclude else "") + ", ".join(self.names)
+
+
+ALL_TWINS = TwinSelection()
+
+
+@dataclass(frozen=True)
+class RunResult:
+    """Results of one run for the selected twins.
+
+    Attributes:
+        values: value of every metric, of PATIENT_METRICS and of COSTS; None where undefined
+        evaluations: evaluations by metric, in the order of the rounds
+        confusion: confusion matrix, the mean over the twins; rows are true classes
+        status: status of the run, such as "done" or "degraded"
+        test_train_ratio: test images per training image; 0 for synthetic data, where every seed has
+            new patients
+        partial_scores: metrics that are reported by part and patient, the means over the twins
+        suspects: participants that were suspected of attacks
+        epsilon: the most that a twin spent with DP-SGD, 0 without
+        data_notes: what the data source left out, changed or guessed
+        group: what the split keeps together: "patient", "block" or "image"
+    """
+
+    variant: str
+    seed: int
+    values: Mapping[str, float | None]
+    evaluations: Mapping[str, Sequence[Evaluation]]
+    classes: tuple[str, ...]
+    confusion: Sequence[Sequence[float]]
+    synthetic: bool
+    status: str
+    test_images: int
+    metrics: MetricSet
+    predictions: RunPredictions | None = None
+    test_scores: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    test_train_ratio: float = 0.0
+    partial_scores: Mapping[str, PartialScores] = field(default_factory=dict)
+    suspects: frozenset[str] = frozenset()
+    epsilon: float = 0.0
+    data_notes: tuple[str, ...] = ()
+    group: str = "patient"
+
+    def get_value(self, metric: str, part: str | None = None) -> float | None:
+        """Return a metric, or its value for a part such as a structure; None if undefined."""
+        if part is None:
+            return self.values.get(metric)
+        scores = self.partial_scores.get(metric)
+        if scores is None or part not in scores.parts:
+            return None
+        value = float(scores.average(part=part)[0])
+        return None if math.isnan(value) else value
+
+    def find_target_round(self, metric: str, target: float) -> Evaluation | None:
+        """Return the first of ROUNDS_AT_TARGET consecutive evaluations that reach `target`."""
+        declared = self.metrics[metric]
+        evaluations = self.evaluations.get(metric, ())
+        for start in range(len(evaluations) - ROUNDS_AT_TARGET + 1):
+            window = evaluations[start : start + ROUNDS_AT_TARGET]
+            if not any(declared.has_fallen(item.value, target, 1e-12) for item in window):
+                return window[0]
+        return None
+
+    def get_best_value(self, metric: str) -> float | None:
+        """Return the best mean over all evaluations; None if there are none."""
+        values = [evaluation.value for evaluation in self.evaluations.get(metric, ())]
+        return self.metrics[metric].best(values) if values else None
+
+
+def collect_run_result(
+    variant: str, seed: int, record: RunRecord, selected_twins: TwinSelection = ALL_TWINS
+) -> RunResult:
+    """Return the result of a finished run.
+
+    Args:
+        selected_twins: twins whose results count; costs are always those of the whole run
+    """
+    summary, history, facts = record.summary, record.history, record.facts
+    test_scores = {
+        name: twin["test"] for name, twin in summary["twins"].items() if name in selected_twins
+    }
+    confusions = {
+        name: scores["confusion"] for name, scores in test_scores.items() if scores.get("confusion")
+    }
+    predictions = join_predictions(
+        facts.data,
+        len(record.classes),
+        history.predictions,
+        confusions,
+        tuple(facts.twins),
+        history.own_predictions,
+    )
+    lead = record.metrics.leading
+    lead_values = [
+        value for scores in test_scores.values() if (value := scores.get(lead.key)) is not None
+    ]
+    values: dict[str, float | None] = {
+        **average_metrics(list(test_scores.values()), record.metrics),
+        f"worst_{lead.key}": lead.worst(lead_values) if lead_values else None,
+        **_compute_patient_metrics(predictions),
+        "bytes_sent": summary["bytes_sent"],
+        "virtual_seconds": summary["virtual_seconds"],
+        "visits": sum(training.samples for training in history.trainings),
+    }
+    evaluations = {}
+    for key in record.metrics.keys:
+        curves = history.test_scores.get(key, {}) | history.attacker_scores.get(key, {})
+        selected = {twin: points for twin, points in curves.items() if twin in selected_twins}
+        evaluations[key] = _average_evaluations(selected, history)
+    return RunResult(
+        variant=variant,
+        seed=seed,
+        values=values,
+        evaluations=evaluations,
+        classes=record.classes,
+        confusion=[] if facts.has_domains else _average_confusions(list(confusions.values())),
+        synthetic=record.synthetic,
+        status=str(summary["status"]),
+        test_images=int(facts.data.get("test", 0)),
+        metrics=record.metrics,
+        predictions=predictions,
+        test_scores=test_scores,
+        test_train_ratio=0.0 if record.synthetic else _compute_test_train_ratio(facts),
+        partial_scores=average_twins(test_scores),
+        suspects=frozenset(record.state.suspicion.suspects),
+        epsilon=record.state.epsilon,
+        data_notes=tuple(summary.get("data_notes", ())),
+        group=facts.group,
+    )
+
+
+def _compute_test_train_ratio(facts: PlanFacts) -> float:
+    """Return the number of test images per training image of all twins; 0 if unknown."""
+    training = sum(twin.train or 0 for twin in facts.twins.values())
+    return float(facts.data.get("test", 0) / training) if training else 0.0
+
+
+def list_tabled_metrics(measured: MetricSet) -> MetricSet:
+    """Return the measured metrics and the leading metric of the weakest twin."""
+    lead = measured.leading
+    worst = replace(lead, key=f"worst_{lead.key}", title=f"{lead.title} of the weakest twin")
+    return measured.extend([worst])
+
+
+def _compute_patient_metrics(predictions: RunPredictions | None) -> dict[str, float | None]:
+    """Return the values of PATIENT_METRICS.
+
+    All are None where every patient has one image, or all patients have images of several classes.
+    """
+    if (
+        predictions is None
+        or not predictions.has_patient_metrics
+        or not len(predictions.by_patient.patient_index)
+    ):
+        return dict.fromkeys(PATIENT_METRICS)
+    return {
+        f"patient_{metric}": float(values[0])
+        for metric, values in predictions.by_patient.compute_metrics().items()
+    }
+
+
+def _average_evaluations(curves: Curves, history: RunHistory) -> list[Evaluation]:
+    """Return the mean over the twins for each round in which at least half of them were scored.
+
+    If a round was repeated after a restart, its last result counts.
+    """
+    rounds: dict[int, dict[str, CurvePoint]] = defaultdict(dict)
+    for twin, points in curves.items():
+        for point in points:
+            rounds[point.round][twin] = point
+    total_steps = [0, *accumulate(training.steps for training in history.trainings)]
+    evaluations = []
+    for number, scored in sorted(rounds.items()):
+        if 2 * len(scored) < len(curves):
+            continue
+        t = max(point.t for point in scored.values())
+        index = bisect_right(history.bytes_over_time, t, key=itemgetter(0))
+        bytes_sent = history.bytes_over_time[index - 1][1] if index else 0
+        mean = fmean(point.value for point in scored.values())
+        steps = total_steps[bisect_right(history.trainings, t, key=attrgetter("t"))]
+        twins = max(1, len(history.last_state.rows))
+        evaluations.append(Evaluation(number, t, float(bytes_sent), mean, steps / twins))
+    return evaluations
+
+
+def _average_confusions(matrices: Sequence[Any]) -> list[list[float]]:
+    """Return the mean over the twins, so that each test image counts once."""
+    return [
+        [fmean(cell) for cell in zip(*rows, strict=True)] for rows in zip(*matrices, strict=True)
+    ]

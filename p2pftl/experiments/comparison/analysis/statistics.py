@@ -1,0 +1,197 @@
+"""Compute confidence intervals, paired tests and verdicts; see docs/how-to/compare.md."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.reporting.results.evaluation.intervals import CONFIDENCE_LEVEL
+
+ALPHA = 1 - CONFIDENCE_LEVEL
+MIN_SEEDS = 3
+"""With fewer seeds nothing is claimed."""
+NEGLIGIBLE = 1e-12  # what rounding leaves of a difference between equal numbers
+Floats = npt.NDArray[np.float64]
+Interval = tuple[float, float]
+Claim = Literal["better", "worse", "undecided"]
+
+
+@dataclass(frozen=True, eq=False)
+class SeedEstimate:
+    """The mean of a metric over seeds, with its uncertainty. Subtract two for a paired difference.
+
+    Its variance is that of the seeds, plus what all seeds have in common because they are tested on
+    the same patients: their covariance (Obuchowski and Rockette 1995, with seeds for readers). Each
+    part has its own quantile of Student's t (Banerjee 1961).
+
+    Attributes:
+        values: one for each seed [seeds], at least one
+        test_train_ratio: test images per training image where the seeds divide the same patients
+            anew, else 0. The variance of the seeds is multiplied by 1/n + test/train instead of 1/n
+            (Nadeau and Bengio 2003, equation 7).
+        resamples: the values with the shared test patients drawn again [seeds, resamples]; None
+            if each seed has other test patients, or nothing is known of them
+        limits: lowest and highest possible value, where the interval ends at the latest
+    """
+
+    values: Floats
+    test_train_ratio: float = 0.0
+    resamples: Floats | None = None
+    patient_degrees: int = 0
+    limits: Interval = (-math.inf, math.inf)
+
+    def __sub__(self, other: SeedEstimate) -> SeedEstimate:
+        both = None
+        if self.resamples is not None and other.resamples is not None:
+            both = self.resamples - other.resamples
+        limits = self.limits[0] - other.limits[1], self.limits[1] - other.limits[0]
+        return replace(self, values=self.values - other.values, resamples=both, limits=limits)
+
+    def __mul__(self, factor: float) -> SeedEstimate:
+        scaled = None if self.resamples is None else factor * self.resamples
+        low, high = sorted(factor * limit if factor else 0.0 for limit in self.limits)
+        return replace(self, values=factor * self.values, resamples=scaled, limits=(low, high))
+
+    @property
+    def seed_count(self) -> int:
+        return len(self.values)
+
+    @property
+    def mean(self) -> float:
+        return float(self.values.mean())
+
+    @property
+    def interval(self) -> Interval | None:
+        """The 95 % interval; None if nothing varies, as with one seed and no resamples."""
+        half_width = self.compute_half_width()
+        low, high = self.mean - half_width, self.mean + half_width
+        return (max(self.limits[0], low), min(self.limits[1], high)) if half_width else None
+
+    @property
+    def p_value(self) -> float | None:
+        """The two-sided p for a mean of 0: the level at which the interval ends there.
+
+        Without resamples this is the t test. None for one seed. If nothing varies, it is the p of
+        the sign test: 2^(1-n), or 1 if all values are 0.
+        """
+        from scipy.special import stdtr
+
+        if self.seed_count < 2:
+            return None
+        if self.interval is None:
+            return 2.0 ** (1 - self.seed_count) if abs(self.mean) > NEGLIGIBLE else 1.0
+        if not self._patient_error:
+            return float(2 * stdtr(self.seed_count - 1, -abs(self.mean) / self._seed_error))
+        low, high = 0.0, 1.0
+        for _ in range(50):
+            level = (low + high) / 2
+            contains_zero = self.compute_half_width(level) > abs(self.mean)
+            low, high = (level, high) if contains_zero else (low, level)
+        return high
+
+    def compute_half_width(self, alpha: float = ALPHA) -> float:
+        """Return half the width of the interval that misses the truth with probability `alpha`."""
+        from scipy.special import stdtrit
+
+        parts = (self._seed_error, self.seed_count - 1), (self._patient_error, self.patient_degrees)
+        return math.hypot(*(error * stdtrit(df, alpha / 2) for error, df in parts if error))
+
+    @cached_property
+    def _seed_error(self) -> float:
+        if np.ptp(self.values) <= NEGLIGIBLE * max(1.0, np.abs(self.values).max()):
+            return 0.0
+        factor = 1 / self.seed_count + self.test_train_ratio
+        return float(self.values.std(ddof=1)) * math.sqrt(factor)
+
+    @cached_property
+    def _patient_error(self) -> float:
+        if self.resamples is None:
+            return 0.0
+        defined = self.resamples[:, ~np.isnan(self.resamples).any(0)]
+        if defined.shape[1] < 2:
+            return 0.0
+        covariances = np.atleast_2d(np.cov(defined))
+        if self.seed_count > 1:  # the rest is in the scatter of the seeds
+            covariances = covariances[~np.eye(self.seed_count, dtype=bool)]
+        error = math.sqrt(max(0.0, covariances.mean()))
+        return error if error > NEGLIGIBLE else 0.0
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """Conclusion that a comparison supports.
+
+    Attributes:
+        reason: why it is undecided, if the p value does not tell
+    """
+
+    claim: Claim
+    reason: str = ""
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """One difference as a share of another.
+
+    Attributes:
+        share: None if the whole is not above 0
+        interval: 95 % interval; None if it is not shown that the whole is above 0
+    """
+
+    share: float | None
+    interval: Interval | None = None
+
+
+def compute_ratio(part: SeedEstimate, whole: SeedEstimate) -> Ratio:
+    """Return the ratio of two means over the same seeds, with the interval of Fieller (1954).
+
+    It holds each r for which the interval of part - r * whole contains 0.
+    """
+    if whole.mean <= NEGLIGIBLE:
+        return Ratio(None)
+    share = part.mean / whole.mean
+    # with r = share + x: (x * whole.mean)^2 <= the squared half width of rest - x * whole
+    rest = part - whole * share
+    of_rest, of_whole = rest.compute_half_width() ** 2, whole.compute_half_width() ** 2
+    mixed = (of_rest + of_whole - (rest - whole).compute_half_width() ** 2) / 2
+    curvature = whole.mean**2 - of_whole
+    if curvature <= 0 or not of_rest:
+        return Ratio(share)
+    root = math.sqrt(mixed**2 + curvature * of_rest)
+    return Ratio(share, (share - (mixed + root) / curvature, share - (mixed - root) / curvature))
+
+
+def correct_p_values(p_values: Sequence[float | None]) -> list[float | None]:
+    """Adjust the p values of one family of tests by Holm's method (1979); None stays None."""
+    known = sorted((p, index) for index, p in enumerate(p_values) if p is not None)
+    adjusted: list[float | None] = [None] * len(p_values)
+    highest = 0.0
+    for rank, (p, index) in enumerate(known):
+        highest = max(highest, min(1.0, (len(known) - rank) * p))
+        adjusted[index] = highest
+    return adjusted
+
+
+def decide_verdict(
+    difference: SeedEstimate, p_value: float | None, *, higher_is_better: bool = True
+) -> Verdict:
+    """Return the conclusion that a difference supports.
+
+    Args:
+        p_value: its p value after Holm's correction
+    """
+    seeds = format_count(difference.seed_count, "seed")
+    if p_value is None or difference.seed_count < MIN_SEEDS:
+        return Verdict("undecided", f"{seeds} cannot show it")
+    if not difference.values.any():
+        return Verdict("undecided", f"equal on {seeds}")
+    if p_value >= ALPHA:
+        return Verdict("undecided")
+    return Verdict("better" if (difference.mean > 0) == higher_is_better else "worse")

@@ -1,0 +1,222 @@
+"""Build the result tables of a comparison: one per metric, with a row for each variant.
+
+A row has the mean with its interval, the difference to the baseline and the verdict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.experiments.comparison.analysis.resampling import Estimator
+from p2pftl.experiments.comparison.analysis.run_results import (
+    ALL_TWINS,
+    COST_METRICS,
+    COSTS,
+    PATIENT_METRICS,
+    RunResult,
+    TwinSelection,
+    list_tabled_metrics,
+)
+from p2pftl.experiments.comparison.analysis.statistics import (
+    Interval,
+    Ratio,
+    SeedEstimate,
+    Verdict,
+    compute_ratio,
+    correct_p_values,
+    decide_verdict,
+)
+from p2pftl.experiments.comparison.run_matrix import Variant
+
+
+@dataclass(frozen=True)
+class VariantRow:
+    """Results of one variant for one metric.
+
+    Attributes:
+        estimate: over the seeds where the metric is defined; None if there are none
+        difference: to the baseline on the same seeds; None for the baseline itself
+        p_value: p value of the difference after Holm's correction over the rows
+    """
+
+    variant: str
+    metric: Metric
+    estimate: SeedEstimate | None
+    difference: SeedEstimate | None = None
+    p_value: float | None = None
+
+    @property
+    def values(self) -> list[float]:
+        return self.estimate.values.tolist() if self.estimate else []
+
+    @property
+    def mean(self) -> float | None:
+        return self.estimate.mean if self.estimate else None
+
+    @property
+    def interval(self) -> Interval | None:
+        return self.estimate.interval if self.estimate else None
+
+    @property
+    def varied(self) -> str:
+        """What the interval is over: "seeds", "patients", both, or "" if there is none."""
+        if self.estimate is None or self.interval is None:
+            return ""
+        has_patients = self.estimate.resamples is not None
+        return " and ".join(["seeds"] * (len(self.values) > 1) + ["patients"] * has_patients)
+
+    @property
+    def verdict(self) -> Verdict | None:
+        if self.difference is None:
+            return None
+        is_higher = self.metric.higher_is_better
+        return decide_verdict(self.difference, self.p_value, higher_is_better=is_higher)
+
+
+class ComparisonResults:
+    """Results of all finished runs, and the tables made from them.
+
+    Args:
+        variants: the variants, in the order of the rows
+        baseline: variant that differences are taken to
+        unequal_variants: variants whose conditions differ from those of the baseline
+    """
+
+    def __init__(
+        self,
+        variants: Sequence[Variant],
+        runs: Sequence[RunResult],
+        baseline: str,
+        selected_twins: TwinSelection = ALL_TWINS,
+        unequal_variants: frozenset[str] = frozenset(),
+    ) -> None:
+        self.variants = variants
+        self.runs = runs
+        self.baseline = baseline
+        self.selected_twins = selected_twins
+        self.unequal_variants = unequal_variants
+        self.runs_by_variant = {
+            row.name: {run.seed: run for run in runs if run.variant == row.name} for row in variants
+        }
+        self.finished_variants = [row for row in variants if self.runs_by_variant[row.name]]
+        self.test_train_ratio = max((run.test_train_ratio for run in runs), default=0.0)
+        self._estimator = Estimator(self.test_train_ratio)
+        measured = MetricSet()
+        for run in runs:  # a variant may add a metric
+            measured = measured.extend(
+                metric for metric in run.metrics if metric.key not in measured
+            )
+        self.headline_metric = measured.leading
+        tabled = list_tabled_metrics(measured)
+        for key in PATIENT_METRICS:
+            if any(run.values.get(key) is not None for run in runs):
+                metric = measured[key.removeprefix("patient_")]
+                title = self.rename_patients(f"{metric.title} by patient")
+                tabled = tabled.extend([replace(metric, key=key, title=title)])
+        self.metric_names = tabled.keys
+        self.metrics = tabled.extend(COSTS)
+        self.tables = {key: self.build_rows(key) for key in (*self.metric_names, *COST_METRICS)}
+
+    @property
+    def seeds(self) -> list[int]:
+        return sorted({run.seed for run in self.runs})
+
+    @property
+    def synthetic(self) -> bool:
+        return any(run.synthetic for run in self.runs)
+
+    def rename_patients(self, text: str) -> str:
+        """Return a sentence about patients in terms of what the runs have split instead."""
+        groups = (run.group for run in self.runs if run.group != "patient")
+        return rename_patients(text, next(groups, "patient"))
+
+    def list_runs(self, name: str) -> list[RunResult]:
+        """Return the finished runs of a variant."""
+        return list(self.runs_by_variant[name].values())
+
+    def list_caveats(self) -> list[str]:
+        """Return what a reader must know of the numbers: notes on the data, and a single seed."""
+        first_runs = (self.list_runs(row.name)[0] for row in self.finished_variants)
+        caveats = list(dict.fromkeys(note for run in first_runs for note in run.data_notes))
+        if len(self.seeds) == 1:
+            caveats.append("with one seed nothing is decided; another seed may give other results")
+        return caveats
+
+    def mark_variant(self, name: str) -> str:
+        """Return the name of a variant, with an asterisk if its conditions are not the same."""
+        return f"{name} *" if name in self.unequal_variants else name
+
+    def find_bound(self, kind: str) -> str | None:
+        """Return the name of the "lower" or "upper" bound if any of its runs is finished."""
+        return next((row.name for row in self.finished_variants if row.bound == kind), None)
+
+    def build_rows(self, metric: str, part: str | None = None) -> list[VariantRow]:
+        """Return the row of each variant for a metric, or for a part of it such as a structure."""
+        rows = []
+        for name in (row.name for row in self.finished_variants):
+            alone = self._estimate(metric, name, part=part)
+            pair = self._estimate(metric, name, self.baseline, part=part)
+            difference = pair[0] - pair[1] if pair and name != self.baseline else None
+            estimate = alone[0] if alone else None
+            rows.append(VariantRow(name, self.metrics[metric], estimate, difference))
+        p_values = [row.difference.p_value if row.difference else None for row in rows]
+        corrected = correct_p_values(p_values)
+        return [replace(row, p_value=p) for row, p in zip(rows, corrected, strict=True)]
+
+    def iterate_parts(self) -> Iterator[tuple[str, str, list[VariantRow]]]:
+        """Yield metric, part and rows for all that is reported by part."""
+        for metric, scores in self.runs[0].partial_scores.items():
+            for part in scores.parts if metric in self.metrics else ():
+                yield metric, part, self.build_rows(metric, part)
+
+    def compute_gaps(self, metric: str | None = None) -> dict[str, Ratio]:
+        """Return the share of the gap between the bounds that each variant closes.
+
+        Empty without both bounds.
+
+        Args:
+            metric: key of the metric; the headline metric if not given
+        """
+        metric = metric or self.headline_metric.key
+        lower, upper = self.find_bound("lower"), self.find_bound("upper")
+        if lower is None or upper is None:
+            return {}
+        return {
+            row.name: compute_ratio(*gains)
+            for row in self.variants
+            if not row.bound and (gains := self._estimate_gains(metric, lower, row.name, upper))
+        }
+
+    def compare_images_seen(self) -> dict[str, float]:
+        """Return the images seen in training by variant, as a multiple of the baseline's."""
+        return {
+            row.name: pair[0].mean / pair[1].mean
+            for row in self.variants
+            if (pair := self._estimate("visits", row.name, self.baseline)) and pair[1].mean
+        }
+
+    def _estimate_gains(self, metric: str, origin: str, *names: str) -> list[SeedEstimate]:
+        """Return how much better each of `names` is than `origin`; [] without a common seed."""
+        estimates = self._estimate(metric, origin, *names)
+        sign = 1 if self.metrics[metric].higher_is_better else -1
+        return [(estimate - estimates[0]) * sign for estimate in estimates[1:]]
+
+    def _estimate(self, metric: str, *names: str, part: str | None = None) -> list[SeedEstimate]:
+        """Return an estimate for each of `names` over the seeds that all have; [] without any."""
+        variants = [self.runs_by_variant[name] for name in names]
+        seeds = [
+            seed
+            for seed in sorted(variants[0])
+            if all(seed in runs for runs in variants)
+            and all(runs[seed].get_value(metric, part) is not None for runs in variants)
+        ]
+        chosen = [[runs[seed] for seed in seeds] for runs in variants]
+        estimates = self._estimator.estimate(metric, chosen, part) if seeds else []
+        # a user's metric is a share by default, also one that can be negative
+        is_within = all(0 <= value <= 1 for each in estimates for value in each.values)
+        if self.metrics[metric].is_share and is_within:
+            return [replace(each, limits=(0.0, 1.0)) for each in estimates]
+        return estimates

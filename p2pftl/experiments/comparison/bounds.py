@@ -1,0 +1,90 @@
+"""Add the local-only baseline and pooled training to a comparison as its bounds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.experiments.comparison.run_matrix import Bound, Variant
+from p2pftl.learning.batching import samples_seen
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.methods import METHODS, identify_method
+from p2pftl.scenario.parsing.yaml_text import parse_yaml
+from p2pftl.scenario.plan import Plan, compile_plan
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_method, dump_scenario
+
+LOCAL_VARIANT, POOLED_VARIANT = "local", "pooled"
+BOUNDS: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
+
+
+def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
+    """Mark the variants `local` and `pooled` as bounds, and add those that are missing.
+
+    A missing bound is the scenario of the first variant with that method.
+
+    Args:
+        file: their scenario file, beside which the user's Python files lie
+
+    Raises:
+        UsageError: E617 if a variant called `local` or `pooled` is another method
+    """
+    variants = []
+    for row in rows:
+        if row.name in BOUNDS and identify_method(dump_method(row.scenario)) != row.name:
+            raise UsageError(
+                codes.UNFAIR_BOUND,
+                f"with --bounds, the variant {row.name} must have method: {row.name}",
+                fix="give the variant another name",
+            )
+        variants.append(replace(row, bound=BOUNDS.get(row.name, "")))
+    missing = [name for name in BOUNDS if all(row.name != name for row in rows)]
+    return [*variants, *(make_bound(name, rows[0].scenario, file) for name in missing)]
+
+
+def make_bound(name: str, scenario: Scenario, file: Path) -> Variant:
+    """Return the bound `local` or `pooled` of a scenario that was loaded from `file`."""
+    document = parse_yaml(dump_scenario(scenario), str(file), fixed_place=str(file))
+    bound = load_scenario(file, document=document, method=name)
+    summary = METHODS[name].summary
+    return Variant(name, bound, summary, BOUNDS[name], match_budget=name == POOLED_VARIANT)
+
+
+def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
+    """Set `training.steps` so that the pooled twin sees about as many images as all twins together.
+
+    Args:
+        unpooled_plan: plan of the same scenario with its studies split over the twins
+    """
+    training_plan = unpooled_plan.transfer.plan(0, unpooled_plan.layout)
+    sizes = [len(shard.train) for shard in unpooled_plan.shards.values()]
+    target = sum(samples_seen(scenario.training, training_plan, size) for size in sizes)
+
+    def count_images(steps: int) -> int:
+        return samples_seen(replace(scenario.training, steps=steps), training_plan, sum(sizes))
+
+    low, high = 1, 2
+    while count_images(high) < target and high < 1_000_000:
+        low, high = high, 2 * high
+    while high - low > 1:
+        middle = (low + high) // 2
+        if count_images(middle) < target:
+            low = middle
+        else:
+            high = middle
+    steps = min(low, high, key=lambda steps: abs(count_images(steps) - target))
+    return replace(scenario, training=replace(scenario.training, steps=steps))
+
+
+def apply_seed(row: Variant, seed: int) -> Scenario:
+    """Return the scenario of a variant with a seed.
+
+    The steps of the upper bound are matched to the split of the studies with this seed.
+    """
+    scenario = replace(row.scenario, seed=seed)
+    if not row.match_budget or scenario.training.steps is None:
+        return scenario
+    return match_training_budget(scenario, compile_plan(replace(scenario, pooled=False)))

@@ -1,0 +1,499 @@
+"""Run `p2pftl compare` and `p2pftl sweep`: plan the runs, run the missing ones, write tables."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, UsageError, suggest_name
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.experiments.comparison.analysis.run_results import (
+    ALL_TWINS,
+    RunResult,
+    TwinSelection,
+    collect_run_result,
+)
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.analysis.targets import parse_target
+from p2pftl.experiments.comparison.bounds import add_bounds, apply_seed
+from p2pftl.experiments.comparison.fairness_checks import check_fairness
+from p2pftl.experiments.comparison.methods import load_methods
+from p2pftl.experiments.comparison.output import html_report, result_files
+from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
+from p2pftl.experiments.comparison.process_pool import (
+    FinishedProcess,
+    InProcessPool,
+    RunProcessPool,
+)
+from p2pftl.experiments.comparison.run_matrix import (
+    Cell,
+    Variant,
+    build_cells,
+    choose_seeds,
+    expand_grid,
+    list_source_cells,
+    load_first_point,
+    load_variants,
+    select_variants,
+)
+from p2pftl.experiments.comparison.tuning import (
+    TrialResult,
+    choose_settings,
+    format_trials_csv,
+    make_trials,
+)
+from p2pftl.experiments.runner.run_folder import check_outside_scenario
+from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.learning.config import GIVEN_NETWORK
+from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.reporting.results.run_record import load_run
+from p2pftl.scenario.methods import METHODS
+from p2pftl.scenario.parsing.yaml_text import read_document
+from p2pftl.scenario.sections import TuningSection
+
+COMPARISON_FILE = "compare.json"
+TUNING_CSV = "tuning.csv"
+TUNING_FOLDER = "tuning"
+DONE, DEGRADED = 0, 3  # exit codes
+SCENARIO_CHANGED = (
+    "the run finished, but its scenario is not the planned one: p2pftl was changed meanwhile;"
+    " start the comparison again"
+)
+
+
+@dataclass(frozen=True)
+class ComparisonOptions:
+    """Options of a comparison or a sweep, as given on the command line.
+
+    Attributes:
+        settings: changes to the scenario as KEY=VALUE
+        seeds: a number of seeds, or a list: "5" or "1,4,9"
+        jobs: runs at a time; if not given, one per core with the local executor, else one
+        executor: executor of each run, "local" or "ray"
+        baseline: variant that differences are taken to; the first if not given
+        target: METRIC=VALUE or METRIC for learning curves and the time to the target
+        bounds: whether to run the lower and the upper bound too
+        quiet: whether to print the result only
+        axes: axes of the grid of a sweep; empty for a comparison
+        twins: names of the twins whose results count, separated by commas
+        excluded_twins: names of the twins whose results do not count, separated by commas
+        variants: names of the variants to run, separated by commas; all if not given
+        methods: names of methods to run instead of the variants, separated by commas
+        command: what the report says that it was made with; by default the command line
+        in_process: whether to run one after the other in this process, which imports torch once
+    """
+
+    file: Path
+    settings: Sequence[str] = ()
+    seeds: str | None = None
+    jobs: int | None = None
+    executor: str = "local"
+    baseline: str | None = None
+    target: str | None = None
+    bounds: bool = False
+    out: Path | None = None
+    quiet: bool = False
+    axes: Sequence[str] = ()
+    twins: str | None = None
+    excluded_twins: str | None = None
+    variants: str | None = None
+    methods: str | None = None
+    command: str = ""
+    in_process: bool = False
+
+    @property
+    def kind(self) -> str:
+        return "sweep" if self.axes else "comparison"
+
+
+def run_comparison(options: ComparisonOptions) -> int:
+    """Run the missing runs and write the tables; finished runs are kept.
+
+    Returns:
+        exit code: 0, or 3 if a run was degraded or failed, or 128 + signal if interrupted
+
+    Raises:
+        P2pftlError: if the scenario or an option is invalid; nothing has run then
+    """
+    scenario = load_first_point(options.file, options.settings, options.axes)
+    tuning = scenario.tune
+    if tuning and options.methods and read_document(options.file).value.get("variants"):
+        # These belong to the variants of the file; a method of the same name would be favoured.
+        tuning = replace(tuning, variants={})
+    rows = _load_rows(options, tuning)
+    metric, target = parse_target(options.target, rows[0].scenario.measured)
+    baseline = _choose_baseline(rows, options.baseline)
+    selected_twins = _select_twins(options, rows)
+    seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes)
+    name = scenario.name
+    out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
+    with _lock_comparison_folder(out, options) as lock, InterruptHandler() as interrupts:
+        comparison = _Comparison(options, rows, baseline, out, lock, interrupts)
+        try:
+            if tuning is not None:
+                comparison.tune(tuning)
+            comparison.run(seeds)
+        except KeyboardInterrupt:
+            comparison.interrupted = True
+        runs = [
+            collect_run_result(cell.variant, cell.seed, load_run(cell.folder), selected_twins)
+            for cell in comparison.all_cells
+            if cell.summary is not None
+        ]
+        if not runs:
+            return comparison.report_no_runs()
+        info = html_report.ComparisonInfo(
+            name,
+            options.kind,
+            metric,
+            target,
+            comparison.fairness_notes,
+            comparison.failed,
+            options.command or _format_command(options, out),
+            comparison.trials,
+        )
+        results = ComparisonResults(
+            comparison.rows,
+            runs,
+            baseline,
+            selected_twins,
+            # the points of a sweep differ on purpose
+            frozenset(
+                name
+                for name, notes in comparison.fairness_notes.items()
+                if notes and not options.axes
+            ),
+        )
+        result_files.write_result_files(results, info, out)
+        for line in result_files.list_terminal_lines(results, info):
+            print_text(line)
+        print_text(f"report {out / result_files.HTML_FILE}")
+        return comparison.get_exit_code(runs)
+
+
+def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:
+    """Return what is compared: points of a grid, methods, or the variants of the file."""
+    if options.methods is not None and options.variants is not None:
+        problem = "--methods and --variants are both given"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
+    if options.axes:
+        rows = expand_grid(options.file, options.settings, options.axes)
+    elif options.methods is not None:
+        rows = load_methods(options.file, options.settings, options.methods)
+    else:
+        rows = load_variants(options.file, options.settings)
+        names = [*(row.name for row in rows), *METHODS]
+        for name in tuning.variants if tuning else ():
+            _require_known_name(name, "tune.variants", names)
+        if options.variants is not None:
+            rows = select_variants(rows, options.variants)
+    return add_bounds(rows, options.file) if options.bounds else rows
+
+
+@dataclass
+class _Comparison:
+    """State of a comparison while its runs are planned and run.
+
+    Attributes:
+        baseline: variant that differences are taken to
+        lock: descriptor of the open lock file
+        fairness_notes: differences in the conditions to the baseline, by variant
+        trials: results of the trials that searched the settings of the variants
+    """
+
+    options: ComparisonOptions
+    rows: Sequence[Variant]
+    baseline: str
+    out: Path
+    lock: int
+    interrupts: InterruptHandler
+    all_cells: list[Cell] = field(default_factory=list)
+    fairness_notes: dict[str, list[str]] = field(default_factory=dict)
+    failed: dict[str, str] = field(default_factory=dict)
+    trials: Sequence[TrialResult] = ()
+    interrupted: bool = False
+
+    def tune(self, tuning: TuningSection) -> None:
+        """Run the trials of every variant, and give it the settings of its best one.
+
+        Raises:
+            KeyboardInterrupt: if the user interrupts
+            P2pftlError: if a trial cannot be planned or started
+        """
+        folder = self.out / TUNING_FOLDER
+        with self.interrupts.allow_interrupts():
+            trials = [trial for row in self.rows for trial in make_trials(row, tuning, folder)]
+            cells = build_cells(
+                [trial.variant for trial in trials], [tuning.seed], folder, apply_seed
+            )
+        self._run_missing(cells, "validation")
+        self.failed.clear()  # a trial that diverges is a result
+        self.rows, self.trials = choose_settings(self.rows, trials, cells)
+        write_atomically(self.out / TUNING_CSV, format_trials_csv(self.trials))
+
+    def run(self, seeds: Sequence[int]) -> None:
+        """Plan all runs and run those that are not finished.
+
+        Raises:
+            KeyboardInterrupt: if the user interrupts
+            P2pftlError: if a run cannot be planned or started
+        """
+        with self.interrupts.allow_interrupts():
+            self._plan_cells(seeds)
+        _write_comparison_file(self.out, self.options, self.rows, seeds, self.baseline)
+        self._run_missing(self.all_cells)
+
+    def _run_missing(self, cells: Sequence[Cell], split: str = "test") -> None:
+        """Run those of `cells` that are not finished, after their source tasks.
+
+        Args:
+            split: data whose results are shown meanwhile, "test" or "validation"
+        """
+        missing = [cell for cell in cells if cell.summary is None]
+        sources = [cell for cell in list_source_cells(missing) if cell.summary is None]
+        jobs = self.options.jobs
+        if jobs is None:
+            jobs = count_usable_cores() if self.options.executor == "local" else 1
+        pool: RunProcessPool | InProcessPool = InProcessPool()
+        has_given_network = any(cell.scenario.model.backbone == GIVEN_NETWORK for cell in cells)
+        if not (self.options.in_process or has_given_network):
+            pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
+        progress = ComparisonProgress(
+            [*sources, *cells], pool.jobs, quiet=self.options.quiet, split=split
+        )
+        for cell in cells:
+            if cell not in missing:
+                progress.mark_finished_before(cell)
+
+        def update(running: Sequence[Cell], ended: FinishedProcess | None) -> None:
+            if ended is not None and ended.cell.summary is None:
+                self.failed[f"{ended.cell.variant} seed {ended.cell.seed}"] = (
+                    ended.reason or SCENARIO_CHANGED
+                )
+            progress(running, ended)
+
+        with progress:
+            pool.run_cells(sources, self.interrupts, update)
+            ready = [cell for cell in missing if not self._source_failed(cell)]
+            pool.run_cells(ready, self.interrupts, update)
+
+    def _plan_cells(self, seeds: Sequence[int]) -> None:
+        """Build all runs and compare their conditions with those of the baseline."""
+        self.all_cells = build_cells(self.rows, seeds, self.out, apply_seed)
+        method = next((row.name for row in self.rows if not row.bound), self.baseline)
+        bounds = {row.name: method for row in self.rows if row.match_budget or row.bound == "lower"}
+        self.fairness_notes = check_fairness(self.all_cells, self.baseline, bounds)
+        for row in self.rows:
+            if row.match_budget:
+                self.fairness_notes[row.name] = [
+                    "one twin has all studies and sees as many images as all twins together; it"
+                    " has no site, so its own patients are those of all sites"
+                ]
+            self.fairness_notes[row.name] += row.caveats
+            if self.trials and not any(
+                item.chosen and item.trial.name == row.name for item in self.trials
+            ):
+                self.fairness_notes[row.name].append("is not tuned: none of its trials finished")
+
+    def _source_failed(self, cell: Cell) -> bool:
+        """Return whether the source task of `cell` failed, and record that as its reason."""
+        if cell.source is None or cell.source.summary is not None:
+            return False
+        reason = self.failed.get(f"{cell.source.variant} seed {cell.source.seed}", SCENARIO_CHANGED)
+        self.failed[f"{cell.variant} seed {cell.seed}"] = f"its source task failed: {reason}"
+        return True
+
+    def get_exit_code(self, runs: Sequence[RunResult]) -> int:
+        """Return the exit code; after an interrupt, print how many runs are left."""
+        if self.interrupted:
+            print_text(
+                f"interrupted: {len(self.all_cells) - len(runs)} of {len(self.all_cells)} runs"
+                " are left; run the same command again to continue"
+            )
+            return self.interrupts.exit_code
+        return DEGRADED if self.failed or any(run.status == "degraded" for run in runs) else DONE
+
+    def report_no_runs(self) -> int:
+        """Say why no run has finished, and return the exit code.
+
+        Raises:
+            UsageError: E618 if all runs failed
+        """
+        if self.failed and not self.interrupted:
+            cell, reason = next(iter(self.failed.items()))
+            raise UsageError(
+                codes.ALL_RUNS_FAILED, f"all runs failed; {cell}: {reason}", where=str(self.out)
+            )
+        print("interrupted before any run finished; run the same command again to continue")
+        return self.interrupts.exit_code
+
+
+def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSelection:
+    """Return the twins that --twins or --except select.
+
+    Unless --twins names them, twins that attack in any variant count in none, so that the same
+    twins are compared.
+
+    Raises:
+        UsageError: E613 if both are given, a name is unknown or no twin is left
+    """
+    if options.twins is not None and options.excluded_twins is not None:
+        raise UsageError(
+            codes.INVALID_OPTIONS, "--twins and --except are both given", fix="keep one of them"
+        )
+    attackers = sorted(list_attackers(attack for row in rows for attack in row.scenario.attacks))
+    if options.twins is not None:
+        option, text = "--twins", options.twins
+    elif options.excluded_twins is not None:
+        option, text = "--except", options.excluded_twins
+    elif attackers:
+        option, text = "--except", ",".join(attackers)
+    else:
+        return ALL_TWINS
+    names = tuple(dict.fromkeys(part.strip() for part in text.split(",")))
+    known = rows[0].scenario.topology.build(rows[0].scenario.seed).names
+    for name in names:
+        if name not in attackers:
+            _require_known_name(name, option, known, "twin")
+    if option == "--twins":
+        return TwinSelection(names)
+    names = tuple(dict.fromkeys((*names, *attackers)))
+    if set(names) >= set(known):
+        if attackers:
+            problem = "no twin is left that is honest in all variants"
+            raise UsageError(
+                codes.INVALID_OPTIONS, problem, fix="name those that count with --twins"
+            )
+        raise UsageError(codes.INVALID_OPTIONS, "--except leaves no twin", fix="name fewer twins")
+    return TwinSelection(names, exclude=True, honest=bool(attackers))
+
+
+def _require_known_name(
+    name: str, option: str, names: Sequence[str], kind: str = "variant"
+) -> None:
+    if name not in names:
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"{option} {name}: no such {kind}", fix=suggest_name(name, names)
+        )
+
+
+def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
+    names = [row.name for row in rows]
+    if requested is not None:
+        _require_known_name(requested, "--baseline", names)
+    if len(rows) < 2:
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"there is nothing to compare with {names[0]}",
+            fix="name several methods, such as --methods gossip,fedavg,local,pooled",
+        )
+    return requested or names[0]
+
+
+def _format_command(options: ComparisonOptions, out: Path) -> str:
+    """Return the command that makes this comparison again."""
+    words = ["p2pftl", "sweep" if options.axes else "compare", str(options.file)]
+    words += [f"--grid {axis}" for axis in options.axes]
+    words += [f"--set {setting}" for setting in options.settings]
+    words += [
+        f"--{key} {value}"
+        for key in ("methods", "variants", "seeds", "baseline", "target", "twins")
+        if (value := getattr(options, key)) is not None
+    ]
+    if options.excluded_twins is not None:
+        words.append(f"--except {options.excluded_twins}")
+    if options.bounds:
+        words.append("--bounds")
+    return " ".join([*words, "--out", str(out)])
+
+
+def _write_comparison_file(
+    out: Path,
+    options: ComparisonOptions,
+    rows: Sequence[Variant],
+    seeds: Sequence[int],
+    baseline: str,
+) -> None:
+    """Write compare.json, which marks the folder as a comparison and holds its options."""
+    content = {
+        "kind": options.kind,
+        "scenario": str(options.file),
+        "settings": list(options.settings),
+        "grid": list(options.axes),
+        "variants": {row.name: row.description for row in rows},
+        "seeds": list(seeds),
+        "baseline": baseline,
+        "bounds": [row.name for row in rows if row.bound],
+        "twins": options.twins,
+        "except": options.excluded_twins,
+    }
+    (out / COMPARISON_FILE).write_text(
+        json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
+    )
+
+
+@contextmanager
+def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[int]:
+    """Create or reuse the folder of a comparison, and lock it.
+
+    If nothing was written into a new folder when an error occurs, the folder is removed again.
+
+    Raises:
+        UsageError: E510 if it cannot be written, E601 if it holds something else, E602 if the
+            scenario is in it, E616 if another comparison uses it
+    """
+    where = str(out)
+    check_outside_scenario(out, options.file, "comparison")
+    try:
+        is_new = not out.exists()
+        out.mkdir(parents=True, exist_ok=True)
+        if not is_new and any(out.iterdir()) and not (out / COMPARISON_FILE).is_file():
+            raise UsageError(
+                codes.OUTPUT_EXISTS,
+                "the folder is not empty and holds no comparison",
+                where=where,
+                fix="choose another --out",
+            )
+        (out / COMPARISON_FILE).touch()
+        lock = os.open(out / COMPARISON_FILE, os.O_RDONLY)
+    except FileExistsError as error:
+        raise UsageError(
+            codes.OUTPUT_EXISTS,
+            "is a file; a comparison needs a folder",
+            where=where,
+            fix="choose another --out",
+        ) from error
+    except OSError as error:
+        raise UsageError(
+            codes.OUTPUT_NOT_WRITABLE,
+            f"cannot be written (errno {error.errno})",
+            where=where,
+            fix="choose another --out",
+        ) from error
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        os.close(lock)
+        raise UsageError(
+            codes.COMPARISON_LOCKED,
+            "another comparison, or one of its runs, uses this folder",
+            where=where,
+            fix="wait until it ends, or choose another --out",
+        ) from error
+    try:
+        yield lock
+    except P2pftlError:
+        if is_new and not any(entry.name != COMPARISON_FILE for entry in out.iterdir()):
+            (out / COMPARISON_FILE).unlink()
+            out.rmdir()
+        raise
+    finally:
+        os.close(lock)

@@ -1,0 +1,215 @@
+"""Make the figures of a comparison, for its page and for a paper.
+
+A comparison saves their numbers beside its page. Computed again from the runs they could differ
+from the page, which depends on options and leaves out runs of an earlier scenario.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.utils.terminal_text import escape_control_characters, format_count
+from p2pftl.experiments.comparison.analysis.run_results import Evaluation, RunResult
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.grid_points import format_grid_point
+from p2pftl.experiments.comparison.output.charts import (
+    INTERVAL_BAND,
+    ROUND_AXIS,
+    VariantCurves,
+    VariantMeans,
+)
+from p2pftl.experiments.comparison.run_matrix import Variant, list_grid_axes
+from p2pftl.reporting.report.figures.figure import Figure, collect_figures, make_file_name
+from p2pftl.reporting.report.figures.pairs import CONFUSION_LABELS, MatrixChart
+
+CHARTS_FILE = "charts.json"
+CHART_KINDS: dict[str, Any] = {
+    kind.__name__: kind for kind in (VariantCurves, VariantMeans, MatrixChart)
+}
+MAX_CURVES = 12  # more curves in one chart cannot be distinguished
+MAX_CURVE_POINTS = 120
+# end of the name of a figure -> name of its x axis, and the x of an evaluation
+CURVE_AXES: dict[str, tuple[str, Callable[[Evaluation], float]]] = {
+    "": (ROUND_AXIS, lambda evaluation: float(evaluation.round)),
+    "_by_steps": ("optimizer steps of a twin", lambda evaluation: evaluation.steps),
+    "_by_time": ("virtual time, s", lambda evaluation: evaluation.t),
+    "_by_bytes": ("megabytes sent by all", lambda evaluation: evaluation.bytes / 1e6),
+}
+Point = tuple[float, float, float, float]  # x, mean, low, high
+
+
+class ComparisonCharts(NamedTuple):
+    """The figures of a comparison; those that it does not have are None or empty."""
+
+    means: Figure | None
+    grid: Figure | None
+    curves: dict[str, Figure]
+    matrices: dict[str, Figure]
+
+
+def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
+    """Return the figures, not yet drawn; `metric` is that of the first learning curves."""
+    label = f"Test {results.headline_metric.title}"
+    rows = [
+        (index, results.mark_variant(row.variant), row.mean, row.interval, row.values)
+        for index, row in enumerate(results.tables[results.headline_metric.key])
+        if row.mean is not None
+    ]
+    return ComparisonCharts(
+        Figure(f"{label} of each variant", VariantMeans(rows, label)) if rows else None,
+        _build_number_axis_figure(results),
+        {
+            name: Figure(f"{chart.y_label} by {chart.x_label}", chart)
+            for name, chart in _list_learning_curves(results, metric)
+            if chart.curves
+        },
+        dict(_list_confusion_matrices(results)),
+    )
+
+
+def combine_curves(
+    runs: Sequence[RunResult], metric: str, get_x: Callable[[Evaluation], float]
+) -> list[Point]:
+    """Return mean, lowest and highest value of the seeds, from where all have a value.
+
+    At each x, the last value of every seed counts.
+    """
+    curves = [
+        sorted((get_x(item), item.round, item.value) for item in evaluations)
+        for run in runs
+        if (evaluations := run.evaluations.get(metric))
+    ]
+    first = max((curve[0][0] for curve in curves), default=0.0)
+    xs = sorted({x for curve in curves for x, _, _ in curve if x >= first})
+    if len(xs) > MAX_CURVE_POINTS:
+        xs = np.linspace(first, xs[-1], MAX_CURVE_POINTS).tolist()
+    points = []
+    for x in xs:
+        values = [curve[bisect_right(curve, (x + 1e-9, math.inf)) - 1][2] for curve in curves]
+        points.append((x, fmean(values), min(values), max(values)))
+    return points
+
+
+def format_charts_json(results: ComparisonResults, metric: str) -> str:
+    """Return the content of CHARTS_FILE; `metric` is that of the learning curves."""
+    notes = ["synthetic data"] * results.synthetic + [format_count(len(results.seeds), "seed")]
+    if len({len(runs) for runs in results.runs_by_variant.values()}) > 1:
+        notes.append("some runs missing")
+    notes += [str(results.selected_twins)] * bool(results.selected_twins.names)
+    unequal = ["* unequal conditions"] * bool(results.unequal_variants)
+    charts = build_charts(results, metric)
+    first = (f"{results.headline_metric.key}_by_variant", charts.means), ("grid", charts.grid)
+    entries = [
+        {
+            "name": make_file_name(name),
+            "title": figure.title,
+            "note": ", ".join(notes if name in charts.matrices else notes + unequal),
+            "kind": type(figure.chart).__name__,
+            "content": vars(figure.chart),
+        }
+        for name, figure in (*first, *charts.curves.items(), *charts.matrices.items())
+        if figure
+    ]
+    return json.dumps(entries, ensure_ascii=False) + "\n"
+
+
+def list_comparison_figures(folder: Path) -> dict[str, Figure]:
+    """Return the figures of a comparison or a sweep by name.
+
+    Raises:
+        CheckpointError: E501 if the folder has no readable numbers of its charts
+    """
+    try:
+        groups = []
+        for entry in json.loads((folder / CHARTS_FILE).read_text(encoding="utf-8")):
+            chart = CHART_KINDS[entry["kind"]](**entry["content"])
+            groups.append((iter([(entry["name"], entry["title"], chart)]), entry["note"]))
+        return collect_figures(groups)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND,
+            "the numbers of the comparison's charts are missing or damaged",
+            where=str(folder / CHARTS_FILE),
+            fix="run the command of the comparison again; its finished runs are kept",
+        ) from error
+
+
+def _list_learning_curves(
+    results: ComparisonResults, metric: str
+) -> Iterator[tuple[str, VariantCurves]]:
+    """Yield `metric` over each axis, and the other metrics over the rounds.
+
+    A large grid has instead one chart of `metric` for each value of its first axis.
+    """
+
+    def make_chart(
+        lines: Sequence[tuple[str, Variant]], key: str, ending: str = "", place: str = ""
+    ) -> VariantCurves:
+        x_label, get_x = CURVE_AXES[ending]
+        curves = [
+            (index, name, points)
+            for index, (name, row) in enumerate(lines)
+            if (points := combine_curves(results.list_runs(row.name), key, get_x))
+        ]
+        return VariantCurves(curves, x_label, f"Test {results.metrics[key].title}{place}")
+
+    points = [row for row in results.variants if len(row.grid_point) > 1]
+    if len(points) > MAX_CURVES:
+        for first in dict.fromkeys(row.grid_point[0] for row in points):
+            chosen = [row for row in points if row.grid_point[0] == first]
+            lines = [(format_grid_point(row.grid_point[1:]), row) for row in chosen]
+            yield (
+                f"{metric}_at_{first[1]}",
+                make_chart(lines, metric, place=f", {format_grid_point([first])}"),
+            )
+        return
+    lines = [(results.mark_variant(row.name), row) for row in results.finished_variants]
+    yield from ((metric + ending, make_chart(lines, metric, ending)) for ending in CURVE_AXES)
+    yield from ((key, make_chart(lines, key)) for key in results.metric_names if key != metric)
+
+
+def _build_number_axis_figure(results: ComparisonResults) -> Figure | None:
+    """Return the leading metric over the last axis of numbers, a line for each other point."""
+    points = [row for row in results.finished_variants if row.grid_point]
+    axes = list_grid_axes(points)
+    keys = [key for key, values in axes.items() if len(values) > 1 and all(map(_is_number, values))]
+    rows = {row.variant: row for row in results.tables[results.headline_metric.key]}
+    lines: dict[str, list[Point]] = {}
+    for point in points if keys else ():
+        row, others = rows[point.name], dict(point.grid_point)
+        x = float(others.pop(keys[-1]))
+        if row.mean is not None:
+            line = lines.setdefault(format_grid_point(others.items()), [])
+            line.append((x, row.mean, *(row.interval or (row.mean, row.mean))))
+    if not 0 < len(lines) <= MAX_CURVES:
+        return None
+    curves = [(index, name, sorted(line)) for index, (name, line) in enumerate(lines.items())]
+    label = f"Test {results.headline_metric.title}"
+    return Figure(f"{label} by {keys[-1]}", VariantCurves(curves, keys[-1], label, INTERVAL_BAND))
+
+
+def _list_confusion_matrices(results: ComparisonResults) -> Iterator[tuple[str, Figure]]:
+    """Yield the confusion matrix of each variant, as the mean over its twins and seeds."""
+    for name in results.runs_by_variant:
+        if runs := [run for run in results.list_runs(name) if run.confusion]:
+            cells = np.mean([run.confusion for run in runs], axis=0).tolist()
+            classes = [escape_control_characters(each) for each in runs[0].classes]
+            chart = MatrixChart(cells, classes, classes, CONFUSION_LABELS, "counts")
+            yield f"confusion_{name}", Figure(f"Confusion matrix of {name}", chart)
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return math.isfinite(float(text))
+    except ValueError:
+        return False

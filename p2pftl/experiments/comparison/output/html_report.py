@@ -1,0 +1,63 @@
+"""Render compare.html from the template comparison/page.html."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+from p2pftl.experiments.comparison.analysis.gap import describe_gap, describe_interval
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.output import figures, tables
+from p2pftl.experiments.comparison.tuning import TrialResult
+from p2pftl.reporting.report.page import render_page
+
+MAX_CURVE_CHARTS = MAX_MATRICES = 6  # each takes 0.2 s; `p2pftl figures` writes all
+
+
+@dataclass(frozen=True)
+class ComparisonInfo:
+    """Facts on a comparison that the report shows beside the results.
+
+    Attributes:
+        kind: "comparison" or "sweep"
+        fairness_notes: differences in the conditions to the baseline, by variant
+    """
+
+    name: str
+    kind: str
+    metric: str
+    target: float | None
+    fairness_notes: Mapping[str, Sequence[str]]
+    failed: Mapping[str, str]
+    command: str
+    trials: Sequence[TrialResult] = ()
+
+
+def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> str:
+    """Return the HTML document."""
+    lead, charts = results.headline_metric, figures.build_charts(results, info.metric)
+    # these would show the curve over rounds again, stretched
+    repeated = f"{info.metric}_by_steps", f"{info.metric}_by_time"
+    curves = [figure for name, figure in charts.curves.items() if name not in repeated]
+    rows = {row.variant: row for row in results.tables[lead.key] if row.values}
+    others = [row for row in results.variants if row.name != results.baseline and not row.bound]
+    means = {row.name: fmean(rows[row.name].values) for row in others if row.name in rows}
+    best = [name for name, mean in means.items() if mean == lead.best(means.values())][:1]
+    key_names = [results.baseline, results.find_bound("lower"), results.find_bound("upper"), *best]
+    return render_page(
+        "comparison/page.html",
+        f"{info.name}: p2pftl {info.kind}",
+        results=results,
+        info=info,
+        tables=tables,
+        rows=rows,
+        key_rows=[rows[name] for name in dict.fromkeys(key_names) if name in rows],
+        gaps=results.compute_gaps(),
+        describe_gap=describe_gap,
+        describe_interval=describe_interval,
+        charts=charts,
+        curves=curves[:MAX_CURVE_CHARTS],
+        matrices=list(charts.matrices.values())[:MAX_MATRICES],
+        test_sets=[metric.key for metric in results.runs[0].metrics.leading_on_all_tests],
+    )

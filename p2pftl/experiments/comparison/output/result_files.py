@@ -1,0 +1,170 @@
+"""Write the files of a comparison, and print its result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.metrics import HEADLINE_SIZE
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.experiments.comparison.analysis.gap import describe_gap
+from p2pftl.experiments.comparison.analysis.statistics import Interval
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.output import figures, tables
+from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.reporting.report.figures.folder import remove_figures
+from p2pftl.reporting.report.terminal.console import format_table
+from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.table import Table, escape_markdown
+
+HTML_FILE = "compare.html"
+SUMMARY_CSV = "summary.csv"
+
+
+def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Path) -> None:
+    """Write the page, the tables and the numbers of the charts into the folder `out`.
+
+    Raises:
+        UsageError: E510 if a file cannot be written
+    """
+    contents = {
+        HTML_FILE: render_comparison_page(results, info),
+        "compare.csv": format_runs_csv(results),
+        SUMMARY_CSV: format_summary_csv(results),
+        "summary.md": format_markdown_tables(results),
+        "summary.tex": format_latex_tables(results),
+        figures.CHARTS_FILE: figures.format_charts_json(results, info.metric),
+    }
+    with suppress(OSError):
+        if (out / figures.CHARTS_FILE).read_bytes() != contents[figures.CHARTS_FILE].encode():
+            remove_figures(out)
+    if parts_csv := format_parts_csv(results):
+        contents["parts.csv"] = parts_csv
+    for name, text in contents.items():
+        try:
+            write_atomically(out / name, text)
+        except OSError as error:
+            raise UsageError(
+                codes.OUTPUT_NOT_WRITABLE,
+                f"cannot be written (errno {error.errno})",
+                where=str(out / name),
+                fix="free some space",
+            ) from error
+
+
+def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Iterator[str]:
+    """Yield the results for the leading metric, notes and failures."""
+    lead = results.headline_metric
+    title = f"synthetic test {lead.title}" if results.synthetic else f"test {lead.title}"
+    twins = f" of {results.selected_twins}" if results.selected_twins.names else ""
+    seeds = format_count(len(results.seeds), "seed")
+    yield f"{title}{twins}, {seeds}: mean [95 % interval], difference to {results.baseline}"
+    yield from _indent(tables.build_metric_table(results, lead.key))
+    if results.unequal_variants:
+        yield "* not under the same conditions as the baseline: see Fairness checks"
+    yield from (describe_gap(*item) for item in results.compute_gaps().items())
+    yield from (f"note {caveat}" for caveat in results.list_caveats())
+    yield from (f"{cell} failed: {reason}" for cell, reason in info.failed.items())
+
+
+def format_runs_csv(results: ComparisonResults) -> str:
+    """Return the CSV with one line per run and metric; an undefined value is left empty."""
+    lines = [
+        (name, seed, metric, run.values.get(metric))
+        for name, runs in results.runs_by_variant.items()
+        for seed, run in sorted(runs.items())
+        for metric in results.tables
+    ]
+    return Table(("variant", "seed", "metric", "value"), lines).to_csv()
+
+
+def format_summary_csv(results: ComparisonResults) -> str:
+    """Return the CSV with one line per metric and variant: all numbers of the tables."""
+    records = []
+    for metric, rows in results.tables.items():
+        gaps = results.compute_gaps(metric) if metric in results.metric_names else {}
+        for row in rows:
+            pair, gap = row.difference, gaps.get(row.variant)
+            over_seeds = replace(pair, resamples=None).interval if pair else None
+            records.append({
+                "metric": metric, "variant": row.variant, "seeds": len(row.values),
+                "mean": row.mean, **_name_limits("{}", row.interval),
+                "baseline": pair and results.baseline, "pairs": pair and pair.seed_count,
+                "difference": pair and pair.mean, **_name_limits("t_{}", over_seeds),
+                "p": pair and pair.p_value, "p_holm": row.p_value,
+                "verdict": row.verdict and row.verdict.claim,
+                "gap_closed": gap and gap.share,
+                **_name_limits("gap_{}", gap.interval if gap else None),
+                "resampled": results.rename_patients(row.varied),
+                **_name_limits("{}_difference", pair.interval if pair else None),
+            })  # fmt: skip
+    return tables.tabulate(records).to_csv()
+
+
+def format_parts_csv(results: ComparisonResults) -> str:
+    """Return the CSV with one line per metric, part and variant; "" if there are no parts."""
+    records = [
+        {
+            "metric": metric, "part": part, "variant": row.variant, "mean": row.mean,
+            **_name_limits("{}", row.interval),
+            **_name_limits("{}_difference", row.difference.interval if row.difference else None),
+        }
+        for metric, part, rows in results.iterate_parts()
+        for row in rows
+        if row.values
+    ]  # fmt: skip
+    return tables.tabulate(records).to_csv() if records else ""
+
+
+def format_markdown_tables(results: ComparisonResults) -> str:
+    """Return the tables for a paper in GitHub's Markdown."""
+    blocks = [table.to_markdown() for _, table in _list_paper_tables(results)]
+    notes = [f"Note: {escape_markdown(caveat)}.\n" for caveat in results.list_caveats()]
+    return "\n".join(blocks + notes)
+
+
+def format_latex_tables(results: ComparisonResults) -> str:
+    """Return the tables for a paper as floats of LaTeX, which need the package booktabs."""
+    head = "% Written by p2pftl. Needs \\usepackage{booktabs}.\n"
+    head += "".join(f"% Note: {' '.join(caveat.split())}.\n" for caveat in results.list_caveats())
+    return "\n".join([head, *(table.to_latex(key) for key, table in _list_paper_tables(results))])
+
+
+def _list_paper_tables(results: ComparisonResults) -> Iterator[tuple[str, Table]]:
+    """Yield label and table of an overview and of each metric, with captions that stand alone."""
+
+    def add_caption(table: Table, title: str, *keys: str) -> Table:
+        counts = {len(row.values) for key in keys for row in results.tables[key] if row.values}
+        seeds = "up to " * (len(counts) > 1) + format_count(max(counts), "seed")
+        data = " on synthetic data" * results.synthetic
+        sentences = (
+            f"{title}{data}: mean over {results.selected_twins} and {seeds}.",
+            tables.describe_intervals(results, *keys),
+            f"Better or worse than {results.baseline} on the same seeds: two-sided p below 0.05,"
+            " corrected over the rows by Holm's method.",
+            f"*: not under the same conditions as {results.baseline}."
+            * bool(results.unequal_variants),
+        )
+        return replace(table, caption=" ".join(filter(None, sentences)))
+
+    keys = [key for key in results.metric_names if any(row.values for row in results.tables[key])]
+    if first := keys[:HEADLINE_SIZE]:
+        yield "overview", add_caption(tables.build_overview(results, first), "Test results", *first)
+    for key in keys:
+        metric = results.metrics[key]
+        title = f"Test {metric.title}{'' if metric.higher_is_better else ' (lower is better)'}"
+        yield key, add_caption(tables.build_metric_table(results, key), title, key)
+
+
+def _name_limits(pattern: str, interval: Interval | None) -> dict[str, object]:
+    low, high = interval or (None, None)
+    return {pattern.format("low"): low, pattern.format("high"): high}
+
+
+def _indent(table: Table) -> list[str]:
+    lines = format_table(table).replace(tables.MINUS, "-").splitlines() if table else []
+    return [f"  {line}" for line in lines]

@@ -1,0 +1,229 @@
+"""Build the tables of a comparison that people read: on its page, in a paper, in the terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
+
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.experiments.comparison.analysis.run_results import COSTS, RunResult
+from p2pftl.experiments.comparison.analysis.statistics import Interval, SeedEstimate, Verdict
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults, VariantRow
+from p2pftl.experiments.comparison.analysis.targets import measure_target_times
+from p2pftl.experiments.comparison.grid_points import format_grid_point
+from p2pftl.experiments.comparison.run_matrix import list_grid_axes
+from p2pftl.experiments.comparison.tuning import TrialResult
+from p2pftl.policies.attacks.script import describe_attacks
+from p2pftl.reporting.results.formatting import (
+    NO_VALUE,
+    format_bytes,
+    format_metric,
+    format_seconds,
+)
+from p2pftl.reporting.results.table import Cell, Table
+from p2pftl.scenario.schema import Scenario
+
+MINUS = "−"
+TINTS = 5  # steps of colour in a grid; see the templates' style.css
+
+
+def build_metric_table(results: ComparisonResults, key: str) -> Table:
+    """Return mean, difference to the baseline and verdict of each variant; the best is strong."""
+    rows = results.tables[key]
+    means = [row.mean for row in rows if row.mean is not None]
+    best = results.metrics[key].best(means) if len(set(means)) > 1 else None
+    lines = [
+        [
+            results.mark_variant(row.variant),
+            len(row.values),
+            make_mean_cell(row, "strong" if row.mean == best else ""),
+            make_difference_cell(row.difference),
+            _format_p_value(row.p_value),
+            "baseline" if row.variant == results.baseline else _make_verdict_cell(row.verdict),
+        ]
+        for row in rows
+    ]
+    headings = "variant", ">seeds", ">mean", ">difference", ">p", "verdict"
+    return Table(headings, lines if means else [])
+
+
+def build_overview(results: ComparisonResults, keys: Sequence[str]) -> Table:
+    """Return the means of several metrics side by side, with the verdicts that are decided."""
+    lines = [
+        [results.mark_variant(rows[0].variant), *map(_make_judged_cell, rows)]
+        for rows in zip(*(results.tables[key] for key in keys), strict=True)
+    ]
+    return Table(["variant", *(f">{results.metrics[key].title}" for key in keys)], lines)
+
+
+def build_part_tables(results: ComparisonResults) -> dict[str, Table]:
+    """Return for each metric that is reported by part a table of parts and variants."""
+    lines: dict[str, list[list[object]]] = {}
+    for key, part, rows in results.iterate_parts():
+        lines.setdefault(key, []).append([part, *map(_make_judged_cell, rows)])
+    headings = ["structure", *(f">{row.name}" for row in results.finished_variants)]
+    return {key: Table(headings, rows) for key, rows in lines.items()}
+
+
+def build_grid_table(results: ComparisonResults) -> Table:
+    """Return the leading metric of a sweep over several axes, the last one from left to right."""
+    points = [row for row in results.finished_variants if len(row.grid_point) > 1]
+    if len(points) < 2:
+        return Table((), ())
+    *axes, (last_key, last_values) = list_grid_axes(points).items()
+    rows = {row.variant: row for row in results.tables[results.headline_metric.key]}
+    means = {name: row.mean for name, row in rows.items() if row.mean is not None}
+    low, high = min(means.values(), default=0.0), max(means.values(), default=0.0)
+    cells = {}
+    for point in (point for point in points if point.name in means):
+        tint = round((TINTS - 1) * (means[point.name] - low) / (high - low or 1))
+        place = tuple(value for _, value in point.grid_point)
+        cells[place] = make_mean_cell(rows[point.name], f"tint-{tint}")
+    lines = [
+        [*first, *(cells.get((*first, value)) for value in last_values)]
+        for first in product(*(values for _, values in axes))
+    ]
+    return Table([*dict(axes), *(f">{last_key} {value}" for value in last_values)], lines)
+
+
+def build_target_table(results: ComparisonResults, key: str, target: float | None) -> Table:
+    """Return the median rounds, time and bytes until each variant reached a target."""
+    lines = [
+        [
+            time.variant,
+            time.target,
+            f"{time.reached} of {time.runs}",
+            f"not in {time.max_rounds:g}" if time.rounds is None else f"{time.rounds:g}",
+            format_seconds(time.seconds),
+            None if time.bytes is None else format_bytes(time.bytes),
+        ]
+        for time in measure_target_times(results, key, target)
+    ]
+    return Table(("variant", "target", ">reached by", ">rounds", ">virtual time", ">bytes"), lines)
+
+
+def build_cost_table(results: ComparisonResults) -> Table:
+    """Return the mean bytes, virtual time and images seen of each variant."""
+    formats = format_bytes, format_seconds, "{:,.0f}".format
+    lines = []
+    for rows in zip(*(results.tables[cost.key] for cost in COSTS), strict=True):
+        pairs = zip(formats, rows, strict=True)
+        cells = [None if row.mean is None else write(row.mean) for write, row in pairs]
+        lines.append([rows[0].variant, *cells])
+    return Table(["variant", *(f">{cost.title}" for cost in COSTS)], lines)
+
+
+def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequence[str]]) -> Table:
+    """Return what each variant changes, and how its conditions differ from the baseline's."""
+    images_seen, lines = results.compare_images_seen(), []
+    for row in results.finished_variants:
+        differences, share = list(notes.get(row.name, ())), images_seen.get(row.name, 1.0)
+        if abs(share - 1) > 0.01:
+            differences.append(f"saw {100 * share:.0f} % of the images that {results.baseline} saw")
+        otherwise = "the baseline" if row.name == results.baseline else "none"
+        lines.append([row.name, row.description, "; ".join(differences) or otherwise])
+    return Table(("variant", "changes to the scenario", "differences to the baseline"), lines)
+
+
+def build_tuning_table(trials: Sequence[TrialResult]) -> Table:
+    """Return the settings chosen for each variant, and the results of its other trials."""
+    lines = []
+    for name in dict.fromkeys(item.trial.name for item in trials):
+        own = [item for item in trials if item.trial.name == name]
+        best = next((item for item in own if item.chosen), None)
+        others = ", ".join(format_metric(item.value) for item in own if item is not best)
+        chosen = (format_grid_point(best.trial.point.items()), best.value) if best else (None, None)
+        lines.append([name, *chosen, others])
+    return Table(("variant", "settings", ">validation", "other trials"), lines)
+
+
+def build_robustness_table(results: ComparisonResults) -> Table:
+    """Return attack, defence and privacy of each variant; no rows if none has any of these."""
+    scenarios = [row.scenario for row in results.finished_variants]
+    has_attacks = any(each.attacks for each in scenarios) or any(r.suspects for r in results.runs)
+    has_privacy = any(each.privacy or each.secure_aggregation for each in scenarios)
+    records = []
+    for row in results.finished_variants if has_attacks or has_privacy else ():
+        runs = results.list_runs(row.name)
+        record = {"variant": row.name}
+        record |= _describe_attackers(row.scenario, runs) if has_attacks else {}
+        record |= {"privacy": "; ".join(_list_privacy(row.scenario, runs)) or "none"}
+        record[">runs degraded"] = f"{sum(run.status == 'degraded' for run in runs)} of {len(runs)}"
+        records.append(record)
+    return tabulate(records)
+
+
+def tabulate(records: Sequence[Mapping[str, object]]) -> Table:
+    """Return a table of rows that are given as heading -> value."""
+    return Table(list(records[0]) if records else [], [list(row.values()) for row in records])
+
+
+def make_mean_cell(row: VariantRow, style: str = "") -> Cell:
+    """Return the mean of a variant with its interval."""
+    return _make_cell(row.mean, row.interval, ".3f", style)
+
+
+def make_difference_cell(difference: SeedEstimate | None) -> Cell:
+    """Return a signed difference with its interval, or an empty cell."""
+    return _make_cell(difference.mean, difference.interval, "+.3f") if difference else Cell("")
+
+
+def _make_cell(value: float | None, limits: Interval | None, pattern: str, style: str = "") -> Cell:
+    if value is None:
+        return Cell(NO_VALUE)
+    detail = f"[{limits[0]:{pattern}}, {limits[1]:{pattern}}]" if limits else ""
+    return Cell(format(value, pattern).replace("-", MINUS), detail.replace("-", MINUS), style)
+
+
+def _make_judged_cell(row: VariantRow) -> Cell:
+    """Return a mean with its interval, and the verdict if that is decided."""
+    cell, verdict = make_mean_cell(row), _make_verdict_cell(row.verdict)
+    if not verdict.style:
+        return cell
+    return Cell(f"{verdict.text}: {cell.text}", cell.detail, verdict.style)
+
+
+def _make_verdict_cell(verdict: Verdict | None) -> Cell:
+    if verdict is None:
+        return Cell(NO_VALUE)
+    style = {"better": "good", "worse": "bad"}.get(verdict.claim, "")
+    return Cell(verdict.claim, verdict.reason and f"({verdict.reason})", style)
+
+
+def _format_p_value(value: float | None) -> str:
+    return "" if value is None else "< 0.001" if value < 0.001 else f"{value:.3f}"
+
+
+def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[str, str]:
+    """Return the cells on attack, defence and suspects, by heading."""
+    facts = describe_attacks(scenario)
+    attackers = set(facts.get("attacks", ()))
+    named = sum(len(run.suspects & attackers) for run in runs)
+    defence = ["update filter"] if scenario.filters_updates else []
+    defence.append(get_policy_name(scenario.aggregator))
+    if scenario.cloud:
+        defence.append(f"cloud {get_policy_name(scenario.cloud.coordinator)}")
+    return {
+        "attack": "; ".join(facts.get("attack_script", ["none"])),
+        "merging": ", ".join(defence),
+        ">attackers suspected": f"{named} of {len(attackers) * len(runs)}",
+        ">others suspected": str(sum(len(run.suspects - attackers) for run in runs)),
+    }
+
+
+def _list_privacy(scenario: Scenario, runs: Sequence[RunResult]) -> Iterator[str]:
+    if scenario.secure_aggregation:
+        yield f"secure aggregation, sums of at least {scenario.secure_aggregation.k}"
+    if scenario.privacy:
+        yield f"epsilon {max(run.epsilon for run in runs):g} per {scenario.privacy.unit}"
+
+
+def describe_intervals(results: ComparisonResults, *keys: str) -> str:
+    """Say what the intervals of these metrics are over; "" if they have none."""
+    varied = sorted({row.varied for key in keys for row in results.tables[key]} - {""})
+    if not varied:
+        return ""
+    text = f"In brackets: 95 % t interval over {' or, where possible, over '.join(varied)}"
+    if results.test_train_ratio and len(results.seeds) > 1:
+        text += ", with the variance of Nadeau and Bengio for overlapping training sets"
+    return results.rename_patients(f"{text}.")

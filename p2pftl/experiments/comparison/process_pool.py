@@ -1,0 +1,231 @@
+"""Execute the runs of a comparison in parallel processes.
+
+If it is interrupted, finished runs are kept, and the others can be run later.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import p2pftl
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, UsageError
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.experiments.comparison.run_matrix import Cell
+from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.simulation.reaper import start_reaper
+
+POLL_SECONDS = 0.1  # time between two checks of the processes
+STOP_TIMEOUT = 30.0  # seconds that an interrupted run has to write its summary
+
+
+@dataclass(frozen=True)
+class FinishedProcess:
+    """Result of the process of one run.
+
+    Attributes:
+        reason: last line of its output if it failed, else empty
+        seconds: wall time
+    """
+
+    cell: Cell
+    exit_code: int
+    reason: str
+    seconds: float
+
+
+@dataclass
+class RunProcessPool:
+    """Pool that executes each run in a process of its own.
+
+    Attributes:
+        executor: executor of each run, "local" or "ray"
+        lock: descriptor of the open lock file; the processes inherit it, so that the folder stays
+            locked as long as one of them lives
+    """
+
+    executor: str
+    jobs: int
+    lock: int
+    running: list[_RunProcess] = field(default_factory=list)
+
+    def run_cells(
+        self,
+        cells: Sequence[Cell],
+        interrupts: InterruptHandler,
+        on_progress: Callable[[Sequence[Cell], FinishedProcess | None], None],
+    ) -> None:
+        """Run `cells` and wait for all of them.
+
+        Args:
+            cells: runs, in the order in which they are started
+            on_progress: called every POLL_SECONDS with the running cells and None, and for each
+                process that ended with the running cells and its result
+
+        Raises:
+            KeyboardInterrupt: if the user interrupts
+            UsageError: E510 if a run folder cannot be written, E610 if a process does not start
+        """
+        waiting = list(cells)
+        start_reaper()  # it ends the runs if this process is killed
+        try:
+            with interrupts.allow_interrupts():
+                while waiting or self.running:
+                    while waiting and len(self.running) < self.jobs:
+                        self.running.append(self._start_process(waiting.pop(0)))
+                    ended = [run for run in self.running if run.process.poll() is not None]
+                    for run in ended:
+                        self.running.remove(run)
+                        on_progress(self._running_cells, run.get_result())
+                    on_progress(self._running_cells, None)
+                    time.sleep(POLL_SECONDS)
+        finally:
+            interrupts.run_cleanup(self.stop)
+
+    def stop(self) -> None:
+        """Interrupt every process and wait for it.
+
+        Processes that still run after STOP_TIMEOUT, or at a second call, are killed.
+        """
+        first_call = not any(run.stop_requested for run in self.running)
+        for run in self.running:
+            run.send_signal(signal.SIGINT if first_call else signal.SIGKILL)
+        deadline = time.monotonic() + STOP_TIMEOUT
+        for run in self.running:
+            try:
+                run.process.wait(max(0.1, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                run.send_signal(signal.SIGKILL)
+                run.process.wait()
+        self.running.clear()
+
+    @property
+    def _running_cells(self) -> list[Cell]:
+        return [run.cell for run in self.running]
+
+    def _start_process(self, cell: Cell) -> _RunProcess:
+        command = [sys.executable, "-m", "p2pftl", "run", "--executor", self.executor, "--quiet"]
+        command.append("--no-report")
+        if cell.can_resume:
+            command += ["--resume", str(cell.scenario_file), "--out", str(cell.folder)]
+        else:
+            cell.prepare_folder()
+            command += ["--force", str(cell.scenario_file), "--out", str(cell.folder)]
+        try:
+            with cell.log_file.open("wb") as log:
+                process = subprocess.Popen(
+                    command,
+                    env=_build_environment(),
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=subprocess.STDOUT,
+                    process_group=0,  # the terminal's Ctrl-C must not reach it; stop() passes it on
+                    pass_fds=(self.lock,),
+                )
+        except OSError as error:
+            raise UsageError(
+                codes.PROCESS_DIED,
+                f"the process of a run did not start (errno {error.errno})",
+                where=str(cell.folder),
+                fix="lower --jobs",
+            ) from error
+        return _RunProcess(cell, process, time.monotonic())
+
+
+class InProcessPool:
+    """Pool that executes one run after the other in this process."""
+
+    jobs = 1
+
+    def run_cells(
+        self,
+        cells: Sequence[Cell],
+        interrupts: InterruptHandler,
+        on_progress: Callable[[Sequence[Cell], FinishedProcess | None], None],
+    ) -> None:
+        """Run `cells`, as `RunProcessPool.run_cells` does."""
+        for cell in cells:
+            with interrupts.allow_interrupts():
+                on_progress([cell], None)
+            started_at = time.monotonic()
+            code = _run_here(cell)
+            if code > 128:  # the run has handled the signal, and saved itself
+                interrupts.received_signals.append(code - 128)
+                raise KeyboardInterrupt
+            reason = "" if code == 0 else _describe_failure(cell.log_file, code)
+            on_progress([], FinishedProcess(cell, code, reason, time.monotonic() - started_at))
+
+
+def _run_here(cell: Cell) -> int:
+    """Run a cell with its output in its log file, and return the exit code of `p2pftl run`."""
+    from p2pftl.experiments.runner.run import run_scenario
+
+    if not (resume := cell.can_resume):
+        cell.prepare_folder()
+    with cell.log_file.open("w", encoding="utf-8") as log, redirect_stdout(log):
+        try:
+            return run_scenario(
+                cell.scenario,
+                out=cell.folder,
+                executor="local",
+                address=None,
+                quiet=True,
+                force=True,
+                resume=resume,
+                report=False,
+            )
+        except P2pftlError as error:
+            print_text(str(error))
+            return 2
+
+
+@dataclass
+class _RunProcess:
+    cell: Cell
+    process: subprocess.Popen[bytes]
+    started_at: float
+    stop_requested: bool = False
+
+    def send_signal(self, number: int) -> None:
+        self.stop_requested = True
+        if self.process.poll() is None:
+            self.process.send_signal(number)
+
+    def get_result(self) -> FinishedProcess:
+        code = self.process.returncode
+        return FinishedProcess(
+            self.cell,
+            code,
+            "" if code == 0 else _describe_failure(self.cell.log_file, code),
+            time.monotonic() - self.started_at,
+        )
+
+
+def _describe_failure(log: Path, code: int) -> str:
+    """Return the signal that ended a run, or the last line of its output."""
+    if code == -signal.SIGKILL:
+        return f"ended by signal {-code}, probably for lack of memory: lower --jobs"
+    if code < 0:
+        return f"ended by signal {-code}"
+    try:
+        text = log.read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        text = ""
+    lines = [line for line in text.splitlines() if line.strip()]
+    return lines[-1] if lines else f"exit code {code}"
+
+
+def _build_environment() -> dict[str, str]:
+    """Return the environment of a run: this copy of p2pftl, and one thread per process."""
+    package_folder = str(Path(p2pftl.__file__).parents[1])
+    paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+    paths = [package_folder, *(path for path in paths if path != package_folder)]
+    return {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}

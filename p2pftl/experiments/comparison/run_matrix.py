@@ -1,0 +1,444 @@
+"""Build the runs of a comparison: each variant with each seed, in DIR/VARIANT/seed-N.
+
+A source task is run once per seed for all variants, in DIR/source/NAME-.../seed-N.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import shutil
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, product
+from pathlib import Path
+from typing import Any, Literal
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, ScenarioError, UsageError, suggest_name
+from p2pftl.core.plugins.policy_files import copy_policy_files
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.experiments.comparison.grid_points import (
+    format_grid_settings,
+    format_grid_value,
+    name_grid_point,
+    parse_grid_axis,
+)
+from p2pftl.experiments.runner.checkpoints import find_resume_point
+from p2pftl.experiments.runner.run_folder import (
+    RUN_FILES,
+    RUN_SUBFOLDERS,
+    SCENARIO_FILE,
+    SOURCE_FOLDER,
+)
+from p2pftl.reporting.results import summary
+from p2pftl.scenario.load import (
+    MAX_NAME_LENGTH,
+    MAX_VARIANTS,
+    load_scenario,
+    load_source_task,
+    load_with_variants,
+)
+from p2pftl.scenario.methods import (
+    METHODS,
+    describe_method,
+    identify_method,
+)
+from p2pftl.scenario.parsing.overrides import apply_overrides, set_value
+from p2pftl.scenario.parsing.yaml_text import Document, read_document
+from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.schema import NAME_PATTERN, Scenario
+from p2pftl.scenario.serialize import dump_method, dump_scenario
+
+DEFAULT_SEED_COUNT = 3
+Bound = Literal["", "lower", "upper"]
+
+
+@dataclass(frozen=True)
+class Variant:
+    """One variant of a scenario: a row of the tables.
+
+    Attributes:
+        scenario: its scenario; the seed is set for each run
+        bound: "lower" or "upper" if it is a bound, else empty
+        match_budget: whether its training steps are set for each seed, so that it sees as many
+            images as all twins together
+        grid_point: in a sweep, name and value of each axis
+        caveats: settings in which its method differs from the first one, in words
+    """
+
+    name: str
+    scenario: Scenario
+    description: str = ""
+    bound: Bound = ""
+    match_budget: bool = False
+    grid_point: tuple[tuple[str, str], ...] = ()
+    caveats: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One run of a comparison: a variant with a seed.
+
+    Attributes:
+        source: run of the source task, which must be finished before, if there is one
+    """
+
+    variant: str
+    seed: int
+    scenario: Scenario
+    scenario_text: str
+    folder: Path
+    source: Cell | None = None
+
+    @property
+    def scenario_file(self) -> Path:
+        return self.folder.with_name(f"{self.folder.name}.yaml")
+
+    @property
+    def log_file(self) -> Path:
+        """Path of the output of the run, beside the run folder."""
+        return self.folder.with_name(f"{self.folder.name}.log")
+
+    @property
+    def summary(self) -> Mapping[str, Any] | None:
+        """Summary of the finished run; None if it must run (again).
+
+        That is so if it has not finished, or was run with another scenario.
+        """
+        if not self._has_same_scenario:
+            return None
+        try:
+            content = json.loads((self.folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
+        except (OSError, ValueError):
+            return None
+        # A degraded run is a result too: with the same seed it would end the same way.
+        if isinstance(content, dict) and content.get("status") in ("done", "degraded"):
+            return content
+        return None
+
+    @property
+    def can_resume(self) -> bool:
+        try:
+            return (
+                self._has_same_scenario
+                and find_resume_point(self.folder, self.scenario) is not None
+            )
+        except CheckpointError:
+            return False
+
+    @property
+    def _has_same_scenario(self) -> bool:
+        """Whether the run in the folder has the scenario of this one, to the letter."""
+        try:
+            text = (self.folder / SCENARIO_FILE).read_text(encoding="utf-8")
+        except (OSError, ValueError):
+            return False
+        return text == self.scenario_text
+
+    def prepare_folder(self) -> None:
+        """Remove the files of an earlier run and write the scenario.
+
+        Raises:
+            UsageError: E510 if the folder cannot be written
+        """
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            for name in RUN_SUBFOLDERS:
+                shutil.rmtree(self.folder / name, ignore_errors=True)
+            for name in RUN_FILES:
+                (self.folder / name).unlink(missing_ok=True)
+            self.scenario_file.write_text(self.scenario_text, encoding="utf-8")
+            copy_policy_files(self.scenario.files, self.scenario_file.parent)
+        except OSError as error:
+            raise UsageError(
+                codes.OUTPUT_NOT_WRITABLE,
+                f"cannot be written (errno {error.errno})",
+                where=str(self.folder),
+                fix="choose another --out",
+            ) from error
+
+
+def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
+    """Return the variants of a scenario file.
+
+    The unchanged scenario comes first, under the name of its method, such as `gossip` or
+    `gossip-lda`. A variant that changes nothing gives it another name and place.
+
+    Args:
+        settings: changes as KEY=VALUE, made in every variant
+
+    Raises:
+        P2pftlError: if the scenario or a variant is invalid
+    """
+    unchanged, changed = load_with_variants(file, settings)
+    variants = []
+    if all(unchanged.variants.values()):
+        scenario = _prepare_cell_scenario(unchanged, file, settings)
+        variants.append(Variant(_name_after_method(unchanged), scenario, _describe(scenario)))
+    for name, changes in unchanged.variants.items():
+        variants.append(
+            Variant(
+                _check_variant_name(name),
+                _prepare_cell_scenario(changed[name], file, settings),
+                ", ".join(f"{key}: {_summarize_value(value)}" for key, value in changes.items())
+                or _describe(changed[name]),
+            )
+        )
+    return variants
+
+
+def load_point(file: Path, settings: Sequence[str], method: str | None = None) -> Scenario:
+    """Return the scenario of one row of a comparison, without the variants of the file.
+
+    Args:
+        settings: changes as KEY=VALUE; with `method`, only those that leave it intact apply
+    """
+    settings = [text for text in settings if not text.startswith("variants")]
+    variants = {} if method is None else {method: {"method": method}}
+    place = f"method {method}"
+    document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
+    scenario, switched = load_with_variants(file, settings, document=document)
+    return _prepare_cell_scenario(scenario if method is None else switched[method], file, settings)
+
+
+def _describe(scenario: Scenario) -> str:
+    values = dump_method(scenario)
+    method = METHODS.get(identify_method(values))
+    return method.summary if method else describe_method(values)
+
+
+def _name_after_method(scenario: Scenario) -> str:
+    """Return the name of a scenario's method and knowledge policy; no variant has that name."""
+    name = identify_method(dump_method(scenario))
+    if scenario.knowledge and not (name in METHODS and "knowledge" in METHODS[name].presets):
+        name += f"-{get_policy_name(scenario.knowledge).rpartition(':')[2]}"
+    while name in scenario.variants:
+        name += "-default"
+    return name
+
+
+def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:
+    """Return the variants that `names` lists, separated by commas, in that order.
+
+    Raises:
+        UsageError: E613 if a name is unknown
+    """
+    by_name = {variant.name: variant for variant in variants}
+    chosen = list(dict.fromkeys(part.strip() for part in names.split(",")))
+    for name in chosen:
+        if name not in by_name:
+            raise UsageError(
+                codes.INVALID_OPTIONS,
+                f"--variants {name}: no such variant",
+                fix=suggest_name(name, by_name),
+            )
+    return [by_name[name] for name in chosen]
+
+
+def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> list[Variant]:
+    """Return one variant for each point of a grid.
+
+    Args:
+        settings: changes as KEY=VALUE, made at every point
+        axes: axes of the grid as "key=1,2,3", or "key,other=[1,4],[2,2]" for keys that change
+            together
+
+    Raises:
+        UsageError: E613 if an axis cannot be parsed, two points are equal, or there are too many
+        P2pftlError: if the scenario of a point is invalid
+    """
+    parsed_axes = [parse_grid_axis(axis) for axis in axes]
+    count = math.prod(map(len, parsed_axes))
+    if count > MAX_VARIANTS:
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"the grid has {count:,} points; allowed: up to {MAX_VARIANTS}",
+            where="--grid",
+            fix="give fewer values",
+        )
+    variants = []
+    for point in product(*parsed_axes):
+        changes = format_grid_settings(point)
+        method = dict(chain(*point)).get("method")
+        scenario = load_point(file, [*settings, *_drop_method(changes)], method)
+        name = _check_variant_name(name_grid_point(point))
+        stem = scenario.name.removesuffix(f"-{method}")
+        scenario = replace(scenario, name=f"{stem}-{name}"[:MAX_NAME_LENGTH])
+        grid_point = tuple(
+            (
+                " and ".join(key for key, _ in step),
+                " and ".join(format_grid_value(value) for _, value in step),
+            )
+            for step in point
+        )
+        variants.append(Variant(name, scenario, ", ".join(changes), grid_point=grid_point))
+    if len({variant.name for variant in variants}) < len(variants):
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            "two points of the grid have the same name",
+            where="--grid",
+            fix="give every value once",
+        )
+    return variants
+
+
+def load_first_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -> Scenario:
+    """Return the scenario at the first point of a grid; it may be invalid without these keys.
+
+    Args:
+        settings: changes as KEY=VALUE
+
+    Raises:
+        P2pftlError: if the scenario is invalid
+    """
+    first_point = next(product(*map(parse_grid_axis, axes)))
+    changes = _drop_method(format_grid_settings(first_point))
+    return load_scenario(file, ["variants={}", *settings, *changes])
+
+
+def _drop_method(changes: Sequence[str]) -> list[str]:
+    """Leave out a grid's `method`, which replaces that of the file instead of setting the key."""
+    return [text for text in changes if not text.startswith("method=")]
+
+
+def choose_seeds(
+    file: Path, settings: Sequence[str], requested: str | None, axes: Sequence[str] = ()
+) -> list[int]:
+    """Return the seeds of a comparison.
+
+    Args:
+        settings: changes as KEY=VALUE
+        requested: a number of seeds ("5") or a list of seeds ("1,4,9"); if not given, the `seeds`
+            of the scenario, else DEFAULT_SEED_COUNT seeds. A number takes the seeds of the
+            scenario first, then counts on from the highest.
+
+    Raises:
+        UsageError: E613 if `requested` is neither a number nor a list of different seeds
+        P2pftlError: if the scenario is invalid
+    """
+    scenario = load_first_point(file, settings, axes)
+    if requested is not None and "," in requested:
+        return _parse_seed_list(requested)
+    if requested is not None and not (requested.isdecimal() and 1 <= int(requested) <= 1000):
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"--seeds {requested} is neither a number from 1 to 1000 nor a list of seeds",
+            fix="for example --seeds 5, or --seeds 1,4,9",
+        )
+    # A seed that was drawn at random would keep the same command from continuing.
+    seeds = list(scenario.seeds) or [1 if scenario.seed_chosen else scenario.seed]
+    count = int(requested) if requested is not None else len(scenario.seeds) or DEFAULT_SEED_COUNT
+    return (seeds + [max(seeds) + step for step in range(1, count + 1)])[:count]
+
+
+def _parse_seed_list(text: str) -> list[int]:
+    parts = [part.strip() for part in text.split(",") if part.strip()]
+    if not parts or not all(part.isdecimal() for part in parts) or len(set(parts)) < len(parts):
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"--seeds {text} is not a list of different seeds",
+            fix="for example --seeds 1,2,3",
+        )
+    return [int(part) for part in parts]
+
+
+def build_cells(
+    rows: Sequence[Variant],
+    seeds: Sequence[int],
+    out: Path,
+    apply_seed: Callable[[Variant, int], Scenario],
+) -> list[Cell]:
+    """Return all runs, seed by seed, so that an interrupted comparison has whole seeds.
+
+    Args:
+        apply_seed: function that returns the scenario of a variant for a seed
+    """
+    cells = []
+    for seed in seeds:
+        for row in rows:
+            scenario = apply_seed(row, seed)
+            source = _build_source_cell(scenario, out)
+            if source is not None and scenario.source is not None:
+                task = replace(scenario.source, folder=str(source.folder.absolute()))
+                scenario = replace(scenario, source=task)
+            folder = out / row.name / f"seed-{seed}"
+            text = dump_scenario(scenario)
+            cells.append(Cell(row.name, seed, scenario, text, folder, source))
+    return cells
+
+
+def list_source_cells(cells: Iterable[Cell]) -> list[Cell]:
+    """Return the runs of source tasks that `cells` need, each once, in the order of first need."""
+    return list(
+        {cell.source.folder: cell.source for cell in cells if cell.source is not None}.values()
+    )
+
+
+def _build_source_cell(scenario: Scenario, out: Path) -> Cell | None:
+    """Return the run of the source task, the same for all variants with the same source task.
+
+    None if the scenario has no source task, or names the folder of a finished one.
+    """
+    if scenario.source is None or scenario.source.folder is not None:
+        return None
+    task = pin_scenario(load_source_task(scenario))  # as its run will record it
+    # Without the seed, so that all seeds of one source task share a parent folder.
+    content = f"{scenario.source.overlap} {dump_scenario(replace(task, seed=0))}"
+    name = f"{task.name}-{hashlib.sha256(content.encode()).hexdigest()[:8]}"
+    folder = out / SOURCE_FOLDER / name / f"seed-{scenario.seed}"
+    return Cell(f"{SOURCE_FOLDER}/{name}", scenario.seed, task, dump_scenario(task), folder)
+
+
+def _prepare_cell_scenario(scenario: Scenario, file: Path, settings: Sequence[str]) -> Scenario:
+    """Remove the keys that the comparison itself takes care of.
+
+    Models are saved only if the file or the settings ask for it, since there are many runs.
+    """
+    has_models = "models" in apply_overrides(read_document(file), settings).value
+    models = scenario.models if has_models else "none"
+    return replace(
+        pin_scenario(scenario),
+        local_baseline=False,
+        variants={},
+        seeds=(),
+        tune=None,
+        models=models,
+        seed_chosen=False,
+    )
+
+
+def _check_variant_name(name: str) -> str:
+    if not NAME_PATTERN.fullmatch(name):
+        raise ScenarioError(
+            codes.INVALID_NAME,
+            f"the variant name {name} cannot be used as a folder name",
+            fix="use letters, digits, '.', '_' and '-', up to 64",
+        )
+    return name
+
+
+def _summarize_value(value: Any) -> str:
+    """Return a value of a scenario in words: "dirichlet (alpha 0.5)"."""
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_summarize_value, value))}]" if value else "none"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if not isinstance(value, Mapping):
+        return "none" if value is None else str(value)
+    name = str(value.get("use", ""))
+    others = ", ".join(
+        f"{key} {_summarize_value(part)}" for key, part in value.items() if key != "use"
+    )
+    if not others:
+        return name or "{}"
+    return f"{name} ({others})" if name else f"({others})"
+
+
+def list_grid_axes(points: Iterable[Variant]) -> dict[str, list[str]]:
+    """Return the values of each axis by its key, in the order of the points."""
+    axes: dict[str, list[str]] = {}
+    for key, value in dict.fromkeys(pair for point in points for pair in point.grid_point):
+        axes.setdefault(key, []).append(value)
+    return axes

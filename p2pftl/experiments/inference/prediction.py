@@ -1,0 +1,437 @@
+"""Run inference on files, with the same preprocessing as in training."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby, islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files
+from p2pftl.data.boxes import Boxes
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts, measure_pixel_mm
+from p2pftl.data.dicom.folder import FolderReader
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.files import name_file_by_rank
+from p2pftl.data.findings import Notes, Reason, count_reasons
+from p2pftl.data.slice_geometry import place_in_square
+from p2pftl.data.sources.domains import convert_to_grey
+from p2pftl.data.sources.image_file import PictureDecoder
+from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
+from p2pftl.data.sources.labelled_volumes import BoxDecoder
+from p2pftl.data.volumes.cases import is_other_channel
+from p2pftl.data.volumes.cohort import VolumeCohort, list_labels
+from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, restore_labels
+from p2pftl.data.volumes.mask_writer import Structures, write_masks
+from p2pftl.data.volumes.nifti import require_volume_readers
+from p2pftl.data.volumes.scales import HU
+from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
+from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
+from p2pftl.experiments.inference.card_checks import make_card_error
+from p2pftl.experiments.inference.series import (
+    UNFAMILIAR,
+    Row,
+    add_joint_answers,
+    check_level,
+    join_rows,
+)
+from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.tasks.familiarity import (
+    MIN_PATIENTS,
+    Floats,
+    compute_histogram,
+    measure_distances,
+)
+
+BATCH = 256  # images in memory at once
+MAX_EXAMPLES = 48
+
+_OTHER_CHANNEL = Reason(codes.NOT_A_CT_SLICE, "left out: by their names other channels than the CT")
+_FAINT = Reason(
+    codes.UNREADABLE_IMAGE,
+    "have 16 bits and hardly any contrast in the range of the training images",
+)
+_MASK = Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
+
+BOX_COLUMNS = ("class", "score", "left", "top", "right", "bottom")
+
+
+@dataclass(frozen=True)
+class _Origin:
+    """Where an input of the network comes from.
+
+    Attributes:
+        restore_boxes: returns boxes [k, 4] in the input as boxes in the file; None for a volume
+    """
+
+    row: Row
+    restore_boxes: Callable[[Boxes], Boxes] | None = None
+
+
+_Batches = Iterator[tuple[list[_Origin], Cohort]]
+
+
+@dataclass(frozen=True)
+class Example:
+    """An input of the network [1, H, W], its row, and its place among all inputs, from 1."""
+
+    number: int
+    row: Row
+    image: npt.NDArray[np.float32]
+
+
+@dataclass
+class Predictions:
+    """A row for each image, volume or box, and notes on what reading left out or changed.
+
+    Attributes:
+        warning: how many images are unlike the training images, "" if none is
+        examples: up to MAX_EXAMPLES of all `images`, in even steps; only if they were asked for
+    """
+
+    rows: list[Row] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    warning: str = ""
+    examples: list[Example] = field(default_factory=list)
+    images: int = 0
+    _step: int = 1
+
+    def keep_examples(self, rows: Sequence[Row], cohort: Cohort) -> None:
+        """Count the next images, and keep some."""
+        for k, row in enumerate(rows):
+            if self.images % self._step == 0:
+                self.examples.append(Example(self.images + 1, row, cohort.images([k])[0]))
+            if len(self.examples) > MAX_EXAMPLES:
+                self.examples, self._step = self.examples[::2], 2 * self._step
+            self.images += 1
+
+    def format_messages(self) -> list[str]:
+        """Return the notes and the warning as lines for the terminal."""
+        lines = [f"note {note}" for note in self.notes]
+        return [*lines, f"warning {self.warning}"] if self.warning else lines
+
+    def format_csv(self) -> str:
+        """Return the rows as a CSV table."""
+        text = io.StringIO()
+        writer = csv.DictWriter(text, list({key: 0 for row in self.rows for key in row}))
+        writer.writeheader()
+        writer.writerows(self.rows)
+        return text.getvalue()
+
+
+def predict_files(
+    model: TrainedModel,
+    paths: Sequence[Path],
+    masks: Path,
+    by: str = "image",
+    *,
+    with_examples: bool = False,
+) -> Predictions:
+    """Let a model answer for every image or volume in some files and folders.
+
+    A file that cannot be read is left out and counted.
+
+    Args:
+        paths: DICOM, pictures or NIfTI, as the model was trained on; files, folders or zip files
+        by: what a row stands for: "image", or a "series" or "study" of DICOM
+
+    Raises:
+        P2pftlError: E301 if nothing can be read, E613 for `by`, E620 if the model cannot answer
+    """
+    import torch
+
+    check_level(model, by)
+    images, result = model.card["input"], Predictions()
+    size = images.get("read_size") or images["size"]
+    result.notes += [*model.list_notes(), *_check_dataset_range(model)]
+    with torch.no_grad():
+        for path in paths:
+            if "masks" in model.task.data_kinds:
+                _write_masks(model, path, masks, result)
+                continue
+            read = _read_slices if images["unit"] == "HU" else _read_pictures
+            read = _read_boxes if images["slices"] else read
+            for origins, cohort in read(path, images | {"size": size}, result.notes):
+                inputs = _prepare_input(model, cohort)
+                rows = [*_tabulate_answers(model, origins, inputs)]
+                result.rows += rows
+                result.keep_examples(rows if with_examples else (), inputs)
+    _report_familiarity(model, result)
+    if by == "image":
+        add_joint_answers(model, result.rows)
+    else:
+        result.rows = join_rows(model, result.rows, by)
+    return result
+
+
+def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
+    """Warn of images that are unlike the training images, or note that this is not known."""
+    if flagged := sum(row.get(UNFAMILIAR, False) for row in result.rows):
+        result.warning = (
+            f"{flagged} of {len(result.rows)} images are unlike the training images"
+            f" (column '{UNFAMILIAR}'): do not rely on their answers"
+        )
+    elif model.task.checks_inputs and result.rows and UNFAMILIAR not in result.rows[0]:
+        result.notes.append(
+            "could not check whether the images are like the training images: that needs a"
+            f" finished run of {MIN_PATIENTS} or more patients, without differential privacy"
+        )
+
+
+def _check_dataset_range(model: TrainedModel) -> list[str]:
+    """Return a note if a model was trained on datasets; raise E620 if these were normalised."""
+    channels = model.card["input"].get("dataset_range") or ()
+    if any(channel != [0, 1] for channel in channels):
+        problem = "it was trained on datasets whose values are not from 0 to 1, as those of files"
+        fix = "in Python, apply the same transforms and pass the tensor to predict"
+        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
+    return ["it was trained on datasets, whose transforms are not applied to files"] * bool(
+        channels
+    )
+
+
+def predict_pixels(model: TrainedModel, pixels: npt.NDArray[Any]) -> Predictions:
+    """Let a model for 2-D images answer for grey levels from 0 to 255, [N, size, size].
+
+    They are rounded as its training images were: to whole HU, or else to whole levels.
+    """
+    origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
+    labels, form = np.zeros(len(pixels), np.int64), model.card["input"]
+    cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
+    if form["unit"] == "HU" and not form.get("read_size"):
+        centre, width = form["window"]
+        hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
+        cohort = Cohort(hu, labels, "HU", (centre, width))
+    rows = _tabulate_answers(model, origins, _prepare_input(model, cohort))
+    result = Predictions([*rows], model.list_notes())
+    _report_familiarity(model, result)
+    return result
+
+
+def _prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
+    if not model.card["input"].get("read_size"):
+        return cohort
+    return Cohort(convert_to_grey(cohort, model.data.size), cohort.labels, "grey")
+
+
+def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
+    """Return the task's columns for each input, and whether it is unlike the training images."""
+    import torch
+
+    reference = model.card.get("familiar")
+    with torch.no_grad(), ExitStack() as stack:
+        batches = stack.enter_context(model.record_embeddings()) if reference else []
+        columns = dict(model.task.predict(model.network, cohort, model.card))
+    if reference:
+        columns[UNFAMILIAR] = _flag_unfamiliar(model, np.concatenate(batches), len(cohort))
+    return [{name: values[k] for name, values in columns.items()} for k in range(len(cohort))]
+
+
+def _flag_unfamiliar(model: TrainedModel, features: Floats, count: int) -> list[bool]:
+    """Return whether each of `count` inputs is unlike the training data; NaN counts as unlike."""
+    reference = model.card["familiar"]
+    if features.shape != (count, len(reference["mean"])):
+        raise make_card_error("familiar", str(model.path))
+    return [not one <= reference["limit"] for one in measure_distances(reference, features)]
+
+
+def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohort) -> Iterator[Row]:
+    """Yield a row for each image; of a detector one for each box, or an empty one for no box."""
+    for origin, answer in zip(origins, answer_images(model, cohort), strict=True):
+        if not model.task.is_detector:
+            yield origin.row | answer
+            continue
+        assert origin.restore_boxes is not None
+        found = answer["boxes"]
+        boxes = origin.restore_boxes(found[:, :4])
+        rows = [
+            (model.data.classes[int(kind)], score, *(round(edge, 2) for edge in box))
+            for box, (score, kind) in zip(boxes.tolist(), found[:, 4:].tolist(), strict=True)
+            if box[0] < box[2] and box[1] < box[3]  # else it lay in the border that was added
+        ]
+        for row in rows or [(None,) * len(BOX_COLUMNS)]:
+            yield origin.row | dict(zip(BOX_COLUMNS, row, strict=True))
+
+
+def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:
+    """Return boxes of the network's input in pixels of the slice, as its file stores them."""
+    top, left, rows, columns = place_in_square(header.extent, size)
+    shares = ((boxes - (left, top) * 2) / ((columns, rows) * 2)).clip(0, 1)
+    sides = np.array((header.columns, header.rows) * 2, np.float32)
+    return header.turn.restore_boxes(shares.astype(np.float32)) * sides
+
+
+def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Boxes:
+    """Return boxes of the network's input in pixels of a picture of `sides`: width and height."""
+    return (boxes / size * (sides * 2)).astype(np.float32)
+
+
+def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
+    """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
+    reader, size = FolderReader("skip", images.get("assume_hu", False)), images["size"]
+    has_many = path.is_dir() or find_archive(path)
+    reader.notes.totals["files"] = 1
+    files = reader.list_dicom_files(str(path), None) if has_many else [ListedFile(path, str(path))]
+    slices, is_empty = _decode_slices(reader, files, size), True
+    while batch := [*islice(slices, BATCH)]:
+        origins, facts, pixels = zip(*batch, strict=True)
+        labels, window, is_empty = np.zeros(len(batch), np.int64), tuple(images["window"]), False
+        pixel_mm = measure_pixel_mm(facts, size)
+        yield [*origins], Cohort(np.stack(pixels), labels, "HU", window, pixel_mm)
+    if is_empty:
+        raise reader.notes.make_empty_error("CT slice", str(path))
+    notes += reader.notes.format()
+
+
+def _decode_slices(
+    reader: FolderReader, files: Sequence[ListedFile], size: int
+) -> Iterator[tuple[_Origin, SliceFacts, Array]]:
+    """Yield each usable slice with its pixels, [size, size] int16 HU; a file is decoded once."""
+    for file, group in groupby(reader.read_headers(files), key=lambda entry: entry.file):
+        entries = [*group]
+        with reader.notes.skipping("slices", len(entries)):
+            decoded = SliceDecoder(size).decode(file)
+            for entry in entries:
+                if facts := reader.accept_pixels(entry, decoded.facts):
+                    reader.notes.reasons["slices"] += entry.reasons
+                    row = {"file": str(file.path), "frame": entry.header.frame + 1}
+                    row |= {"study": entry.header.study, "series": entry.header.series}
+                    origin = _Origin(row, partial(_restore_slice_boxes, entry.header, size))
+                    yield origin, facts, decoded.arrays["hu"][entry.header.frame]
+
+
+def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
+    """Yield the file of each picture, and its pixels."""
+    found = list_unfolded_files(path) if is_folder(path) else [path]
+    own, is_empty = Notes(), True
+    files = select_images(found, str(path), own)
+    own.totals["files"] = len(files) + len(own.reasons["files"])
+    deep_range = images["deep_range"] or (0, 2**16 - 1)
+    decoder = PictureDecoder(images["size"], deep_range, images["stretch"])
+    for number, file in enumerate(files, 1):
+        with own.skipping("files"):
+            picture = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
+            pixels, is_empty = picture.arrays["grey"], False
+            if picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
+                own.reasons["files"].append(_FAINT)
+            restore = partial(_restore_picture_boxes, picture.facts.size, images["size"])
+            cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey")
+            yield [_Origin({"file": str(file)}, restore)], cohort
+    if is_empty:
+        raise own.make_empty_error("picture, which this model was trained on", str(path))
+    notes += own.format()
+
+
+def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
+    """Yield the file of each volume, and the box of voxels that the network sees."""
+    slices, size, window = images["slices"], images["size"], tuple(images["window"])
+    decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
+    for volume, hu, geometry in _read_volumes(path, images, notes):
+        box = decoder.fit_box(hu, geometry)[None]
+        origin = _Origin(_name_volume(volume))
+        yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
+
+
+def _name_volume(volume: VolumeFiles) -> Row:
+    """Return the first file of a volume, and of a DICOM series its UIDs."""
+    if volume.nifti:
+        return {"file": str(volume.nifti)}
+    header = volume.read_first_header()
+    return {"file": str(volume.paths[0]), "study": header.study, "series": header.series}
+
+
+def _read_volumes(
+    path: Path, images: Any, notes: list[str]
+) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
+    """Yield the DICOM series and NIfTI files in a folder or file that pass the checks.
+
+    Nothing is stored in the cache.
+    """
+    require_volume_readers()
+    finder = VolumeFinder("skip", images.get("assume_hu", False), scale=images.get("scale", HU))
+    kinds = finder.identify_files(path, str(path))
+    found = finder.find_volumes(kinds, path, str(path))
+    niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
+    if not found:  # nothing is called like a volume that lies beside its masks
+        found = [VolumeFiles(str(path), file) for file in niftis]
+    elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
+        finder.notes.reasons["files"] += [_MASK] * others
+    for volume in found:
+        if volume.nifti and is_other_channel(volume.nifti, images.get("channel")):
+            finder.notes.reasons["files"].append(_OTHER_CHANNEL)
+            continue
+        try:
+            hu, facts = read_volume(volume)
+        except DataError as error:
+            finder.check_volumes([volume], [error], images["window"])
+            continue
+        if finder.check_volumes([volume], [facts], images["window"]):
+            yield volume, hu, facts.geometry
+    if not finder.volume_count:
+        raise finder.notes.make_empty_error("CT volume", str(path))
+    notes += finder.format_notes()
+
+
+def list_structures(model: TrainedModel) -> Structures:
+    """Return the name of each structure of a segmentation model -> its labels in a mask."""
+    names, nested = model.data.classes, model.card["input"].get("nested", {})
+    return dict(zip(names, list_labels(nested, names), strict=True))
+
+
+class SegmentedVolume(NamedTuple):
+    """A volume and its label map [D, H, W], on its own voxels.
+
+    Attributes:
+        is_unfamiliar: whether it is unlike the training volumes; None if the model cannot tell
+    """
+
+    volume: VolumeFiles
+    mask: Array
+    geometry: Geometry
+    is_unfamiliar: bool | None
+
+
+def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterator[SegmentedVolume]:
+    """Segment each volume in a folder or file.
+
+    Call it without gradients. It adds to `notes` what reading left out or changed.
+    """
+    images, names = model.card["input"], model.data.classes
+    window, spacing = tuple(images["window"]), tuple(images["spacing"])
+    for volume, hu, geometry in _read_volumes(path, images, notes):
+        box = find_box(hu, window[0] - window[1] / 2)
+        grid = choose_grid(geometry, box, spacing)
+        voxels = resample_image(hu, geometry, grid)
+        cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
+        (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
+        flag = None
+        if model.card.get("familiar"):
+            (flag,) = _flag_unfamiliar(model, compute_histogram(voxels, window)[None], 1)
+        yield SegmentedVolume(volume, restore_labels(answer, grid, geometry), geometry, flag)
+
+
+def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
+    """Write the mask of each volume; add a row with its files and each structure's ml."""
+    structures, first, reasons = list_structures(model), len(result.rows), []
+    for volume, mask, geometry, is_unfamiliar in segment_volumes(model, path, result.notes):
+        stem = masks / f"{len(result.rows) + 1:04d}"
+        files, changes = write_masks(mask, geometry, volume, structures, stem)
+        reasons += changes
+        ml = geometry.measure_ml(mask, len(structures))
+        sizes = {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}
+        flag = {} if is_unfamiliar is None else {UNFAMILIAR: is_unfamiliar}
+        result.rows.append({**_name_volume(volume), **files, **sizes, **flag})
+    result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))

@@ -1,0 +1,358 @@
+"""Save checkpoints during a run, and find the one from which it resumes."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from p2pftl.core import codes, events
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.events import Event
+from p2pftl.experiments.runner.event_sinks import EventDispatcher
+from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, STATE_FOLDER
+from p2pftl.reporting.results import record, summary
+from p2pftl.reporting.results.record import EventRecorder
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.sections import StopSection
+from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.interfaces import Executor
+
+MAX_COST = 0.02  # largest share of a run's time that checkpoints take
+CHANGEABLE_KEYS = (
+    "checkpoint",
+    "local_baseline",
+    "method",  # the keys that it sets are compared
+    "models",
+    "previews",
+    "rounds",
+    "security",
+    "seeds",
+    "sinks",
+    "stop",
+    "twins_per_actor",
+    "variants",
+    "version",
+)
+"""Keys of a scenario that do not change what the twins learnt until a checkpoint."""
+
+
+@dataclass
+class RunSaver:
+    """Event sink that decides when a run is saved, and saves it.
+
+    Attributes:
+        seconds: shortest time between two checkpoints, s; None for none
+        stop: rule that may end the run early
+        keeps_last: whether a checkpoint stays after the end, for a run with more rounds
+        extendable: folder of the last checkpoint before the last round of any twin, from which a
+            run with more rounds can continue; None if there is none
+        problem: why the last checkpoint could not be written, "" if it could
+    """
+
+    folder: Path
+    rounds: int
+    seconds: float | None
+    stop_requested: Callable[[], bool]
+    stop: StopSection | None = None
+    keeps_last: bool = True
+    extendable: Path | None = None
+    problem: str = ""
+    _history: CheckpointHistory = field(init=False)
+    _round_ended: bool = False
+    _twin_ended: bool = False
+    _next_at: float = 0.0
+
+    def __post_init__(self) -> None:
+        self._history = CheckpointHistory(self.folder / STATE_FOLDER)
+
+    def __call__(self, event: Event) -> None:
+        if isinstance(event, events.RoundDone):
+            self._round_ended = True
+            self._twin_ended = self._twin_ended or event.round + 1 >= self.rounds
+        elif isinstance(event, events.StoppedEarly):
+            self._twin_ended = True
+
+    def is_due(self) -> bool:
+        """Return whether the run should pause now to be saved."""
+        if self.stop_requested():
+            return True
+        return self.seconds is not None and self._round_ended and time.monotonic() >= self._next_at
+
+    def save(
+        self,
+        executor: Executor,
+        conductor: Conductor,
+        recorder: EventRecorder,
+        save_models: Callable[[], object],
+    ) -> None:
+        """Save a paused run, so that it can continue from here, and the models of its twins.
+
+        If that fails, `problem` says why, and the last checkpoint remains.
+        """
+        started_at = time.monotonic()
+        folder = None
+        try:
+            recorder.flush_to_disk()
+            folder = self._history.create_folder()
+            contents = {
+                "conductor": conductor.save_state(),
+                "events": {
+                    "count": recorder.event_count,
+                    "size": recorder.size,
+                    "checksum": recorder.checksum,
+                },
+                "end": _describe_end(self.rounds, self.stop),
+                "twin_ended": self._twin_ended,
+            }
+            checkpoint = Checkpoint(folder, executor.save_checkpoint(folder), contents)
+            self._history.commit(checkpoint, keep=[self.extendable] if self.extendable else [])
+            if not self._twin_ended:
+                self.extendable = folder
+            folder = None  # complete, whatever comes now
+            save_models()
+            self.problem = ""
+        except CheckpointError as error:
+            if folder is not None:
+                self._history.discard(folder)
+            self.problem = error.problem
+        ended_at = time.monotonic()
+        cost = (ended_at - started_at) / MAX_COST
+        self._next_at = ended_at + max(self.seconds or 0.0, cost)
+
+    def finish(self) -> None:
+        """Remove what a complete run needs no more; `extendable` stays if `keeps_last`."""
+        if self.keeps_last and self.extendable:
+            self._history.keep_only([self.extendable])
+            for file in self._history.folder.glob("*.state"):
+                file.unlink(missing_ok=True)
+        else:
+            shutil.rmtree(self._history.folder, ignore_errors=True)
+
+
+@dataclass(frozen=True)
+class ResumePoint:
+    """Checkpoint and recorded events from which a run resumes.
+
+    Attributes:
+        events_file: the events of the run until then, and maybe more
+        extendable: see `RunSaver`
+    """
+
+    checkpoint: Checkpoint
+    events_file: Path
+    extendable: Path | None
+    notes: Sequence[str] = ()
+
+    def read_events(self) -> Iterator[tuple[float, Event]]:
+        """Yield (wall seconds, event) until the checkpoint."""
+        count = self.checkpoint.contents["events"]["count"]
+        for _, item in zip(range(count), record.read_events(self.events_file), strict=False):
+            yield item
+
+
+def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
+    """Return the newest point from which a run can continue; None if it has to begin anew.
+
+    Args:
+        scenario: the run as it shall be now, maybe with more rounds
+    """
+    file = folder / record.EVENTS_FILE
+    end = _describe_end(scenario.rounds, scenario.stop)
+
+    def is_usable(contents: Mapping[str, Any]) -> bool:
+        known = contents["events"]
+        return record.has_recorded(file, known["size"], known["checksum"])
+
+    def can_continue(contents: Mapping[str, Any]) -> bool:
+        return contents["end"] == end or not contents["twin_ended"]
+
+    history = CheckpointHistory(folder / STATE_FOLDER)
+    checkpoint = history.load_newest(is_usable, can_continue)
+    if checkpoint is None:
+        return None
+    notes = [f"{name} is damaged, the one before is used" for name in history.damaged]
+    before_last_round: Checkpoint | None = checkpoint
+    if checkpoint.contents["twin_ended"]:
+        before_last_round = history.load_newest(
+            is_usable, lambda contents: not contents["twin_ended"]
+        )
+    extendable = before_last_round.folder if before_last_round else None
+    return ResumePoint(checkpoint, file, extendable, notes)
+
+
+def _describe_end(rounds: int, stop: StopSection | None) -> list[Any]:
+    """Return what decides when a run ends, as plain values."""
+    return [rounds, stop and asdict(stop)]
+
+
+def is_complete(folder: Path, scenario: Scenario) -> bool:
+    """Return whether the run in `folder` has come to the end that `scenario` asks for."""
+    try:
+        document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return False
+    if not isinstance(document, dict) or (
+        scenario.local_baseline and "local_baseline" not in document
+    ):
+        return False
+    stop = scenario.stop and asdict(scenario.stop)
+    if document.get("stopped_after") and _read_scenario(folder)["stop"] != stop:
+        return False
+    return (
+        document.get("status") in ("done", "degraded") and document.get("rounds") == scenario.rounds
+    )
+
+
+def replay_past_events(
+    point: ResumePoint, planned: events.RunPlanned, dispatcher: EventDispatcher
+) -> float:
+    """Pass all events until `point` to the sinks, and record them again.
+
+    Args:
+        planned: its plan, which may have more rounds than before
+
+    Returns:
+        The wall seconds that the run took until then.
+    """
+    past = point.read_events()
+    wall, _ = next(past)
+    dispatcher.replay(planned, wall)
+    for wall, event in past:
+        dispatcher.replay(event, wall)
+    dispatcher.recorder.replace_file()
+    return wall
+
+
+def check_resumable(folder: Path, scenario: Scenario) -> None:
+    """Check that `scenario` can continue the run in `folder`.
+
+    Raises:
+        UsageError: E501 if there is no run, E503 if a key has changed that must not
+    """
+    before = dict(_flatten(_read_scenario(folder)))
+    now = dict(_flatten(yaml.safe_load(dump_scenario(scenario))))
+    if now["rounds"] < before["rounds"]:
+        raise UsageError(
+            codes.CANNOT_RESUME,
+            f"the run has {before['rounds']} rounds, {now['rounds']} are asked for",
+            where=str(folder),
+            fix="a run that continues can only get more rounds",
+        )
+    if now["rounds"] != before["rounds"] and before.get("training.schedule") == "cosine":
+        raise UsageError(
+            codes.CANNOT_RESUME,
+            f"its learning rate falls along a cosine over {before['rounds']} rounds, so more rounds"
+            " would change those that are done",
+            where=str(folder),
+            fix="start a new run; with training.decay instead, a run can get more rounds",
+        )
+    _check_privacy_plan(folder, before, now)
+    for key in sorted(before.keys() | now.keys()):
+        old, new = before.get(key), now.get(key)
+        if old != new and key.split(".")[0] not in CHANGEABLE_KEYS and not _are_paths(old, new):
+            raise UsageError(
+                codes.CANNOT_RESUME,
+                f"{key} is {_format_value(new)}, the run was started with {_format_value(old)}",
+                where=str(folder),
+                fix="leave it as it was, or start a new run",
+            )
+
+
+def _check_privacy_plan(folder: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
+    """Check that nothing has changed that the noise or the cost of a crash was computed from.
+
+    Raises:
+        UsageError: E168
+    """
+    if "privacy.noise" not in before:
+        return
+    if now["rounds"] != before["rounds"] and before["privacy.noise"] is None:
+        raise UsageError(
+            codes.PRIVACY_BUDGET_CHANGED,
+            f"its {before['rounds']} rounds spend all of epsilon {before['privacy.epsilon']:g},"
+            " so no twin could train in more",
+            where=str(folder),
+            fix="only a run with privacy.noise can get more rounds",
+        )
+    if now["checkpoint.every"] != before["checkpoint.every"]:
+        problem = "checkpoint.every says how much privacy a crash costs"
+        raise UsageError(
+            codes.PRIVACY_BUDGET_CHANGED, problem, where=str(folder), fix="leave it as it was"
+        )
+
+
+def read_seed(folder: Path) -> int:
+    """Return the seed of the run in `folder`.
+
+    Raises:
+        UsageError: E501 if there is no run
+    """
+    return int(_read_scenario(folder)["seed"])
+
+
+def _read_scenario(folder: Path) -> Mapping[str, Any]:
+    try:
+        text = (folder / SCENARIO_FILE).read_text(encoding="utf-8")
+        return dict(yaml.safe_load(text))
+    except (OSError, ValueError, TypeError, yaml.YAMLError):
+        raise UsageError(
+            codes.RUN_NOT_FOUND, "holds no run", where=str(folder), fix="give the folder of a run"
+        ) from None
+
+
+def check_same_data(folder: Path, now: events.RunPlanned) -> None:
+    """Check that the data of the run in `folder` are still the same.
+
+    Args:
+        now: the event that it would begin with today
+
+    Raises:
+        UsageError: E503 if they are not
+    """
+    try:
+        _, before = next(record.read_events(folder / record.EVENTS_FILE))
+    except (CheckpointError, StopIteration):
+        return  # it was stopped before it was planned
+    assert isinstance(before, events.RunPlanned)
+    for key in ("data", "model", "twins"):
+        old, new = (
+            events.pack_event(replace(now, facts={key: each.facts[key]})) for each in (before, now)
+        )
+        # with as many images as before, but others, test patients could be trained on
+        if old != new or (key == "data" and before.data_checksum not in ("", now.data_checksum)):
+            raise UsageError(
+                codes.CANNOT_RESUME,
+                f"the {key} of the scenario are not those that the run was started with",
+                where=str(folder),
+                fix="restore the same files, or start a new run",
+            )
+
+
+def _flatten(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted key, value) of all scalars in nested mappings and lists."""
+    if isinstance(value, Mapping) and value:
+        for name, part in value.items():
+            yield from _flatten(part, f"{key}.{name}" if key else str(name))
+    elif isinstance(value, list) and value:
+        for index, part in enumerate(value):
+            yield from _flatten(part, f"{key}[{index}]")
+    else:
+        yield key, value
+
+
+def _are_paths(old: Any, new: Any) -> bool:
+    """Return whether both are absolute paths: a file may have moved, its content is checked."""
+    return all(isinstance(value, str) and value.startswith("/") for value in (old, new))
+
+
+def _format_value(value: Any) -> str:
+    return "not set" if value is None or value == {} else str(value)

@@ -1,0 +1,149 @@
+"""End a run: write summary and report, and print the result."""
+
+from __future__ import annotations
+
+import json
+import platform
+import shlex
+from collections.abc import Iterator
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from p2pftl import __version__
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.experiments.runner.run_pass import PassOutcome
+from p2pftl.reporting.report.narrative import describe_rates, describe_site_scores
+from p2pftl.reporting.results import summary
+from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
+from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
+
+DONE, DEGRADED = 0, 3  # exit codes
+
+
+def finish_run(
+    folder: Path,
+    outcome: PassOutcome,
+    local_baseline: PassOutcome | None,
+    executor_name: str,
+    wall_seconds: float,
+    line_prefix: str,
+    *,
+    report: bool = True,
+) -> int:
+    """Write summary and report, print where they are, and return the exit code.
+
+    Raises:
+        Exception: what stopped the run
+    """
+    try:
+        document, page = write_results(
+            folder, outcome, local_baseline, executor_name, wall_seconds, report=report
+        )
+    except (OSError, P2pftlError) as error:
+        raise outcome.error or error from None
+    for line in _format_closing_lines(folder, document, page, outcome):
+        print_text(f"{line_prefix}{line}")
+    if outcome.error is not None:
+        raise outcome.error
+    return DEGRADED if outcome.status == "degraded" else DONE
+
+
+def write_results(
+    folder: Path,
+    outcome: PassOutcome,
+    local_baseline: PassOutcome | None,
+    executor_name: str,
+    wall_seconds: float,
+    *,
+    report: bool = True,
+) -> tuple[dict[str, Any], Path | None]:
+    """Write summary and report; return the content of the one and the path of the other."""
+    from p2pftl.reporting.report.pages import run_report
+
+    document = outcome.summary.to_dict(
+        digest=outcome.digest,
+        executor=executor_name,
+        wall_seconds=wall_seconds,
+        consensus_distance=outcome.consensus,
+        versions=_collect_versions(),
+        local_baseline=local_baseline.summary if local_baseline else None,
+        reasons=outcome.reasons,
+    )
+    if outcome.answers:
+        state, local = outcome.summary.last_state, None
+        if local_baseline and local_baseline.answers and state.facts.has_partners:
+            local = local_baseline.answers, local_baseline.summary.last_state
+        document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
+    summary.write_summary(document, folder / summary.SUMMARY_FILE)
+    return document, run_report.write_run_report(folder) if report else None
+
+
+def _format_closing_lines(
+    folder: Path, document: dict[str, Any], page: Path | None, outcome: PassOutcome
+) -> Iterator[str]:
+    kind = "synthetic test" if document["synthetic"] else "test"
+    whose = " of the honest twins" if document.get("attackers") else ""
+    margins = (document.get("local_baseline") or {}).get("margin", {})
+    if at_site := "sites" in document:
+        yield from describe_site_scores(document)
+    for metric in () if at_site else summary.read_metrics(document).leading_on_all_tests:
+        value, margin = document["mean"].get(metric.key), margins.get(metric.key)
+        if value is not None:
+            against = (
+                f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""
+            )
+            yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
+    if classifier := document.get("evaluation", {}).get("classifier"):
+        yield describe_rates(classifier)
+    if (prior := document.get("own_prior")) and prior["with"]["rare_images"]:
+        yield "own site without / with its prior: " + ", ".join(
+            f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"
+            for key, title in (("accuracy", "accuracy"), ("rare_sensitivity", "rarer classes"))
+        )
+    if "privacy" in document:
+        yield f"privacy {describe_spent_privacy(document['privacy'])}"
+    if "secure_aggregation" in document:
+        yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
+    if (records := outcome.summary.last_state.records).last:
+        yield f"records: {records.describe()}"
+    if not at_site:
+        yield f"digest {outcome.digest}"
+    yield f"report {page}" if page else f"for the report: p2pftl report {shlex.quote(str(folder))}"
+    if outcome.status != "done":
+        yield f"status {outcome.status}" + (
+            f": {'; '.join(outcome.reasons)}" if outcome.reasons else ""
+        )
+    early_stop = outcome.summary.last_state.describe_early_stop()
+    warnings = outcome.summary.last_state.list_warnings()
+    if plan := outcome.summary.last_state.plan:
+        warnings += [
+            *plan.facts.get("model", {}).get("notes", ()),
+            *list_noise_warnings(plan.facts),
+        ]
+    notes = (
+        *document["data_notes"],
+        early_stop,
+        *outcome.notes,
+        *warnings,
+        *records.list_findings(),
+    )
+    yield from (f"note {note}" for note in notes if note)
+
+
+def repeat_status(folder: Path) -> int:
+    """Return the exit code with which a complete run ended, and say why if it was degraded."""
+    document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
+    if document["status"] == "done":
+        return DONE
+    print_text(f"status degraded: {'; '.join(document.get('reasons', ()))}")
+    return DEGRADED
+
+
+def _collect_versions() -> dict[str, str]:
+    versions = {"p2pftl": __version__, "python": platform.python_version()}
+    names = ["torch", "torchvision", "ray", "numpy", "networkx", "pydicom"]
+    names += [name for name in ("timm", "transformers", "peft") if find_spec(name)]
+    return versions | {name: version(name) for name in names}

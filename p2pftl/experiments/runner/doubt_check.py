@@ -1,0 +1,93 @@
+"""Mark a run as degraded if attacks may have affected it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from p2pftl.core import events
+from p2pftl.policies.attacks.interfaces import ScriptedAttack, list_attackers
+from p2pftl.policies.robust import count_tolerated
+from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.suspicion import SuspicionTracker, abbreviate_names
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.security.update_filter import discount_refused
+
+
+class DoubtCheck:
+    """Event sink that finds unscripted suspects, and attacks that the aggregator let through.
+
+    A suspect that the scenario did not script is either an attacker, whose other attacks may have
+    passed, or an honest twin whose data were left out. Of scripted attackers the run knows every
+    attack, also those that no twin can see.
+
+    Args:
+        cloud_rule: merges the uploads, None for a cloud without a robust rule
+        suspicion: the refusals of the same events
+        distils: whether twins also learn from the models that their aggregator gives no weight
+    """
+
+    def __init__(
+        self,
+        attacks: Sequence[ScriptedAttack],
+        aggregator: object,
+        cloud_rule: object,
+        suspicion: SuspicionTracker,
+        *,
+        distils: bool = False,
+    ) -> None:
+        self._distils = distils
+        self._attacks, self._attackers = attacks, list_attackers(attacks)
+        self._aggregator, self._cloud_rule, self._suspicion = aggregator, cloud_rule, suspicion
+        self._attack_rounds: set[tuple[str, int]] = set()
+        self._received_rounds: dict[tuple[str, str], int] = {}  # by receiver and attacker
+        self._filtered: Counter[str] = Counter()  # by receiver, since its last merge
+        self._merged_attacks: Counter[str] = Counter()  # by attacker
+        self._receivers: set[str] = set()
+
+    def __call__(self, event: events.Event) -> None:
+        if not self._attacks:
+            return
+        if isinstance(event, events.TrainingStarted):
+            if any(event.twin in item.twins and item.is_active(event.t) for item in self._attacks):
+                self._attack_rounds.add((event.twin, event.round))
+        elif isinstance(event, events.MessageReceived) and event.sender in self._attackers:
+            self._received_rounds[event.twin, event.sender] = event.round
+        elif isinstance(event, events.UpdateRefused):
+            self._filtered[event.twin] += 1
+        elif isinstance(event, events.Merged) and event.twin not in self._attackers:
+            self._check_merge(event.twin, event.weights, self._aggregator, len(event.weights))
+        elif isinstance(event, events.CloudMerged):
+            weights = {name: event.figures.get(f"weight_{name}", 1.0) for name in event.twins}
+            self._check_merge(CLOUD, weights, self._cloud_rule, len(weights) - 1)
+
+    def _check_merge(
+        self, receiver: str, weights: Mapping[str, float], rule: object, neighbours: int
+    ) -> None:
+        filtered = self._filtered.pop(receiver, 0)
+        malicious = [
+            name
+            for name in weights
+            if (name, self._received_rounds.get((receiver, name))) in self._attack_rounds
+        ]
+        if self._distils and receiver != CLOUD:
+            rule, weights = None, dict.fromkeys(weights, 1.0)
+        if len(malicious) <= count_tolerated(discount_refused(rule, filtered), neighbours):
+            return
+        if merged := [name for name in malicious if weights[name] > 0]:
+            self._merged_attacks.update(merged)
+            self._receivers.add(receiver)
+
+    @property
+    def reasons(self) -> list[str]:
+        """One line for each unscripted suspect, and one if malicious updates were merged."""
+        suspects = sorted(self._suspicion.suspects - self._attackers)
+        reasons = [self._suspicion.describe_suspect(name) for name in suspects]
+        if attacks := self._merged_attacks:
+            reasons.append(
+                f"{abbreviate_names(self._receivers)} merged"
+                f" {format_count(attacks.total(), 'malicious update')} of"
+                f" {abbreviate_names(set(attacks))}, more than"
+                " the rule is known to tolerate (docs/how-to/attacks.md)"
+            )
+        return reasons

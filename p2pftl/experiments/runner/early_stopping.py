@@ -1,0 +1,94 @@
+"""Stop a run early when a validation metric no longer improves."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from statistics import fmean
+
+from p2pftl.core import events
+from p2pftl.core.events import Event, StoppedEarly
+from p2pftl.scenario.sections import StopSection
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.twin.settings import ProtocolSettings
+
+
+class EarlyStopping:
+    """Event sink that decides when a run ends early.
+
+    The models are compared once every twin that still runs has been evaluated again. All depends on
+    the events alone, so a run that continues from a checkpoint ends in the same way.
+    """
+
+    def __init__(self, stop: StopSection, settings: ProtocolSettings) -> None:
+        self.stop, self.metric = stop, settings.metrics[stop.metric]
+        self._evaluate, self._rounds = settings.evaluate, settings.rounds
+        self._running: set[str] = set()
+        self._awaited: set[str] = set()  # twins that were not evaluated since the last comparison
+        self._scores: dict[str, float] = {}
+        self._attackers: Collection[str] = ()  # scripted ones; their scores do not count
+        self._best: float | None = None
+        self._evaluations = 0  # since the best
+        self._completed = 0  # largest number of rounds that a twin has completed
+        self._now = 0.0
+
+    def __call__(self, event: Event) -> None:
+        self._now = max(self._now, event.t)
+        if isinstance(event, events.RunPlanned):
+            self._attackers = event.facts.get("attacks", ())
+        elif isinstance(event, events.TwinReady):
+            self._running.add(event.twin)
+            self._awaited.add(event.twin)
+        elif isinstance(event, events.Scored) and event.split == "validation":
+            value = event.metrics.get(self.stop.metric)
+            if value is not None and math.isfinite(value) and event.twin not in self._attackers:
+                self._scores[event.twin] = value
+        elif isinstance(event, events.RoundDone):
+            self._completed = max(self._completed, event.round + 1)
+            if (event.round + 1) % self._evaluate == 0:
+                self._finish_evaluation(event.twin)
+        elif isinstance(event, events.TwinDone | events.TwinLost):
+            self._running.discard(event.twin)
+            self._finish_evaluation(event.twin)
+        elif isinstance(event, StoppedEarly):
+            self._rounds = event.rounds
+
+    def apply(self, conductor: Conductor) -> StoppedEarly | None:
+        """Let a paused run end early if it is time.
+
+        All twins then end after the round that the first of them is in. It is decided only at the
+        end of an interval, because other pauses depend on the speed of the machine.
+
+        Returns:
+            The event to record, None if the run goes on as planned.
+        """
+        rounds = self._completed + 1
+        if (
+            self._best is None
+            or self._evaluations < self.stop.patience
+            or rounds >= self._rounds
+            or not conductor.interval_ended
+        ):
+            return None
+        conductor.end_after(rounds)
+        return StoppedEarly(
+            t=self._now,
+            rounds=rounds,
+            metric=self.stop.metric,
+            best=self._best,
+            evaluations=self._evaluations,
+        )
+
+    def _finish_evaluation(self, twin: str) -> None:
+        """Compare the mean over the twins with the best one if `twin` was the last to evaluate."""
+        self._awaited.discard(twin)
+        if self._awaited:
+            return
+        self._awaited = set(self._running)
+        if not self._scores:
+            return
+        mean = fmean(self._scores.values())
+        if self.metric.is_better(mean, self._best, self.stop.min_delta):
+            self._best, self._evaluations = mean, 0
+        else:
+            self._evaluations += 1

@@ -1,0 +1,142 @@
+"""Ask the twins of a finished run for their thresholds, and their answers for the test images."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Sample
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
+from p2pftl.reporting.results.evaluation.intervals import Floats, Integers
+from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
+from p2pftl.reporting.results.run_state import RunState
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.interfaces import ModelSource
+from p2pftl.simulation.worker import ModelQuery
+
+
+def collect_answers(
+    plan: Plan, twins: Iterable[str], models: ModelSource, state: RunState
+) -> RunAnswers:
+    """Return the test set of a simulated run, and the answers of those `twins` that are honest."""
+    answers, known = RunAnswers(describe_test_set(plan)), dict[str, TwinAnswers]()
+    for name in twins if plan.has_common_classifier else ():
+        if not is_evaluated(name, state):
+            continue
+        # Twins with one model give the same answers.
+        model = state.rows[name].model or name
+        if model in known:
+            query = ModelQuery(
+                partial(choose_threshold, plan.threshold_rule, plan.last_round), False
+            )
+            threshold = models.query_models(name, query)[0] if plan.threshold_rule else None
+            answers.twins[name] = replace(known[model], threshold=threshold)
+        else:
+            answers.twins[name] = known[model] = ask_twin(plan, name, models)
+    return answers
+
+
+def is_evaluated(name: str, state: RunState) -> bool:
+    """Return whether a twin is honest, and has taken part long enough to be tested."""
+    return name not in state.attackers and "test" in state.rows[name].metrics
+
+
+def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers:
+    """Return the answers of a twin's last model, which must be a classifier."""
+    query = ModelQuery(partial(_answer_test_images, plan.threshold_rule, plan.last_round), False)
+    return models.query_models(name, query)[0]
+
+
+def choose_threshold(
+    rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
+) -> Threshold | None:
+    """Return the threshold of a twin's model, None without a rule. Runs in the twin's process."""
+    if rule is None:
+        return None
+    return rule.choose(*_compute_probabilities(task, vector, "validation", data, round))
+
+
+def describe_threshold(
+    rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
+) -> dict[str, Any]:
+    """Return the entry `threshold` of a model's card, nothing without a rule."""
+    threshold = choose_threshold(rule, round, task, vector, data)
+    if rule is None or threshold is None:
+        return {}
+    return {"threshold": {**asdict(threshold), "positive": rule.positive}}
+
+
+def _answer_test_images(
+    rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
+) -> TwinAnswers:
+    probabilities, labels = _compute_probabilities(task, vector, "test", data, round)
+    return TwinAnswers(probabilities, labels, choose_threshold(rule, round, task, vector, data))
+
+
+def _compute_probabilities(
+    task: Any, vector: Vector, split: str, data: CurrentData, round: int
+) -> tuple[Floats, Integers]:
+    """Return probabilities [N, classes] and labels [N]; a model that overflows tells nothing."""
+    logits, labels = task.compute_logits(vector, split, data, round)
+    probabilities = logits.double().softmax(1).nan_to_num(1 / logits.shape[1])
+    return probabilities.numpy(), np.array(labels)
+
+
+def describe_test_set(plan: Plan) -> HeldOutSet:
+    """Return patients and subgroups of the test images, and how all images were divided."""
+    tests = {name: shard.test for name, shard in plan.acquired_shards.items()}
+    samples, owners = plan.test_samples, list[str]()
+    if plan.scenario.at_site or plan.catalogue.classes_by_twin:
+        owners = sites = [name for name, test in tests.items() for _ in test]
+    else:
+        own = {s.patient: name for name, one in plan.acquired_shards.items() for s in one.own_test}
+        sites = [own.get(sample.patient, "") for sample in samples]
+    keys = [f"{site} {sample.patient}" for site, sample in zip(sites, samples, strict=True)]
+    subgroups = {"site": sites}
+    acquisitions = [sample.acquisition for sample in samples]
+    subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
+    subgroups["kernel"] = acquisitions  # its name means something only with the vendor
+    subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
+    pairs = {*zip(sites, subgroups["scanner"], strict=True)}
+    if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
+        del subgroups["scanner"]  # the same groups as the sites
+    positive, is_assumed = plan.positive_class or (None, False)
+    return HeldOutSet(
+        _count_flow(plan),
+        np.unique(keys, return_inverse=True)[1],
+        {kind: names for kind, names in subgroups.items() if any(names)},
+        positive,
+        is_assumed,
+        owners,
+        plan.catalogue.group == "patient",
+    )
+
+
+def _count_flow(plan: Plan) -> dict[str, Any]:
+    shards = plan.acquired_shards.values()
+    is_common = not (plan.scenario.at_site or plan.catalogue.classes_by_twin)
+    parts: dict[str, Sequence[Sequence[Sample]]] = {
+        "usable": [plan.catalogue.samples],
+        "train": [shard.train for shard in shards],
+        "validation": [shard.validation for shard in shards],
+        "test": [plan.test_samples] if is_common else [shard.test for shard in shards],
+        "left_out_sites": [plan.left_out_samples],
+    }
+    classes = len(plan.catalogue.classes) if plan.has_common_classifier else 0
+    flow: dict[str, Any] = {}
+    for name, groups in parts.items():
+        labels = Counter(sample.label for group in groups for sample in group)
+        flow[name] = {
+            "images": labels.total(),
+            "patients": sum(len({sample.patient for sample in group}) for group in groups),
+            "labels": [labels[label] for label in range(classes)],
+        }
+    usable, *used = (part["images"] for part in flow.values())
+    return flow | {"unused": max(0, usable - sum(used))}

@@ -1,0 +1,250 @@
+"""Save the final models of a run, and measure their consensus distance."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Collection, Mapping, Set
+from dataclasses import dataclass
+from functools import partial
+from operator import call
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.params import Ranges, Vector, gather_ranges
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.experiments.runner.evaluation import describe_threshold
+from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
+from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.learning.networks.model_file import (
+    BACKBONE_FOLDER,
+    encode_card,
+    hash_tensors,
+    name_backbone_file,
+)
+from p2pftl.learning.tasks.familiarity import record_reference
+from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
+from p2pftl.learning.tasks.model_info import read_constants
+from p2pftl.learning.tasks.probes import record_answers
+from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.reporting.results.formatting import format_bytes
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import DISK_FULL
+from p2pftl.simulation.interfaces import ModelSource
+from p2pftl.simulation.worker import ModelQuery
+
+BEST_FOLDER = "best"
+MAX_REPEATED_BYTES = 1_000_000
+"""Frozen layers up to this size are in the file of each twin."""
+
+
+@dataclass(frozen=True)
+class FrozenPart:
+    """The frozen parameters and constant buffers of a network, as the twins' files get them.
+
+    Attributes:
+        digest: of those that lie in a file of their own, None if there is no such file
+    """
+
+    tensors: Mapping[str, Vector]
+    digest: str | None = None
+
+
+def save_final_models(
+    plan: Plan,
+    living: Collection[str],
+    executor: ModelSource,
+    folder: Path,
+    cards: Mapping[str, Mapping[str, Any]],
+    frozen: FrozenPart,
+    run_digest: str | None,
+    min_patients: int = 1,
+) -> float | None:
+    """Write the last model of each twin as a safetensors file.
+
+    The best models go to a subfolder.
+
+    Args:
+        plan: plan of the run; `scenario.models` says which parameters are saved
+        living: names of the twins that were not lost
+        cards: twin -> what its files say of themselves, from `describe_models`
+        frozen: what all files hold or name besides, from `store_frozen_layers`
+        run_digest: digest of the run; None before its end, when twins may be busy with a local
+            training and are not asked for their answers
+        min_patients: a site's own limit for statistics of its patients
+
+    Returns:
+        The consensus distance (1/n) sum_i |x_i - mean|^2 of the shared parameters, not counting
+        class statistics, control variates and scripted attackers; None if there is no twin or
+        nothing is shared.
+
+    Raises:
+        CheckpointError: E509, if a file cannot be written; the others stay as they are
+    """
+    saved_names = _select_saved_names(plan)
+    is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
+    threshold = partial(describe_threshold, plan.threshold_rule, plan.last_round)
+    least = max(min_patients, getattr(plan.settings.knowledge, "min_patients", 1))
+    # No noise covers these statistics, so a private model has none.
+    is_checked = plan.scenario.task.checks_inputs and not plan.scenario.privacy
+    familiar = partial(record_reference, least, plan.last_round) if is_checked else None
+    describe = partial(_describe_model, plan.scenario.task, plan.data_shape, threshold, familiar)
+    query = ModelQuery(describe)
+    distance = _ConsensusDistance(_find_compared_ranges(plan))
+    attackers = list_attackers(plan.scenario.attacks)
+    for twin in living:
+        vector = executor.vector(twin)
+        if twin not in attackers:
+            distance.add(vector)
+        if not saved_names:
+            continue
+        best = executor.best_vector(twin)
+        models = {folder: vector} | ({} if best is None else {folder / BEST_FOLDER: best})
+        entries = executor.query_models(twin, query) if run_digest and is_whole else [{}, {}]
+        for (place, model), own in zip(models.items(), entries, strict=False):
+            saved = _select_tensors(plan, model, saved_names)
+            card = {**cards[twin], "run_digest": run_digest, "answers": None, **own}
+            card |= {"backbone": frozen.digest} if frozen.digest else {}
+            try:
+                _save_model(plan, {**saved, **frozen.tensors}, place / f"{twin}.safetensors", card)
+            except OSError as error:
+                size = len(living) * len(models) * sum(part.nbytes for part in saved.values())
+                raise _make_disk_error(folder, size, error) from error
+    return distance.value
+
+
+def _describe_model(
+    policy: TaskPolicy,
+    shape: DataShape,
+    threshold: Callable[..., dict[str, Any]],
+    familiar: Callable[..., dict[str, Any] | None] | None,
+    task: Task,
+    vector: Vector,
+    data: CurrentData,
+) -> dict[str, Any]:
+    """Return the entries of a card that only the process of the twin can compute."""
+    answers = record_answers(policy, shape, task, vector)
+    reference = familiar(task, vector, data) if familiar and answers else None
+    return {"answers": answers, "familiar": reference, **threshold(task, vector, data)}
+
+
+def _find_compared_ranges(plan: Plan) -> Ranges:
+    """Return the elements that the consensus distance is measured on."""
+    last_round = plan.transfer.plan(plan.scenario.rounds - 1, plan.layout)
+    kinds = dict(zip(plan.layout.names, plan.layout.kinds, strict=True))
+    return plan.layout.ranges(name for name in last_round.shared if kinds[name] != "sum")
+
+
+def store_frozen_layers(
+    plan: Plan, folder: Path, run_with_torch: Callable[[Callable[[], Any]], Any] = call
+) -> FrozenPart:
+    """Write the frozen layers of a run's network once for all twins, unless they are small.
+
+    Args:
+        run_with_torch: calls a function in a process that has torch, by default in this one
+
+    Raises:
+        CheckpointError: E509, if the file cannot be written
+    """
+    scenario = plan.scenario
+    if scenario.models != "all" or not plan.has_constants:
+        return FrozenPart({})
+    constants = run_with_torch(
+        partial(read_constants, scenario.task, plan.data_shape, scenario.seed)
+    )
+    size = sum(tensor.nbytes for tensor in constants.values())
+    if size <= MAX_REPEATED_BYTES:
+        return FrozenPart(constants)
+    digest = hash_tensors(constants)
+    try:
+        make_private_folder(folder)
+        _write_safetensors(constants, folder / BACKBONE_FOLDER / name_backbone_file(digest), None)
+    except OSError as error:
+        raise _make_disk_error(folder, size, error) from error
+    return FrozenPart({}, digest)
+
+
+def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Vector]:
+    """Return the parameters `names` of a model, with the head that the twin is scored with."""
+    tensors = plan.layout.unflatten(_attach_class_head(plan, vector))
+    return {name: tensors[name] for name in tensors if name in names}
+
+
+def _save_model(
+    plan: Plan, tensors: Mapping[str, Vector], file: Path, card: Mapping[str, Any]
+) -> None:
+    extra = frozenset(plan.layout.extra_names)
+    model = {name: tensor for name, tensor in tensors.items() if name not in extra}
+    _write_safetensors(model, file, encode_card(card, model))
+
+
+def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
+    """Return `vector` with the head that the twin is scored with."""
+    policy = plan.settings.knowledge
+    if not has_extra_parameters(policy):
+        return vector
+    layout = strip_extra_layout(plan.layout)
+    model, statistics = vector[: layout.size], vector[layout.size :]
+    return np.concatenate((policy.set_head(model, statistics, layout), statistics))
+
+
+def _select_saved_names(plan: Plan) -> frozenset[str]:
+    """Return the names of the parameters that `scenario.models` asks for."""
+    if plan.scenario.models == "none":
+        return frozenset()
+    if plan.scenario.models == "all":
+        return frozenset(plan.layout.names)
+    names: set[str] = set()
+    for round in range(plan.scenario.rounds):
+        training_plan = plan.transfer.plan(round, plan.layout)
+        names.update(training_plan.shared, *(phase.trained for phase in training_plan.phases))
+    return frozenset(names)
+
+
+def _write_safetensors(
+    tensors: dict[str, Vector], file: Path, metadata: dict[str, str] | None
+) -> None:
+    from safetensors.numpy import save
+
+    make_private_folder(file.parent)
+    write_atomically(file, save(tensors, metadata=metadata))
+
+
+def _make_disk_error(folder: Path, size: int, error: OSError) -> CheckpointError:
+    """Return the error for models that need `size` bytes altogether and cannot be written."""
+    problem = f"the models cannot be written (errno {error.errno})"
+    if error.errno in DISK_FULL:
+        free = shutil.disk_usage(folder.parent).free
+        problem = f"the models need {format_bytes(size)}, {format_bytes(free)} are free"
+    return CheckpointError(codes.DISK_FULL, problem, where=str(folder), fix="free some space")
+
+
+class _ConsensusDistance:
+    """Computes the consensus distance in one pass over the twins.
+
+    It sums differences from the first twin, which is near the mean, so that rounding errors stay
+    small.
+    """
+
+    def __init__(self, shared: Ranges) -> None:
+        self.shared = shared
+        self.first = self.total = np.zeros(0)
+        self.squares, self.count = 0.0, 0
+
+    def add(self, vector: Vector) -> None:
+        part = gather_ranges(vector, self.shared).astype(np.float64)
+        if not self.count:
+            self.first, self.total = part, np.zeros_like(part)
+        part = part - self.first
+        self.total += part
+        self.squares += float(part @ part)
+        self.count += 1
+
+    @property
+    def value(self) -> float | None:
+        if not self.count or not self.shared:
+            return None
+        return max(0.0, (self.squares - float(self.total @ self.total) / self.count) / self.count)

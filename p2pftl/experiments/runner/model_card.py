@@ -1,0 +1,144 @@
+"""Model metadata: architecture, classes and preprocessing."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from p2pftl import __version__
+from p2pftl.data.cohort import Cohort, DataSource, Sample
+from p2pftl.data.sources.domains import Domains
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
+from p2pftl.learning.networks.model_file import CARD_FORMAT
+from p2pftl.policies.attacks.script import describe_attacks
+from p2pftl.reporting.results.privacy import describe_guarantee
+from p2pftl.reporting.results.run_state import RunState
+from p2pftl.reporting.results.suspicion import abbreviate_names
+from p2pftl.scenario.plan import Plan
+from p2pftl.scenario.serialize import dump_sections
+
+
+def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
+    """Return twin -> what is known of its card before training.
+
+    It has no path and nothing that changes when a run continues.
+
+    Raises:
+        DataError: E3xx if the first training image cannot be read
+    """
+    scenario = plan.scenario
+    sections = dump_sections(scenario, ("task", "model"))
+    for section in sections.values():
+        section.pop("weights", None)
+        section.pop("config_file", None)
+    shared = {
+        "format": CARD_FORMAT,
+        "version": __version__,
+        "run": scenario.name,
+        "seed": scenario.seed,
+        "synthetic": plan.catalogue.synthetic,
+        "network": scenario.network,
+        **sections,
+        **_describe_architecture(scenario.model),
+        "torchvision": _name_torchvision_call(plan),
+        "outputs": dict(scenario.task.describe_outputs(plan.target_scale)),
+        "caveats": _list_caveats(plan),
+    }
+    inputs, held_out, cards = _describe_inputs(plan), plan.held_out_twins, {}
+    for twin in plan.shards:
+        classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
+        classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
+        classes = scenario.task.list_output_classes(classes, trains=twin not in held_out)
+        cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
+        if scenario.training.own_prior and scenario.privacy is None:  # no noise covers the counts
+            counts = Counter(sample.label for sample in plan.shards[twin].train)
+            labels = range(len(classes))[:: -1 if twin in scenario.data.permuted_labels else 1]
+            total = counts.total() + len(classes)
+            cards[twin]["own_prior"] = [(counts[label] + 1) / total for label in labels]
+    return cards
+
+
+def complete_cards(
+    cards: Mapping[str, Mapping[str, Any]], state: RunState
+) -> dict[str, dict[str, Any]]:
+    """Return the cards of `describe_models` with the run's privacy and suspects so far."""
+    guarantee, suspects = describe_guarantee(state), abbreviate_names(state.suspicion.suspects)
+    doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
+    doubts += state.records.list_findings()
+    return {
+        twin: {**card, **guarantee, "caveats": card["caveats"] + doubts}
+        for twin, card in cards.items()
+    }
+
+
+def _describe_architecture(model: ModelSpec) -> dict[str, Any]:
+    """Return the configuration of a pretrained backbone, so that loading needs no hub."""
+    if not isinstance(model, PretrainedSpec):
+        return {}
+    return {"architecture": json.loads(model.architecture)}
+
+
+def _describe_inputs(plan: Plan) -> dict[str, dict[str, Any]]:
+    """Return twin -> how its images became the network's input."""
+    source = plan.scenario.data.source
+    if not isinstance(source, Domains):
+        sample = next(shard.train[0] for shard in plan.shards.values() if shard.train)
+        return dict.fromkeys(plan.topology.names, _describe_images(plan, source, sample))
+    inputs = {}
+    for twin, shard in plan.shards.items():
+        images = _describe_images(plan, *source.find_origin(shard.train[0]))
+        inputs[twin] = images | {"size": source.size, "read_size": images["size"]}
+    return inputs
+
+
+def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str, Any]:
+    """Return how a source prepares its images. Only an image that was read tells all."""
+    cohort = source.read([sample])
+    unit = cohort.unit if isinstance(cohort, Cohort) else "HU"
+    return {
+        "unit": unit,
+        "window": cohort.window if unit == "HU" else None,
+        "size": source.size or None,
+        "slices": plan.scenario.model.volume_slices or None,
+        "spacing": getattr(cohort, "spacing_mm", None) or getattr(source, "spacing", None),
+        "stretch": getattr(source, "stretch", unit == "grey"),
+        "deep_range": getattr(source, "deep_range", None),
+        **({"dataset_range": found} if (found := getattr(source, "dataset_range", None)) else {}),
+        **({"assume_hu": True} if getattr(source, "assume_hu", False) else {}),
+        **plan.catalogue.input_facts,
+        **plan.normalisation,
+    }
+
+
+def _name_torchvision_call(plan: Plan) -> dict[str, Any] | None:
+    """Return name and arguments for `torchvision.models.get_model`, None for another network."""
+    model, arguments = plan.scenario.model, {"num_classes": len(plan.catalogue.classes)}
+    if plan.scenario.task.describe_network() or model.windows:
+        return None
+    if isinstance(model, CustomModelSpec):
+        package, _, name = model.backbone.partition(":")
+        is_theirs = package.startswith("torchvision.models") and name.islower()
+        return {"name": name, **arguments, **json.loads(model.arguments)} if is_theirs else None
+    is_plain = replace(model, weights=None, head=False, sha256=None) == ModelSpec(model.backbone)
+    is_theirs = is_plain and model.backbone == model.body != "compact"
+    return {"name": model.backbone, **arguments} if is_theirs else None
+
+
+def _list_caveats(plan: Plan) -> list[str]:
+    """Return in what the file alone answers otherwise than its twin did, and who attacked it."""
+    scenario = plan.scenario
+    caveats = {
+        "the probabilities are not adjusted to how frequent each class is at this site": (
+            scenario.training.own_prior
+        ),
+        "its epsilon is that of this site's patients; other sites keep their own account": (
+            scenario.at_site and scenario.privacy is not None
+        ),
+        "the run computed in bfloat16": plan.compute.precision == "bf16",
+    }
+    script = describe_attacks(scenario).get("attack_script", ())
+    attacks = [f"its run was attacked, as scripted: {attack}" for attack in script]
+    return [text for text, applies in caveats.items() if applies] + attacks

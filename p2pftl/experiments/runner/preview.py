@@ -1,0 +1,44 @@
+"""Show what a scenario would do, without training."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import nullcontext
+from dataclasses import replace
+from operator import call
+
+from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.data.cache import workers
+from p2pftl.experiments.runner.event_sinks import check_sinks
+from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.source_task import SourceStage
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.methods import describe_method
+from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.pretraining import describe_cache
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_method
+
+
+def show_plan(scenario: Scenario) -> int:
+    """Print what a run of `scenario` would do, before anything trains."""
+    from p2pftl.reporting.report.terminal.plan_view import print_plan
+
+    check_sinks(scenario.sinks)
+    # Importing torch takes as long as listing a large archive, so another core does it meanwhile.
+    is_here = scenario.files or "torch" in sys.modules
+    with nullcontext(call) if is_here else workers.open_process("torch") as run_with_torch:
+        federation = build_federation(scenario)
+        if scenario.source is not None:
+            source = SourceStage.from_target(federation)
+            federation = replace(federation, source_facts=source.facts())
+        plan = add_network(federation, run_with_torch)
+    packing = plan.pack_processes(count_usable_cores()).reason
+    filters = "on" if scenario.filters_updates else "off"
+    security = f"{scenario.security.describe()}; update filter {filters}"
+    method = describe_method(dump_method(scenario))
+    print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
+    if cache := describe_cache(scenario, plan.layout):
+        print_text(cache)
+    return 0

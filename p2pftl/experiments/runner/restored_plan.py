@@ -1,0 +1,24 @@
+"""Plan a finished run again, to read its images."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pftl.experiments.runner.checkpoints import check_same_data
+from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, SOURCE_FOLDER
+from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.source_task import SourceStage
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import Plan, add_network
+
+
+def restore_plan(run: Path) -> Plan:
+    """Return the plan of the run in a folder; raise E503 if its data have changed."""
+    federation = build_federation(load_scenario(run / SCENARIO_FILE))
+    if source := federation.scenario.source:
+        folder = Path(source.folder or run / SOURCE_FOLDER)
+        federation = SourceStage.from_target(federation).load_target(folder)
+    plan = add_network(federation.prepare_data(lambda done, total: None))
+    check_same_data(run, create_planned_event(plan))
+    return plan

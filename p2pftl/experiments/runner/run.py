@@ -1,0 +1,400 @@
+"""Run a scenario: plan it, start the executor, and write events, models, summary and report."""
+
+from __future__ import annotations
+
+import shlex
+import threading
+import time
+from collections.abc import Generator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.events import Event, RoundDone, RunPlanned, SinkPolicy
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.data.cache import workers
+from p2pftl.data.cache.progress import watch_progress
+from p2pftl.experiments.runner.checkpoints import (
+    check_resumable,
+    check_same_data,
+    is_complete,
+)
+from p2pftl.experiments.runner.closing import finish_run, repeat_status
+from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
+from p2pftl.experiments.runner.run_folder import (
+    LOCAL_BASELINE_FOLDER,
+    PREVIEWS_FOLDER,
+    SCENARIO_FILE,
+    SINKS_FOLDER,
+    SOURCE_FOLDER,
+    TWINS_FOLDER,
+    RunFolder,
+)
+from p2pftl.experiments.runner.run_pass import PassOutcome, RunPass, create_planned_event
+from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
+from p2pftl.experiments.runner.source_task import SourceStage
+from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.report.terminal.live import choose_display
+from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
+from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.pretraining import describe_cache, pin_scenario
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.simulation import processes
+from p2pftl.simulation.interfaces import Executor
+from p2pftl.simulation.interruptible import InterruptibleExecutor
+from p2pftl.simulation.ray.address import check_address
+from p2pftl.simulation.reaper import start_reaper
+
+
+def run_scenario(
+    scenario: Scenario,
+    *,
+    out: Path | None,
+    executor: str,
+    address: str | None,
+    quiet: bool,
+    force: bool,
+    resume: bool = False,
+    time_limit: float | None = None,
+    sinks: Sequence[SinkPolicy] = (),
+    report: bool = True,
+) -> int:
+    """Run `scenario` and write its folder.
+
+    A run that ends before its plan is made, or by an error before the first round, leaves no
+    folder. Later the folder has the models and the events until then, and the run can be resumed.
+
+    Args:
+        out: run folder; None for runs/NAME-TIME
+        executor: "ray", or "local" for all twins in this process
+        address: address of a Ray cluster, None to start one on this machine
+        quiet: print only the last lines
+        force: replace an earlier run in `out`
+        resume: continue the run in `out`
+        time_limit: seconds after which the run is saved and ends; None for no limit
+        sinks: get the events of the run, besides the sinks of the scenario
+        report: write the HTML pages, which takes some seconds
+
+    Returns:
+        The exit code: 0 done, 3 degraded, 128 + signal if interrupted, 124 at the time limit.
+
+    Raises:
+        P2pftlError: for everything a user can correct
+    """
+    check_sinks((*scenario.sinks, *sinks))
+    scenario = pin_scenario(scenario)  # here, where a download can show its progress
+    reaper = start_reaper()
+    if executor == "ray":
+        check_address(address)
+    if resume:
+        assert out is not None
+        check_resumable(out, scenario)
+        if is_complete(out, scenario):
+            hint = "; after an early stop, --set stop=null does" if scenario.stop else ""
+            print_text(f"the run in {out} is done; --set rounds=N gives it more rounds{hint}")
+            return repeat_status(out)
+    folder = RunFolder(out, scenario.name, force=force, resume=resume)
+    hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"
+    report_if_killed = reaper.run_module("p2pftl", "report", str(folder.path.absolute()))
+    with (
+        closing(folder),
+        report_if_killed if report else nullcontext(),
+        InterruptHandler(time_limit) as interrupts,
+    ):
+        work = _StageRunner(executor, address, interrupts, quiet, report)
+        try:
+            target = _Stage(scenario, folder, resume, sinks)
+            code = work.run(_iterate_stages(target, interrupts, quiet))
+        except KeyboardInterrupt:
+            if work.has_started:  # its source task is done
+                print_text(hint)
+                return interrupts.exit_code
+            folder.discard()
+            print_text(
+                "interrupted before the run could continue; it is as it was"
+                if resume
+                else "interrupted before anything was planned; no run folder is left"
+            )
+            return interrupts.exit_code
+        except BaseException as error:
+            if not work.has_started:
+                folder.discard()
+                raise
+            if isinstance(error, P2pftlError):
+                fix = f"{error.fix}, then {hint}" if error.fix else hint
+                raise type(error)(error.code, error.problem, where=error.where, fix=fix) from None
+            print_text(hint)
+            raise
+        if interrupts.stop_requested and not is_complete(folder.path, scenario):
+            print_text(hint)
+        return interrupts.exit_code or code
+
+
+@dataclass(frozen=True)
+class _Stage:
+    """A scenario that a run carries out in a folder: its source task, or its target.
+
+    Attributes:
+        federation: of the scenario, if it is known already
+        source: the source task that this stage runs; None for the target
+    """
+
+    scenario: Scenario
+    folder: RunFolder
+    resume: bool
+    sinks: Sequence[SinkPolicy] = ()
+    federation: Federation | None = None
+    source: SourceStage | None = None
+
+    def write_scenario(self) -> None:
+        self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
+
+
+def _iterate_stages(
+    target: _Stage, interrupts: InterruptHandler, quiet: bool
+) -> Generator[_Stage, None, None]:
+    """Yield the stages that are left to run; each must be done before the next is asked for."""
+    if (task := target.scenario.source) is None:
+        yield target
+        return
+    with interrupts.allow_interrupts():
+        source = SourceStage.from_target(build_federation(target.scenario))
+    first, path = source.scenario, Path(task.folder or target.folder.path / SOURCE_FOLDER)
+    if task.folder is None:
+        if not target.resume:
+            target.write_scenario()  # so that an interrupted source task can be resumed
+        if not quiet:
+            print_text(f"source task {first.name}, seed {first.seed}: run first")
+        resume = target.resume and (path / SCENARIO_FILE).exists()
+        if not (resume and is_complete(path, first)):
+            with closing(RunFolder(path, first.name, force=True, resume=resume)) as folder:
+                yield _Stage(first, folder, resume, federation=source.federation, source=source)
+            interrupts.reset()
+    yield replace(target, federation=source.load_target(path))
+
+
+@dataclass
+class _StageRunner:
+    """Runs stages one after the other. They share an executor, because Ray is slow to start.
+
+    Attributes:
+        executor: carries the participants, None until it is started
+        has_started: whether participants have started, so the folder holds results
+    """
+
+    executor_name: str
+    address: str | None
+    interrupts: InterruptHandler
+    quiet: bool
+    report: bool
+    executor: InterruptibleExecutor | None = None
+    cores: int = 1
+    has_started: bool = False
+
+    def run(self, stages: Generator[_Stage, None, None]) -> int:
+        """Run stages until one fails, stop the executor, and return the exit code."""
+        try:
+            for stage in stages:
+                with stage.source.label_errors() if stage.source else nullcontext():
+                    code = self._run_stage(stage, choose_display(self.quiet))
+                if stage.source and (code or self.interrupts.exit_code):
+                    print_text(
+                        "nothing starts from it: the source task was degraded or interrupted"
+                    )
+                    break
+            return code
+        finally:
+            stages.close()
+            if self.executor is not None:
+                self.interrupts.run_cleanup(self.executor.stop)
+
+    def _run_stage(self, stage: _Stage, view: RunDisplay) -> int:
+        """Run all passes, write the report, and return the exit code of a run without signals.
+
+        Raises:
+            KeyboardInterrupt: it was interrupted before its plan was made
+        """
+        started = time.monotonic()
+        with ExitStack() as display:
+            with block_signals():
+                display.enter_context(view)
+            with self.interrupts.allow_interrupts(), watch_progress(view.show_progress):
+                view.show_status("reading the scenario's data")
+                federation = stage.federation or build_federation(stage.scenario)
+            plan = self._make_plan(federation, view)
+            outcome, local_baseline = self._run_passes(stage, plan, view)
+        return finish_run(
+            stage.folder.path,
+            outcome,
+            local_baseline,
+            self.executor_name,
+            outcome.earlier_seconds + time.monotonic() - started,
+            "source task: " if stage.source else "",
+            report=self.report,
+        )
+
+    def _make_plan(self, federation: Federation, view: RunDisplay) -> Plan:
+        """Start the executor, prepare the data meanwhile, and return the plan.
+
+        A process of the executor describes the network, so that this one need not import torch.
+
+        Raises:
+            P2pftlError: the data or the scenario cannot be used
+        """
+        stop = threading.Event()
+
+        def show_progress(done: int, total: int) -> None:
+            if stop.is_set():
+                raise InterruptedError
+            view.show_progress("studies", done, total)
+
+        def prepare_data() -> Federation:
+            prepared = federation.prepare_data(show_progress)
+            import p2pftl.policies.spectrum  # noqa: F401  # slow, and the plan needs it next
+
+            return prepared
+
+        with ThreadPoolExecutor(1) as pool:
+            with block_signals():
+                prepared = pool.submit(prepare_data)
+            try:
+                with self.interrupts.delay_interrupts():
+                    executor, self.cores = _start_executor(
+                        self.executor_name, self.address, federation, view, self.executor
+                    )
+                    self.executor = InterruptibleExecutor(
+                        executor, self.interrupts.allow_interrupts
+                    )
+                with self.interrupts.allow_interrupts():
+                    if not prepared.done():
+                        view.show_status("preparing data")
+                    return add_network(prepared.result(), self.executor.run_with_torch)
+            finally:
+                stop.set()
+                # after an interruption: nobody needs the patients that are being drawn
+                if not prepared.done():
+                    processes.kill_processes(processes.find_processes_by_command(workers.__name__))
+
+    def _run_passes(
+        self, stage: _Stage, plan: Plan, view: RunDisplay
+    ) -> tuple[PassOutcome, PassOutcome | None]:
+        """Run the plan, then the local-only baseline if the scenario asks for it.
+
+        Returns:
+            The results of both passes; the second is None if it did not run to its end.
+        """
+        if stage.resume:
+            check_same_data(stage.folder.path, create_planned_event(plan))
+        stage.write_scenario()
+        stage.folder.remove_derived_files()
+        logs = DeviceLogWriter(stage.folder.path / TWINS_FOLDER)
+        opened_sinks = [
+            OpenedSink(sink, stage.folder.path / SINKS_FOLDER)
+            for sink in (*stage.scenario.sinks, *stage.sinks)
+        ]
+        metrics = _create_metric_sinks(self.executor_name)
+        sinks: list[EventSink] = [view, logs, *metrics, *opened_sinks]
+        assert self.executor is not None
+        first = RunPass(
+            plan,
+            stage.folder.path,
+            self.executor,
+            self.cores,
+            self.interrupts,
+            view.show_status,
+            stage.folder.path.absolute() / PREVIEWS_FOLDER,
+            stage.resume,
+            on_cluster=self.executor_name == "ray" and self.address not in (None, "local"),
+        )
+        try:
+            outcome = first.run(sinks)
+        finally:
+            self.has_started |= first.has_started
+        try:
+            logs.close()
+        except P2pftlError as error:
+            outcome.notes.append(str(error))
+        outcome.notes += filter(None, [describe_cache(plan.scenario, plan.layout)])
+        if not (stage.scenario.local_baseline and outcome.ran_to_end):
+            return outcome, None
+        view.show_status("running the local-only baseline")
+        second = replace(
+            first,
+            plan=plan.without_exchange(),
+            folder=stage.folder.path / LOCAL_BASELINE_FOLDER,
+            previews=None,
+        )
+        local_baseline = second.run([_BaselineProgress(view, stage.scenario.rounds)])
+        if local_baseline.ran_to_end:
+            return outcome, local_baseline
+        outcome.error = local_baseline.error
+        outcome.notes.append("the local-only baseline did not finish")
+        return outcome, None
+
+
+def _create_metric_sinks(executor_name: str) -> list[EventSink]:
+    """Return the sink that exports metrics through Ray, if Ray runs."""
+    if executor_name != "ray":
+        return []
+    from p2pftl.reporting.results.ray_metrics import RayMetrics
+
+    return [RayMetrics()]
+
+
+class _BaselineProgress:
+    """Shows the progress of the local-only baseline in one line."""
+
+    def __init__(self, view: RunDisplay, rounds: int) -> None:
+        self.view, self.rounds, self.done, self.twins = view, rounds, 0, 1
+
+    def __call__(self, event: Event) -> None:
+        if isinstance(event, RunPlanned):
+            self.twins = len(event.facts["twins"])
+        elif isinstance(event, RoundDone):
+            self.done += 1
+            self.view.show_status(
+                f"local-only baseline: round {self.done // self.twins} of {self.rounds}"
+            )
+
+
+def _start_executor(
+    executor_name: str,
+    address: str | None,
+    federation: Federation,
+    view: RunDisplay,
+    previous: InterruptibleExecutor | None,
+) -> tuple[Executor, int]:
+    """Start an executor, whose actors may still be starting; return it and its number of cores.
+
+    The private Ray cluster of `previous`, the executor of a source task, is used again.
+    """
+    if executor_name == "local":
+        from p2pftl.simulation.local import LocalExecutor
+
+        return LocalExecutor(), 1
+    view.show_status("starting Ray")
+    from p2pftl.simulation.ray.executor import RayExecutor
+
+    scenario = federation.scenario
+    # a task that runs on the CPU reserves no GPU
+    on_cpu = "compute.device=cuda" in scenario.task.unsupported
+    device = "cpu" if on_cpu else scenario.compute.device
+    executor = previous.executor if previous else None
+    if isinstance(executor, RayExecutor) and address is None and executor.device == device:
+        executor.notice = view.show_status
+    else:
+        if executor is not None:
+            executor.stop()
+        executor = RayExecutor(
+            run=federation.settings.run, address=address, notice=view.show_status, device=device
+        )
+    packing = federation.pack_processes(executor.cores)
+    view.show_status(packing.reason)
+    executor.start_torch_import(packing.workers)
+    if executor.dashboard:
+        view.show_dashboard_url(executor.dashboard)
+    return executor, executor.cores

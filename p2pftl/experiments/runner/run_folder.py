@@ -1,0 +1,244 @@
+"""Create and manage the output folder of a run.
+
+It is checked before anything is computed, filled once the run is planned, and removed if the run
+did not begin.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import BinaryIO
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
+from p2pftl.reporting.report.figures.folder import remove_figures
+from p2pftl.reporting.report.pages import run_report
+from p2pftl.reporting.results import record, summary
+from p2pftl.reporting.results.privacy import AUDIT_FILE
+from p2pftl.reporting.results.run_record import LOCAL_BASELINE_FOLDER as LOCAL_BASELINE_FOLDER
+from p2pftl.reporting.results.scanners import device_logs
+from p2pftl.scanner.monitor.ingest_store import STORE_FILE
+
+SCENARIO_FILE = "scenario.yaml"
+CASES_FILE = "cases.html"
+STATE_FOLDER = "state"
+MODELS_FOLDER = "models"
+PREVIEWS_FOLDER = "previews"
+TWINS_FOLDER = device_logs.TWINS_FOLDER
+SOURCE_FOLDER = run_report.SOURCE_FOLDER
+START_WEIGHTS_FOLDER = "start"
+PRIVACY_FOLDER = "privacy"
+NODES_FOLDER = "nodes"  # of a rehearsal
+LOCK_FILE = ".lock"
+SINKS_FOLDER = "sinks"
+KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
+RUN_FILES = (SCENARIO_FILE, record.EVENTS_FILE, summary.SUMMARY_FILE, run_report.REPORT_FILE)
+RUN_SUBFOLDERS = (
+    STATE_FOLDER,
+    MODELS_FOLDER,
+    PREVIEWS_FOLDER,
+    LOCAL_BASELINE_FOLDER,
+    TWINS_FOLDER,
+    SOURCE_FOLDER,
+    START_WEIGHTS_FOLDER,
+    CODE_FOLDER,
+    SINKS_FOLDER,
+    PRIVACY_FOLDER,
+    NODES_FOLDER,
+)
+
+
+class RunFolder:
+    """The folder of a run, created if it does not exist.
+
+    Args:
+        path: the folder; None: runs/NAME-TIME
+        force: whether an earlier run in the folder may be replaced; other files never are
+
+    Raises:
+        UsageError: E601, if the folder holds something else; E510, if it cannot be written; E512,
+            if another process runs in it
+    """
+
+    def __init__(self, path: Path | None, name: str, *, force: bool, resume: bool = False) -> None:
+        self.path = path or choose_run_path(name)
+        self._created_folders: list[Path] = []
+        self._lock: BinaryIO | None = None
+        self._has_run = self._resumed = resume
+        if not resume:
+            self._check_free(force)
+        try:
+            self._create_folders()
+            self._lock = self._lock_folder()
+        except OSError as error:
+            self.discard()
+            raise self._build_access_error("written", error) from error
+
+    def write_scenario(self, scenario: str, files: Iterable[PolicyFile] = ()) -> None:
+        """Remove an earlier run, and write the scenario of this one.
+
+        Raises:
+            UsageError: E510, if the folder cannot be written
+        """
+        try:
+            if not self._has_run:
+                self._remove_earlier_run()
+            self._has_run = True
+            (self.path / SCENARIO_FILE).write_text(scenario, encoding="utf-8")
+            copy_policy_files(files, self.path)
+        except OSError as error:
+            raise self._build_access_error("written", error) from error
+
+    def remove_derived_files(self) -> None:
+        """Remove what is written again from the events when a run continues, and figures."""
+        remove_figures(self.path)
+        shutil.rmtree(self.path / TWINS_FOLDER, ignore_errors=True)
+        for entry in list((self.path / SINKS_FOLDER).glob("*")):
+            if entry.is_dir() and not entry.is_symlink():
+                shutil.rmtree(entry, ignore_errors=True)
+            elif entry.suffix != KEEP_SUFFIX:
+                entry.unlink()
+        for name in (summary.SUMMARY_FILE, run_report.REPORT_FILE, AUDIT_FILE, CASES_FILE):
+            (self.path / name).unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Let other processes use the folder."""
+        if self._lock is not None:
+            (self.path / LOCK_FILE).unlink(missing_ok=True)
+            self._lock.close()
+            self._lock = None
+
+    def discard(self) -> None:
+        """Remove everything of a run that did not begin, so that --out can be used again.
+
+        A run that was to continue stays as it is.
+        """
+        self.close()
+        if self._resumed:
+            return
+        if self._has_run:
+            self._remove_earlier_run()
+        for folder in reversed(self._created_folders):
+            if any(folder.iterdir()):
+                return
+            folder.rmdir()
+
+    def _check_free(self, force: bool) -> None:
+        where, fix = str(self.path), "choose another --out"
+        try:
+            if not self.path.exists():
+                return
+            if not self.path.is_dir():
+                raise UsageError(
+                    codes.OUTPUT_EXISTS, "is a file, a run needs a folder", where=where, fix=fix
+                )
+            existing = {entry.name for entry in self.path.iterdir()}
+        except OSError as error:
+            raise self._build_access_error("read", error) from error
+        if existing and not force:
+            raise UsageError(
+                codes.OUTPUT_EXISTS,
+                "is not empty",
+                where=where,
+                fix=f"{fix}, --resume to continue the run in it, or --force to write over it",
+            )
+        if (self.path / TWINS_FOLDER / STORE_FILE).exists():
+            raise UsageError(
+                codes.OUTPUT_EXISTS,
+                f"holds {TWINS_FOLDER} of real scanners, which no run writes over",
+                where=where,
+                fix=fix,
+            )
+        has_run = (
+            record.EVENTS_FILE in existing
+            or (self.path / SOURCE_FOLDER / record.EVENTS_FILE).exists()
+        )
+        # a foreign file may have the name of one of ours
+        conflicts = sorted(existing & {*RUN_FILES, *RUN_SUBFOLDERS})
+        if conflicts and not has_run:
+            raise UsageError(
+                codes.OUTPUT_EXISTS,
+                f"holds {conflicts[0]}, but no run that could be written over",
+                where=where,
+                fix=fix,
+            )
+
+    def _build_access_error(self, action: str, error: OSError) -> UsageError:
+        return UsageError(
+            codes.OUTPUT_NOT_WRITABLE,
+            f"cannot be {action} (errno {error.errno})",
+            where=str(self.path),
+            fix="choose another --out",
+        )
+
+    def _create_folders(self) -> None:
+        for folder in reversed([self.path, *self.path.parents]):
+            if not folder.is_dir():
+                folder.mkdir()
+                self._created_folders.append(folder)
+        with tempfile.TemporaryFile(dir=self.path):
+            pass  # the folder is writable
+
+    def _lock_folder(self) -> BinaryIO:
+        """Lock the folder until this process ends, however it ends.
+
+        Child processes do not inherit the lock.
+        """
+        lock = (self.path / LOCK_FILE).open("ab")
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.close()
+            raise UsageError(
+                codes.FOLDER_LOCKED,
+                "another process runs in this folder",
+                where=str(self.path),
+                fix="wait until it has ended, or choose another --out",
+            ) from None
+        except OSError:  # a file system without locks
+            pass
+        return lock
+
+    def _remove_earlier_run(self) -> None:
+        remove_figures(self.path)
+        for name in RUN_SUBFOLDERS:
+            shutil.rmtree(self.path / name, ignore_errors=True)
+        for name in (*RUN_FILES, AUDIT_FILE, CASES_FILE):
+            (self.path / name).unlink(missing_ok=True)
+
+
+def check_outside_scenario(out: Path, scenario: Path, what: str) -> None:
+    """Check that `out` is neither a scenario's file nor its folder.
+
+    Raises:
+        UsageError: E602
+    """
+    file = os.path.realpath(scenario)
+    if os.path.realpath(out) in (file, os.path.dirname(file)):
+        raise UsageError(
+            codes.OUTPUT_OVERLAPS_INPUT,
+            f"the {what} cannot be written into the folder of the scenario",
+            where=str(out),
+            fix="choose another --out",
+        )
+
+
+def choose_run_path(name: str) -> Path:
+    """Return runs/NAME-TIME, a folder that does not exist yet."""
+    return _find_free_folder(Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
+
+
+def _find_free_folder(folder: Path) -> Path:
+    """Return the first of FOLDER, FOLDER-2, FOLDER-3 ... that does not exist."""
+    number, candidate = 1, folder
+    while candidate.exists():
+        number += 1
+        candidate = folder.with_name(f"{folder.name}-{number}")
+    return candidate

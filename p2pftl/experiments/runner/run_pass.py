@@ -1,0 +1,347 @@
+"""Execute one pass over a plan: the federated run or its local-only baseline."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.events import RunFinished, RunPlanned
+from p2pftl.experiments.runner.checkpoints import (
+    ResumePoint,
+    RunSaver,
+    find_resume_point,
+    replay_past_events,
+)
+from p2pftl.experiments.runner.doubt_check import DoubtCheck
+from p2pftl.experiments.runner.early_stopping import EarlyStopping
+from p2pftl.experiments.runner.evaluation import collect_answers
+from p2pftl.experiments.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
+from p2pftl.experiments.runner.exchange_check import ExchangeCheck
+from p2pftl.experiments.runner.final_models import (
+    FrozenPart,
+    save_final_models,
+    store_frozen_layers,
+)
+from p2pftl.experiments.runner.model_card import complete_cards, describe_models
+from p2pftl.experiments.runner.round_check import RoundCheck
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
+from p2pftl.experiments.runner.run_keys import create_run_keys, load_run_keys
+from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.reporting.results import record, summary
+from p2pftl.reporting.results.evaluation.summary import RunAnswers
+from p2pftl.reporting.results.run_state import RunState
+from p2pftl.scenario.cost import predict_evaluation_interval
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.interfaces import Executor
+
+MAX_REASONS = 20
+
+
+@dataclass
+class PassOutcome:
+    """The results of one pass.
+
+    Attributes:
+        status: "done", "degraded", "interrupted" or "failed"
+        consensus: consensus distance of the final models, None without any
+        reasons: why the status is not "done"
+        notes: problems that do not change the status
+        earlier_seconds: wall seconds before the run was resumed
+        answers: of the final models for the test images; None if the pass did not come to its end
+    """
+
+    summary: summary.RunSummary
+    digest: str
+    status: str
+    consensus: float | None = None
+    reasons: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    error: Exception | None = None
+    earlier_seconds: float = 0.0
+    answers: RunAnswers | None = None
+
+    @property
+    def ran_to_end(self) -> bool:
+        return self.status in ("done", "degraded")
+
+
+@dataclass
+class RunPass:
+    """One pass over a plan.
+
+    Attributes:
+        previews: folder for pictures of the studies, None for no pictures
+        resume: continue from the last checkpoint in the folder
+        has_started: whether the participants have started; an error before that is raised, a later
+            one is part of the outcome
+        frozen: the frozen layers, once they are stored; a later pass does not store them again
+    """
+
+    plan: Plan
+    folder: Path
+    executor: Executor
+    cores: int
+    interrupts: InterruptHandler
+    show_status: Callable[[str], None]
+    previews: Path | None = None
+    resume: bool = False
+    on_cluster: bool = False
+    has_started: bool = False
+    frozen: FrozenPart | None = None
+
+    def run(self, sinks: Sequence[EventSink]) -> PassOutcome:
+        """Run to the end, or until something stops it; all results until then are kept.
+
+        Args:
+            sinks: get all events, besides the recorder
+        """
+        self.folder.mkdir(parents=True, exist_ok=True)
+        scenario = self.plan.scenario
+        point = find_resume_point(self.folder, scenario) if self.resume else None
+        run_summary = summary.RunSummary()
+        flaws = RunFlaws(self.plan, run_summary.last_state)
+        saver = RunSaver(
+            self.folder,
+            scenario.rounds,
+            scenario.checkpoint.seconds,
+            lambda: self.interrupts.stop_requested,
+            stop=scenario.stop,
+            keeps_last=scenario.models != "none",
+            extendable=point.extendable if point else None,
+        )
+        early_stopping = EarlyStopping(scenario.stop, self.plan.settings) if scenario.stop else None
+        own_sinks: list[EventSink] = [run_summary, *flaws.sinks, saver]
+        if early_stopping:
+            own_sinks.append(early_stopping)
+        conductor: Conductor | None = None
+        file = self.folder / record.EVENTS_FILE
+        begins_again = self.resume and point is None and file.exists()
+        with record.EventRecorder(file, resumed=point is not None) as recorder:
+            dispatch = EventDispatcher(recorder, [*own_sinks, *sinks])
+            outcome = PassOutcome(run_summary, "", "interrupted")
+            planned = create_planned_event(self.plan)
+            if begins_again:
+                outcome.notes.append("no checkpoint could be used, so the run began again")
+                self.show_status("no checkpoint can be used: the run begins again")
+            if point is None:
+                dispatch(planned)
+            else:
+                outcome.earlier_seconds = replay_past_events(point, planned, dispatch)
+                outcome.notes += point.notes
+                state = run_summary.last_state
+                self.show_status(f"continuing after round {state.mean_round} of {state.rounds}")
+            try:
+                conductor = flaws.conductor = self._start_participants(point, saver)
+                self.has_started = True
+                results = self._conduct(conductor, dispatch, saver, early_stopping, flaws)
+                outcome.consensus, outcome.answers = results
+                outcome.status = flaws.make_last_event().status
+            except KeyboardInterrupt:
+                pass  # the status stays "interrupted", and the events so far are written below
+            except Exception as error:
+                if not self.has_started:
+                    raise
+                outcome.status, outcome.error = "failed", error
+            try:
+                for event in conductor.remaining() if conductor and not outcome.ran_to_end else ():
+                    dispatch(event)
+                dispatch(RunFinished(t=run_summary.last_state.now, status=outcome.status))
+            except P2pftlError as error:  # the disk is full
+                outcome.status, outcome.error = "failed", outcome.error or error
+            outcome.digest = recorder.digest
+        if outcome.ran_to_end:
+            saver.finish()
+        outcome.notes += dispatch.failed_sinks
+        if saver.problem:
+            outcome.notes.append(f"the last checkpoint could not be saved: {saver.problem}")
+        outcome.reasons = summarize_reasons(flaws.list_reasons(), outcome.error)
+        return outcome
+
+    def _start_participants(self, point: ResumePoint | None, saver: RunSaver) -> Conductor:
+        """Start all participants, at the beginning or at `point`."""
+        plan, checkpoint = self.plan, point.checkpoint if point else None
+        workers = plan.pack_processes(self.cores).workers
+        if checkpoint is not None:  # without those that were lost before
+            living = [[name for name in group if name in checkpoint.files] for group in workers]
+            workers = tuple(tuple(group) for group in living if group)
+        # an actor may work elsewhere
+        folder = self.folder.absolute() / STATE_FOLDER
+        keys = load_run_keys(folder) if point else create_run_keys(folder, plan.names)
+        factory = plan.make_participant_factory(self.previews, keys, on_cluster=self.on_cluster)
+        if factory.settings.encrypt:
+            self.show_status("messages are encrypted")
+        first_steps = self.executor.start(
+            factory,
+            workers,
+            CheckpointStore(
+                folder, plan.scenario.checkpoint.every, folder.with_name(PRIVACY_FOLDER)
+            ),
+            checkpoint,
+        )
+        return Conductor(
+            plan.world,
+            self.executor,
+            first_steps,
+            incident_events(plan.world.timeline()),
+            pause_requested=saver.is_due,
+            pause_every=predict_evaluation_interval(plan, plan.layout)
+            if plan.scenario.stop
+            else math.inf,
+            saved=checkpoint.contents["conductor"] if checkpoint else None,
+        )
+
+    def _conduct(
+        self,
+        conductor: Conductor,
+        dispatch: EventDispatcher,
+        saver: RunSaver,
+        early_stopping: EarlyStopping | None,
+        flaws: RunFlaws,
+    ) -> tuple[float | None, RunAnswers]:
+        """Run to the end, save the run now and then, and the models at the end.
+
+        These name the digest that the run will have with the last event from `flaws`.
+
+        Returns:
+            The consensus distance, see `save_final_models`; and the answers for the test images.
+
+        Raises:
+            KeyboardInterrupt: it has to end, and is saved if there was time for it
+        """
+
+        # It reads an image: now, while a failure loses nothing.
+        cards = {} if self.plan.scenario.models == "none" else describe_models(self.plan)
+        self.frozen = self.frozen or store_frozen_layers(
+            self.plan, self.folder / MODELS_FOLDER, self.executor.run_with_torch
+        )
+
+        def save_models() -> None:
+            if self.plan.scenario.models != "none":
+                self._save_models(conductor, complete_cards(cards, flaws.state), None)
+
+        with self.interrupts.save_first():
+            while True:
+                for event in conductor:
+                    dispatch(event)
+                if not conductor.paused:
+                    self.interrupts.continue_saving()
+                    digest = dispatch.recorder.preview_digest(flaws.make_last_event())
+                    final = complete_cards(cards, flaws.state)
+                    consensus = self._save_models(conductor, final, digest)
+                    living = self._list_living(conductor)
+                    return consensus, collect_answers(self.plan, living, self.executor, flaws.state)
+                if early_stopping and (early_end := early_stopping.apply(conductor)):
+                    dispatch(early_end)
+                if not saver.is_due():
+                    continue
+                self.interrupts.continue_saving()
+                saver.save(self.executor, conductor, dispatch.recorder, save_models)
+                if self.interrupts.stop_requested:
+                    raise KeyboardInterrupt
+
+    def _list_living(self, conductor: Conductor) -> list[str]:
+        return [name for name in self.plan.topology.names if not conductor.participants[name].lost]
+
+    def _save_models(
+        self,
+        conductor: Conductor,
+        cards: dict[str, dict[str, Any]],
+        run_digest: str | None,
+    ) -> float | None:
+        living, folder = self._list_living(conductor), self.folder / MODELS_FOLDER
+        assert self.frozen is not None
+        return save_final_models(
+            self.plan, living, self.executor, folder, cards, self.frozen, run_digest
+        )
+
+
+class RunFlaws:
+    """Collects what makes a run degraded.
+
+    Attributes:
+        sinks: must get all events
+        conductor: knows which participants were lost; None before they have started
+    """
+
+    def __init__(self, plan: Plan, state: RunState) -> None:
+        scenario = plan.scenario
+        self._diverged = DivergedRounds()
+        self._exchange = ExchangeCheck(
+            lockstep=plan.settings.pace.lockstep,
+            incidents=plan.world.incidents,
+            attackers=list_attackers(scenario.attacks),
+        )
+        self._doubts = DoubtCheck(
+            scenario.attacks,
+            scenario.aggregator,
+            getattr(scenario.cloud and scenario.cloud.coordinator, "rule", None),
+            state.suspicion,
+            distils=scenario.knowledge is not None,
+        )
+        self._has_faults = bool(scenario.attacks or self._exchange.has_incidents)
+        self._gossips = scenario.gossips
+        self._skips = RoundCheck(list_attackers(scenario.attacks))
+        self.state = state
+        self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts]
+        if not scenario.at_site:  # a site does not see every round of the others
+            self.sinks.append(self._skips)
+        self.conductor: Conductor | None = None
+
+    def list_reasons(self) -> list[str]:
+        """Return one line for each flaw so far."""
+        losses = self.conductor.degraded if self.conductor else ()
+        doubts = [*self._doubts.reasons, *self._skips.reasons]
+        models = {row.model for row in self.state.rows.values() if row.model and self._gossips}
+        doubts += self.state.records.list_flaws(models, has_faults=self._has_faults)
+        problem, degrades = self.state.judge_validation()
+        if degrades:
+            doubts.append(f"{problem} (docs/reference/run-folder.md#runs-that-learn-nothing)")
+        return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
+
+    def make_last_event(self) -> RunFinished:
+        """Return the last event of a run that has come to its end now."""
+        return RunFinished(t=self.state.now, status="degraded" if self.list_reasons() else "done")
+
+
+def summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[str]:
+    """Return what was lost, each thing once, and what stopped the run.
+
+    The text of an unexpected exception is left out, because it may hold patient data.
+    """
+    reasons = [
+        text + (f" ({count} times)" if count > 1 else "") for text, count in Counter(losses).items()
+    ]
+    if len(reasons) > MAX_REASONS:
+        reasons = [*reasons[:MAX_REASONS], f"and {len(reasons) - MAX_REASONS} more"]
+    if isinstance(error, P2pftlError):
+        reasons.append(str(error))
+    elif error is not None:
+        reasons.append(f"it stopped at an unexpected {type(error).__name__}")
+    return reasons
+
+
+def create_planned_event(plan: Plan) -> RunPlanned:
+    """Return the event with which a run begins."""
+    scenario = plan.scenario
+    return RunPlanned(
+        t=0.0,
+        name=scenario.name,
+        seed=scenario.seed,
+        rounds=scenario.rounds,
+        classes=plan.catalogue.classes,
+        synthetic=plan.catalogue.synthetic,
+        facts=plan.facts(),
+        metrics=tuple(scenario.measured.to_list()),
+        goal=scenario.task.describe_goal(plan.catalogue.classes),
+        data_notes=plan.data_notes,
+        data_checksum=plan.catalogue.checksum,
+    )

@@ -1,0 +1,43 @@
+"""Export a finished run to an experiment tracker."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError
+from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, SINKS_FOLDER
+from p2pftl.experiments.trackers.tracker import Tracker
+from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.summary import SUMMARY_FILE
+
+
+def export_run(run: Path, tracker: Tracker) -> str:
+    """Write what the sink `tracker` would have written, and return the command that shows it.
+
+    Raises:
+        P2pftlError: E501 or E505 if the folder holds no run that is over, E510 if the tracker
+            fails, E620 if it is not installed
+    """
+    tracker.check()
+    for name in (SUMMARY_FILE, SCENARIO_FILE, EVENTS_FILE):
+        if not (run / name).is_file():
+            fix = "give the folder of a run that has ended or was interrupted"
+            raise CheckpointError(codes.RUN_NOT_FOUND, f"no {name} here", where=str(run), fix=fix)
+    folder = run / SINKS_FOLDER
+    try:
+        folder.mkdir(exist_ok=True)
+        with tracker.open(folder) as take_event:
+            for _, event in read_events(run / EVENTS_FILE):
+                take_event(event)
+    except P2pftlError:
+        raise
+    except Exception as error:  # the libraries have many kinds; their texts may hold a password
+        raise CheckpointError(
+            codes.OUTPUT_NOT_WRITABLE,
+            f"{tracker.extra} did not take the run ({type(error).__name__})",
+            where=str(run),
+            fix="check that this folder can be written; for mlflow also that --uri answers, and"
+            " that the experiment is not a deleted one",
+        ) from None
+    return tracker.format_command(folder)

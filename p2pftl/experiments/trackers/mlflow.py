@@ -1,0 +1,95 @@
+"""Log a run to MLflow (sink `mlflow`)."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.experiments.runner.run_folder import KEEP_SUFFIX
+from p2pftl.experiments.trackers.curves import Point
+from p2pftl.experiments.trackers.tracker import TrackedRun, Tracker, WritePoints
+
+ENVIRONMENT = {
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+    "MLFLOW_CONFIGURE_LOGGING": "false",  # its lines would tear the live view
+    "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
+    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "2",  # the run waits; by default for minutes
+}
+STATUSES = {"done": "FINISHED", "degraded": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
+
+
+@dataclass(frozen=True)
+class MLflow(Tracker):
+    """Log learning curves and settings to MLflow.
+
+    Attributes:
+        uri: tracking URI of a server or database; if empty, mlflow.db in the working folder
+        experiment: name of the experiment; if empty, that of the scenario
+    """
+
+    uri: str = ""
+    experiment: str = ""
+
+    extra = "mlflow"
+
+    @contextmanager
+    def start_run(self, run: TrackedRun) -> Iterator[WritePoints]:
+        for key, value in ENVIRONMENT.items():
+            os.environ.setdefault(key, value)
+        from mlflow import MlflowClient
+        from mlflow.entities import Metric, Param
+
+        def write_points(points: Sequence[Point]) -> None:
+            now = round(1000 * time.time())
+            client.log_batch(run_id, [Metric(name, y, now, step) for name, step, y in points])
+
+        with _lock_working_folder():
+            client: Any = MlflowClient(self._choose_uri())
+            run_id = self._replace_run(client, run)
+        try:
+            client.log_batch(run_id, params=[Param(k, str(v)) for k, v in run.settings.items()])
+            yield write_points
+        finally:
+            client.set_terminated(run_id, STATUSES[run.status])
+
+    def format_command(self, folder: Path) -> str:
+        if self.uri:  # it may hold a password
+            return "the pages of your MLflow"
+        return shlex.join(["mlflow", "ui", "--backend-store-uri", self._choose_uri()])
+
+    def _choose_uri(self) -> str:
+        return self.uri or f"sqlite:///{Path('mlflow.db').absolute()}"
+
+    def _replace_run(self, client: Any, run: TrackedRun) -> str:
+        """Create a run and return its id; MLflow cannot take back values, so the earlier goes."""
+        file = run.folder / f"mlflow{KEEP_SUFFIX}"
+        if not file.exists():
+            write_atomically(file, secrets.token_hex(16).encode())
+        token, name = file.read_text(), self.experiment or run.scenario
+        found = client.get_experiment_by_name(name)
+        experiment = found.experiment_id if found else client.create_experiment(name)
+        for earlier in client.search_runs([experiment], f"tags.p2pftl_run = '{token}'"):
+            client.delete_run(earlier.info.run_id)
+        created = client.create_run(experiment, tags={"p2pftl_run": token}, run_name=run.name)
+        return str(created.info.run_id)
+
+
+@contextmanager
+def _lock_working_folder() -> Iterator[None]:
+    """Let the runs of a comparison create database and experiment one after the other."""
+    folder = os.open(".", os.O_RDONLY)
+    try:
+        with suppress(OSError):  # a file system without locks
+            fcntl.flock(folder, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(folder)

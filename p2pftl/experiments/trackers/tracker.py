@@ -1,0 +1,113 @@
+"""Base class of the experiment trackers."""
+
+from __future__ import annotations
+
+import re
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import yaml
+
+from p2pftl.core.events import Event, RunFinished
+from p2pftl.core.utils.optional import require_extra
+from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
+from p2pftl.experiments.trackers.curves import CurveBuilder, Point
+
+WRITE_SECONDS = 5.0  # within a round, points are collected for so long
+# Of the scenario, trackers get the numbers below these keys, and of their texts only NAME_KEYS:
+# any other text, and anything else in `data`, may be a path or name a patient.
+TRACKED_KEYS = re.compile(
+    r"(rounds|seed|topology|model|task|training|fine_tune|compute|transfer|knowledge|aggregator|codec"
+    r"|partners|pace|mixing|cloud|links|stop|data\.(use|split|test|validation|size))(\.|$)"
+)
+NAME_KEYS = ("use", "backbone", "optimizer", "loss", "precision", "metric")
+
+WritePoints = Callable[[Sequence[Point]], None]
+
+
+@dataclass
+class TrackedRun:
+    """Metadata of a run that an experiment tracker receives.
+
+    Attributes:
+        settings: dotted key of the scenario -> value
+        folder: `sinks/` in its folder
+        status: as in `RunFinished`, once it has ended
+    """
+
+    name: str
+    scenario: str
+    settings: Mapping[str, float | str]
+    folder: Path
+    status: str = "failed"
+
+
+class Tracker(ABC):
+    """A sink that writes the curves of a run with the library of a tracker."""
+
+    extra: ClassVar[str]
+
+    @abstractmethod
+    def start_run(self, run: TrackedRun) -> AbstractContextManager[WritePoints]:
+        """Start the run in the tracker, in place of what was written of it before."""
+
+    @abstractmethod
+    def format_command(self, folder: Path) -> str:
+        """Return the command that shows what was written for the run with the sinks `folder`."""
+
+    def check(self) -> None:
+        """Check that the library is installed.
+
+        Raises:
+            UsageError: E620
+        """
+        require_extra(self.extra, f"the sink {self.extra}")
+
+    @contextmanager
+    def open(self, folder: Path) -> Iterator[Callable[[Event], None]]:
+        """Give the function that takes the events; see `events.SinkPolicy`."""
+        run, curves = read_tracked_run(folder), CurveBuilder()
+        points: list[Point] = []
+        due = 0.0
+
+        def take_event(event: Event) -> None:
+            nonlocal due
+            rounds = curves.complete_rounds
+            points.extend(curves.add_event(event))
+            if isinstance(event, RunFinished):
+                run.status = event.status
+            elif points and (curves.complete_rounds > rounds or time.monotonic() >= due):
+                write_points(points)
+                points.clear()
+                due = time.monotonic() + WRITE_SECONDS
+
+        with self.start_run(run) as write_points:
+            yield take_event
+            write_points(points)
+
+
+def read_tracked_run(folder: Path) -> TrackedRun:
+    """Return what trackers may know of the run whose folder of sinks is `folder`."""
+    run = folder.resolve().parent
+    scenario = yaml.safe_load((run / SCENARIO_FILE).read_bytes())
+    # the runs of a comparison are VARIANT/seed-N
+    name = f"{run.parent.name}/{run.name}" if run.name.startswith("seed-") else run.name
+    return TrackedRun(name, scenario["name"], dict(_select_settings(scenario)), run / folder.name)
+
+
+def _select_settings(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in section.items():
+        name = f"{prefix}{key}"
+        if isinstance(value, Mapping):
+            yield from _select_settings(value, f"{name}.")
+        elif TRACKED_KEYS.match(name) and re.fullmatch(r"[\w.-]+", name):
+            if isinstance(value, int | float):
+                yield name, value
+            elif isinstance(value, str) and key in NAME_KEYS:
+                # of one's own code, FILE:CLASS@sha256:..., only the class
+                yield name, value.partition("@sha256")[0].rpartition(":")[2]

@@ -1,0 +1,224 @@
+"""Additive class statistics of embeddings, and the closed-form head (LDA) from them.
+
+They are stored as one vector: [sum per class, classes x width | sum of outer products, upper
+triangle, width (width + 1) / 2 | images per class].
+
+This module imports no torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Literal, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.params import ParameterLayout, Vector
+
+ShrinkageTarget = Literal["identity", "diagonal"]
+ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
+INVERSE_TEMPERATURES = 2.0 ** (np.arange(-40, 5) / 4)
+"""Factors on the logits that calibration chooses from."""
+CALIBRATION_FOLDS = 3
+Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
+"""Sums [classes, width], outer products [width, width] and counts [classes]."""
+T = TypeVar("T")
+_MAX_RESULTS = 1024
+_results: dict[Hashable, Any] = {}
+
+
+def get_statistics_shapes(classes: int, width: int) -> tuple[tuple[int, ...], ...]:
+    """Return the shapes of the three parts of the statistics."""
+    return (classes, width), (width * (width + 1) // 2,), (classes,)
+
+
+def compute_class_statistics(
+    embeddings: npt.NDArray[np.float64], labels: npt.NDArray[np.int64], classes: int
+) -> Vector:
+    """Return the statistics of images with embeddings [images, width] and labels [images]."""
+    counts = np.bincount(labels, minlength=classes)
+    sums = np.stack([embeddings[labels == label].sum(0) for label in range(classes)])
+    products = embeddings.T @ embeddings
+    upper = products[_mask_upper(len(products))]
+    return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
+
+
+def get_class_counts(statistics: Vector, classes: int) -> Vector:
+    """Return the images per class [classes] in the statistics, weighted as they were merged."""
+    return statistics[-classes:]
+
+
+def fit_linear_discriminant(
+    statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget = "identity"
+) -> tuple[Vector, Vector]:
+    """Return weight [classes, width] and bias [classes] of the LDA head.
+
+    All classes have the same prior probability. Logits are log densities up to a constant: w_c =
+    S^-1 m_c, b_c = -m_c^T S^-1 m_c / 2, with m_c the mean of class c and S = (1 - shrink) W +
+    shrink T, W the covariance within classes (Fisher 1936). T is tr(W) / width I (Friedman 1989),
+    or with "diagonal" the diagonal of W, for embeddings whose elements have different variances
+    (Schaefer and Strimmer 2005, target D). The scale of the statistics does not matter.
+
+    Args:
+        statistics: see the module
+        classes: number of classes; one without images is never predicted
+        shrink: shrinkage of the covariance, 0 to 1
+    """
+    _, products, counts = moments = unpack_statistics(statistics, classes)
+    width, present = len(products), counts > 0
+    means, within = compute_scatter(moments)
+    within /= counts.sum()
+    if np.trace(within) / width > 1e-12 * np.trace(products) / counts.sum():
+        target = get_shrinkage_target(within, towards)
+        within *= 1 - shrink
+        within[np.diag_indices(width)] += shrink * target
+    else:  # only rounding errors: the identity gives the nearest mean
+        within = np.eye(width)
+    weight = np.linalg.solve(within, means.T).T
+    bias = -0.5 * (weight * means).sum(1)
+    # What all classes have in common can be 1e5, and would leave float32 few digits for the rest.
+    weight[present] -= weight[present].mean(0)
+    bias = np.where(present, bias - bias[present].mean(), ABSENT_CLASS_BIAS)
+    return weight.astype(np.float32), bias.astype(np.float32)
+
+
+def compute_scatter(moments: Moments) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    """Return the class means [classes, width] and the scatter within classes [width, width]."""
+    sums, products, counts = moments
+    means = np.divide(sums, counts[:, None], out=np.zeros_like(sums), where=counts[:, None] > 0)
+    return means, products - (means.T * counts) @ means
+
+
+def get_shrinkage_target(
+    covariance: npt.NDArray[np.float64], towards: ShrinkageTarget
+) -> npt.NDArray[np.float64]:
+    """Return the diagonal [width] that a covariance is shrunk towards."""
+    mean_variance = np.trace(covariance) / len(covariance)
+    # An element that hardly varies must not outweigh all others.
+    diagonal = np.maximum(np.diag(covariance), 1e-3 * mean_variance)
+    return diagonal if towards == "diagonal" else np.full(len(covariance), mean_variance)
+
+
+def sum_log_losses(
+    logits: npt.NDArray[np.float64], labels: npt.NDArray[np.int64]
+) -> npt.NDArray[np.float64]:
+    """Return, by class, the number of images and their log loss at each inverse temperature.
+
+    These add up over sites. Images of a class that the head does not know are left out.
+
+    Args:
+        logits: of held-out images, [images, classes]
+
+    Returns:
+        [classes, 1 + len(INVERSE_TEMPERATURES)]
+    """
+    true = logits[np.arange(len(labels)), labels]
+    margins = (logits - true[:, None])[..., None] * INVERSE_TEMPERATURES
+    margins[logits <= ABSENT_CLASS_BIAS] = -np.inf
+    rows = np.column_stack((np.ones(len(labels)), np.logaddexp.reduce(margins, 1)))
+    is_scored = (true > ABSENT_CLASS_BIAS) & ((logits > ABSENT_CLASS_BIAS).sum(1) > 1)
+    return np.stack([rows[is_scored & (labels == k)].sum(0) for k in range(logits.shape[1])])
+
+
+def choose_temperature(losses: Sequence[Vector]) -> float:
+    """Return the temperature with the least log loss, all classes weighted alike (Guo et al. 2017).
+
+    It is 1 unless two classes have held-out images.
+
+    Args:
+        losses: of each site, see `sum_log_losses`; impossible ones are left out
+    """
+    valid = [site for site in losses if np.isfinite(site).all() and (site >= 0).all()]
+    total = np.array(valid, np.float64).sum(0) if valid else np.zeros((0, 1))
+    total = total[total[:, 0] >= 1]
+    if len(total) < 2:
+        return 1.0
+    return float(1 / INVERSE_TEMPERATURES[(total[:, 1:] / total[:, :1]).sum(0).argmin()])
+
+
+def apply_temperature(statistics: Vector, classes: int, temperature: float) -> Vector:
+    """Return statistics whose LDA logits are those of `statistics` divided by `temperature`.
+
+    That is the same as a covariance within classes which is so many times as large.
+    """
+    if temperature == 1:
+        return statistics
+    sums, products, counts = moments = unpack_statistics(statistics, classes)
+    products += (temperature - 1) * compute_scatter(moments)[1]
+    upper = products[_mask_upper(len(products))]
+    return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
+
+
+def set_head_from_statistics(
+    model: Vector,
+    statistics: Vector,
+    layout: ParameterLayout,
+    shrink: float,
+    towards: ShrinkageTarget = "identity",
+) -> Vector:
+    """Return `model` [layout.size] with the classifier of the statistics as its last layer.
+
+    The model does not change if the statistics are empty, or give no classifier: those of real
+    images always do, those of an attacker need not.
+
+    Args:
+        statistics: class statistics, see the module
+        layout: layout of the model; its last two tensors are the weight [classes, width], or
+            [classes, width, 1, 1], and the bias [classes]
+        shrink: see `fit_linear_discriminant`
+        towards: see `fit_linear_discriminant`
+    """
+    classes = layout.shapes[-1][0]
+    if not get_class_counts(statistics, classes).any():
+        return model
+    try:
+        with np.errstate(all="ignore"):
+            key = hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
+            weight, bias = remember(
+                key, fit_linear_discriminant, statistics, classes, shrink, towards
+            )
+    except np.linalg.LinAlgError:
+        return model
+    if not (np.isfinite(weight).all() and np.isfinite(bias).all()):
+        return model
+    start, _ = layout.spans[-2]
+    return np.concatenate((model[:start], weight.ravel(), bias))
+
+
+def remember(key: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
+    """Return `compute(*arguments)`, once for each key: all twins hold the same statistics."""
+    result: T | None = _results.get((compute, key))
+    if result is None:
+        if len(_results) >= _MAX_RESULTS:
+            _results.clear()
+        result = _results[compute, key] = compute(*arguments)
+    return result
+
+
+def unpack_statistics(statistics: Vector, classes: int) -> Moments:
+    """Return the parts of the statistics in float64."""
+    values: npt.NDArray[np.float64] = statistics.astype(np.float64)
+    width = _solve_width(len(values) - classes, classes)
+    products = np.zeros((width, width))
+    upper = _mask_upper(width)
+    products[upper] = products.T[upper] = values[classes * width : -classes]
+    return values[: classes * width].reshape(classes, width), products, values[-classes:]
+
+
+def _mask_upper(width: int) -> npt.NDArray[np.bool_]:
+    """Return the upper triangle with the diagonal; a mask selects faster than indices do."""
+    return ~np.tri(width, k=-1, dtype=np.bool_)
+
+
+def _solve_width(size: int, classes: int) -> int:
+    """Return the w for which classes w + w (w + 1) / 2 = size."""
+    half = classes + 0.5
+    return round(math.sqrt(half * half + 2 * size) - half)
+
+
+def get_last_weight_shape(layout: ParameterLayout) -> tuple[int, ...]:
+    """Return the shape of the last weight: [classes, width], or [classes, width, 1, 1]."""
+    return [shape for shape in layout.shapes if len(shape) > 1][-1]

@@ -1,0 +1,146 @@
+"""Image classification task.
+
+This module imports no torch, so that reading a scenario is fast.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.metrics import ImageMetric, MetricSet
+from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
+from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
+from p2pftl.learning.tasks.interfaces import (
+    UNSUPPORTED_SETTINGS,
+    DataKind,
+    DataShape,
+    TwinSetup,
+    join_names,
+)
+from p2pftl.learning.tasks.network_task import NetworkTask
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+    from p2pftl.data.cohort import Cohort
+    from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
+
+
+@dataclass(frozen=True)
+class Classification(NetworkTask):
+    """Classify images with the configured model."""
+
+    metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
+    data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
+    has_class_logits: ClassVar[bool] = True
+    is_classifier: ClassVar[bool] = True
+    checks_inputs: ClassVar[bool] = True
+    max_gradient_norm: ClassVar[float] = math.inf
+    unsupported: ClassVar[Mapping[str, str]] = {
+        "cloud=universal": UNSUPPORTED_SETTINGS["cloud=universal"]
+    }
+
+    def accepts_metric(self, metric: ImageMetric) -> bool:
+        return True
+
+    def describe_network(self) -> str:
+        return ""
+
+    def describe_goal(self, classes: tuple[str, ...]) -> str:
+        return f"to tell apart {join_names(classes)}"
+
+    def build_network(self, data: DataShape) -> nn.Module:
+        from p2pftl.learning.tasks.image_network import build_image_network
+
+        return build_image_network(data.model, len(data.classes))
+
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        from p2pftl.learning.networks.build import build_model
+
+        spec = replace(data.model, image_size=data.size)
+        return build_model(spec, len(data.classes), seed, compute, data.transfer)
+
+    def make_example_targets(self, outputs: Tensor) -> Tensor:
+        import torch
+
+        return torch.arange(len(outputs)) % outputs.shape[1]
+
+    def compute_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean cross-entropy."""
+        from torch.nn.functional import cross_entropy
+
+        return cross_entropy(outputs, targets)
+
+    def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
+        from p2pftl.learning.metrics import flatten_score, score_logits
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        logits = compute_answers(network, cohort)
+        return flatten_score(score_logits(logits, cohort, with_predictions=False))
+
+    def list_answers(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> tuple[Any, Any]:
+        """Return the true classes [N], and the probabilities [N, classes]."""
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        return cohort.labels, compute_answers(network, cohort).double().softmax(1).numpy()
+
+    def predict(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
+    ) -> Mapping[str, Sequence[Any]]:
+        """Return the predicted class, the probability of each, and that with a site's prior."""
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        logits = compute_answers(network, cohort)
+        return self.tabulate_probabilities(logits.double().softmax(1).numpy(), card)
+
+    def tabulate_probabilities(
+        self, probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]
+    ) -> dict[str, list[Any]]:
+        """Return the columns of `predict` for probabilities [N, classes]."""
+        names = card["classes"]
+        columns = {"prediction": [names[k] for k in choose_classes(probabilities, card)]}
+        columns |= {f"p({name})": probabilities[:, k].tolist() for k, name in enumerate(names)}
+        if prior := card.get("own_prior"):
+            columns["with site prior"] = [names[k] for k in (probabilities * prior).argmax(1)]
+        return columns
+
+    def build_task(self, setup: TwinSetup) -> Task:
+        from p2pftl.learning.tasks.classification.task import ClassificationTask
+        from p2pftl.learning.tasks.network_learner import list_learner_fields
+
+        task = ClassificationTask(
+            **list_learner_fields(self, setup),
+            classes=len(setup.data.classes),
+            own_test_rows=setup.own_test_rows,
+        )
+        if not has_extra_parameters(setup.knowledge):
+            return task
+        layout = extend_layout(task.layout, setup.data.model, setup.knowledge)
+        extended = setup.knowledge.extend_task(task, layout, setup)
+        start = setup.make_once("extended start", extended.initial_parameters)
+        shared: Task = replace(extended, start=start)
+        return shared
+
+
+def choose_classes(
+    probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]
+) -> npt.NDArray[np.int64]:
+    """Return the classes [N] for probabilities [N, classes], by the card's threshold, if any."""
+    if not (threshold := card.get("threshold")):
+        return np.asarray(probabilities.argmax(1))
+    positive = int(threshold["positive"])
+    return np.where(probabilities[:, positive] > threshold["value"], positive, 1 - positive)
+
+
+def tabulate_classes(logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
+    """Return the columns `prediction` and `p(CLASS)` for logits [N, classes]."""
+    shares = logits.double().softmax(1)
+    columns = {f"p({name})": shares[:, k].tolist() for k, name in enumerate(classes)}
+    return {"prediction": [classes[k] for k in shares.argmax(1)], **columns}

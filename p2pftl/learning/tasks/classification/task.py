@@ -1,0 +1,99 @@
+"""Classification of images with one twin's studies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pftl.core.params import Vector
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.metrics import (
+    compute_classification_metrics,
+    compute_log_priors,
+    flatten_score,
+    iterate_logits,
+    join_batches,
+    score_logits,
+)
+from p2pftl.learning.tasks.network_learner import NetworkLearner
+
+OWN_PATIENTS = ("validation", "own_test")
+"""Splits with patients of the twin's own site."""
+
+
+@dataclass(frozen=True)
+class ClassificationTask(NetworkLearner):
+    """A learner that also gives predictions, and scores with the site's class prior.
+
+    Attributes:
+        own_test_rows: rows of the test cohort that are of the twin's own site
+    """
+
+    classes: int
+    own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        """Return the metrics of `vector`; outputs of layers frozen in `round` may be cached.
+
+        The test split also gives the predictions, and so does the own one where they differ.
+        With `own_test_rows` it holds the metrics of the own one too, as "own_test". Those of the
+        own site hold what the prior changes, as "own_prior".
+        """
+        return self.score_outputs(self.compute_logits(vector, split, data, round)[0], split, data)
+
+    def compute_logits(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> tuple[Tensor, npt.NDArray[np.int64]]:
+        """Return logits [N, classes] without the site's class prior, and labels [N], of `split`."""
+        cohort = self.cohort(split, data)
+        if not len(cohort):
+            return torch.empty(0, self.classes), cohort.labels
+        batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round))
+        return join_batches(batches, len(cohort)), cohort.labels
+
+    def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
+        """Return the metrics of logits [N, classes] for the images of `split`, as `score` does."""
+        if not len(logits):
+            return {}
+        log_priors = None
+        if self.recipe.own_prior and split in OWN_PATIENTS:
+            log_priors = compute_log_priors(self.cohort("train", data).labels, self.classes)
+        score = score_logits(
+            logits,
+            self.cohort(split, data),
+            with_predictions=split == "test" or (split == "own_test" and self.recipe.own_prior),
+            extra_metrics=self.extra_metrics,
+            log_priors=log_priors,
+        )
+        metrics = flatten_score(score)
+        rows = list(self.own_test_rows) if split == "test" else []
+        has_own_test = bool(rows) and len(self.cohort("own_test", data)) > 0
+        if has_own_test:  # so that no image is run twice
+            metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
+        # At a site of a live run, all test images are its own.
+        is_own = split == "own_test" or (rows and not has_own_test)
+        if is_own and self.recipe.own_prior:
+            labels = self.cohort(split, data).labels.copy()
+            metrics["own_prior"] = self._compare_priors(logits, labels, data)
+        return metrics
+
+    def _compare_priors(
+        self, logits: Tensor, labels: npt.NDArray[np.int64], data: CurrentData
+    ) -> dict[str, Any]:
+        """Return the fields of `OwnPriorCompared` for the test images of the own site."""
+        log_priors = compute_log_priors(self.cohort("train", data).labels, self.classes)
+        scores = [
+            compute_classification_metrics(logits + added, torch.from_numpy(labels))
+            for added in (0.0, torch.from_numpy(log_priors).to(logits))
+        ]
+        return {
+            "confusions": [score["confusion"] for score in scores],
+            "losses": [score["loss"] for score in scores],
+            "frequent": int(log_priors.argmax()),
+        }

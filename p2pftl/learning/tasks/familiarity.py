@@ -1,0 +1,145 @@
+"""Measure how far an image is from a twin's training images, in the features of its model.
+
+The distance is that of Mahalanobis (Lee et al. 2018) with a diagonal covariance. Model files are
+handed on, so they get only the mean and the deviation of each feature over many patients.
+
+A segmentation network sees only patches, so the features of a volume are its intensity histogram
+(Vasiliuk et al. 2023, Limitations of out-of-distribution detection in 3D medical image
+segmentation).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.volumes.cohort import Volume, VolumeCohort
+from p2pftl.learning.interfaces import CurrentData
+
+MIN_PATIENTS = 10
+MAX_IMAGES = 256  # more would cost time, and hardly change a mean
+MAX_FEATURES = 8192  # more would bloat the card
+FOLDS = 5
+BINS = 32
+STRAY_SHARE = 0.005  # of the tissue on each side of a volume: a cable must not widen its box
+SHRINKAGE = 0.1  # of each variance towards their mean: a feature may never vary in a small sample
+LIMIT_DEVIATIONS = 3.0  # above the mean logarithm of the distances of held-out patients
+
+Floats = npt.NDArray[np.float64]
+Integers = npt.NDArray[np.int64]
+
+
+def record_reference(
+    min_patients: int, round: int, task: Any, vector: Vector, data: CurrentData
+) -> dict[str, Any] | None:
+    """Return `fit_reference` of a twin's training images. Runs in the process of the twin.
+
+    Args:
+        min_patients: the site's own limit; MIN_PATIENTS holds in any case
+
+    Returns:
+        None if there are too few patients, or the task or its network gives no embeddings.
+    """
+    import torch
+
+    if hasattr(task, "split_vector"):  # a knowledge policy has appended its parameters
+        task, vector = task.task, task.split_vector(vector)[0]
+    if not hasattr(task, "embed_images"):
+        return None
+    cohort = task.cohort("train", data)
+    patients = cohort.get_patients()
+    # Simulated arrivals name no patients; a twin that receives real studies starts without any.
+    first = task.cohorts["train"]
+    known = (patients, first.get_patients() if len(first) else patients)
+    if min(len(np.unique(each)) for each in known) < max(min_patients, MIN_PATIENTS):
+        return None
+    rows = _choose_rows(patients, max(MAX_IMAGES, min_patients))
+    if isinstance(cohort, VolumeCohort):
+        features = [compute_histogram(cohort.volumes[row], cohort.window) for row in rows]
+        return fit_reference(np.stack(features), patients[rows])
+    sample = replace(cohort, pixels=cohort.pixels[rows], labels=cohort.labels[rows])
+    with torch.random.fork_rng(devices=[]):
+        try:
+            embeddings = task.embed_images(vector, sample, round)
+        except Exception:  # code of the user's own must not cost a finished run its models
+            return None
+    return fit_reference(embeddings, patients[rows])
+
+
+def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
+    """Return the square roots [BINS] of the shares of a volume's voxels in equal parts of a window.
+
+    Args:
+        volume: [D, H, W] in HU; values beyond the window count for its ends, as for the network
+        window: centre and width, HU
+    """
+    limits = window[0] - window[1] / 2, window[0] + window[1] / 2
+    volume = _crop_to_body(volume, limits[0])  # some sources keep the air around the patient
+    counts = sum(np.histogram(plane.clip(*limits), BINS, limits)[0] for plane in volume)
+    # Without the root, the variance of air would hide that of all tissues.
+    return np.asarray(np.sqrt(counts / volume.size))
+
+
+def _crop_to_body(volume: Volume, floor: float) -> Volume:
+    """Return the box of the voxels above `floor`, HU, without STRAY_SHARE of them on each side."""
+    is_tissue, box = volume > floor, []
+    for axes in ((1, 2), (0, 2), (0, 1)):
+        total = is_tissue.sum(axes).cumsum()
+        first, last = np.searchsorted(total, total[-1] * np.array([STRAY_SHARE, 1 - STRAY_SHARE]))
+        box.append(slice(first, last + 1))
+    return volume[tuple(box)]
+
+
+def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, Any] | None:
+    """Return `mean` and `std` of each feature, and the `limit` of a familiar image's distance.
+
+    The limit is found by cross-validation by patient: images of one patient are alike.
+
+    Args:
+        embeddings: [N, features]
+        patients: [N], at least FOLDS different ones
+
+    Returns:
+        None if the embeddings have another shape, too many features, or are constant or not finite.
+    """
+    if embeddings.ndim != 2 or len(embeddings) != len(patients):
+        return None
+    folds = np.unique(patients, return_inverse=True)[1] % FOLDS
+    distances = np.empty(len(patients))
+    with np.errstate(all="ignore"):
+        for is_held in (folds == fold for fold in range(FOLDS)):
+            others = _compute_moments(embeddings[~is_held], patients[~is_held])
+            distances[is_held] = measure_distances(others, embeddings[is_held])
+        limit = np.exp(np.log(distances).mean() + LIMIT_DEVIATIONS * np.log(distances).std())
+    if not np.isfinite(limit) or embeddings.shape[1] > MAX_FEATURES:
+        return None
+    moments = _compute_moments(embeddings, patients)
+    rounded = {key: [float(f"{value:.6g}") for value in moments[key]] for key in moments}
+    return {**rounded, "limit": float(f"{limit:.6g}")}
+
+
+def measure_distances(reference: Mapping[str, Any], embeddings: Floats) -> Floats:
+    """Return the root mean square [N] of the standardised embeddings [N, features]."""
+    scores = (embeddings - reference["mean"]) / reference["std"]
+    return np.asarray(np.sqrt(np.square(scores).mean(1)))
+
+
+def _compute_moments(embeddings: Floats, patients: Integers) -> dict[str, Floats]:
+    """Weigh all patients alike, so that the mean is not that of one with many images."""
+    weights = 1 / np.bincount(patients)[patients]
+    mean = np.average(embeddings, 0, weights)
+    variance = np.average(np.square(embeddings - mean), 0, weights)
+    return {"mean": mean, "std": np.sqrt((1 - SHRINKAGE) * variance + SHRINKAGE * variance.mean())}
+
+
+def _choose_rows(patients: Integers, count: int) -> Integers:
+    """Return up to `count` random rows: first one of each patient, then any."""
+    rows = make_generator(0, "familiarity").permutation(len(patients))
+    first = np.sort(np.unique(patients[rows], return_index=True)[1])
+    return np.sort(np.concatenate((rows[first], np.delete(rows, first)))[:count])

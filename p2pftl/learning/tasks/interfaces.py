@@ -1,0 +1,353 @@
+"""Interfaces between the learning tasks and the rest of the program.
+
+This module imports no torch, so that reading a scenario is fast.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.metrics import ImageMetric, MetricSet
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.terminal_text import join_names as join_names
+from p2pftl.data.cohort import Catalogue
+from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.learning.interfaces import Batch as Batch
+from p2pftl.learning.transfer import Full, Transfer
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+    from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
+
+RowIndices = npt.NDArray[np.int64]
+DataKind = Literal[
+    "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets"
+]
+"""Images with a class; with other values; with a class, but with other classes at each twin; images
+with boxes; volumes with masks; with a class; with other values."""
+
+_FOR_CLASSIFIERS = "this is for classifiers, and the task is another one"
+UNSUPPORTED_SETTINGS: Mapping[str, str] = {
+    "model.backbone": "the built-in networks are classifiers, and the task is another one",
+    "model.embedding": _FOR_CLASSIFIERS,
+    "model.windows": "this task chooses the channels of its input itself",
+    "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
+    "compute.precision=bf16": _FOR_CLASSIFIERS,
+    "training.views": _FOR_CLASSIFIERS,
+    "training.loss=balanced": _FOR_CLASSIFIERS,
+    "training.own_prior": _FOR_CLASSIFIERS,
+    "data.permuted_labels": _FOR_CLASSIFIERS,
+    "cloud=universal": "universal merges universal encoders, and the task is another one",
+    "save_predictions=true": _FOR_CLASSIFIERS,
+}
+"""What most tasks do not support; see `TaskPolicy.unsupported`."""
+
+
+@dataclass(frozen=True)
+class DataShape:
+    """Properties of the data that determine the shape of a network.
+
+    Attributes:
+        size: side of an image, pixels
+        model: the section `model`; a network that it names is used instead of the task's own
+        transfer: decides what a run can change in the network; by default everything
+    """
+
+    classes: tuple[str, ...]
+    size: int
+    model: ModelSpec = field(default_factory=ModelSpec)
+    transfer: Transfer = field(default_factory=Full)
+
+
+@dataclass(frozen=True)
+class TwinSetup:
+    """Inputs for building the task of one twin.
+
+    Attributes:
+        cohorts: what the data source read for it, by split ("train", "validation", "test")
+        preview_path: file for a picture of results in test images, None for no picture
+        make_once: returns what is stored under a key, and makes it if there is nothing yet; the
+            twins of a process share it
+        target_scale: mean and standard deviation of the first target of all training images
+        own_classes: names of the twin's own classes, empty if all twins have the same
+        receive_only: whether the twin trains and sends nothing
+        knowledge: how it learns from received models, None for no distillation
+        feature_cache: storage for the outputs of frozen layers
+        own_test_rows: rows of the cohort "test" that make up "own_test", in its order
+        exact_rounds: number of rounds, from the first, that end with the mean of all twins present
+    """
+
+    name: str
+    data: DataShape
+    cohorts: Mapping[str, Any]
+    recipe: Recipe
+    transfer: Transfer
+    seed: int
+    compute: Compute
+    last_round: int
+    preview_path: Path | None
+    make_once: Callable[[str, Callable[[], Any]], Any]
+    target_scale: tuple[float, float] = (0.0, 1.0)
+    own_classes: tuple[str, ...] = ()
+    receive_only: bool = False
+    knowledge: DistillationPolicy | None = None
+    feature_cache: FeatureCache = field(default_factory=FeatureCache)
+    extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
+    own_test_rows: tuple[int, ...] = ()
+    exact_rounds: int = 0
+
+
+class TaskPolicy(Protocol):
+    """Interface of a task in a scenario (entry point `p2pftl.task`).
+
+    A task is a frozen dataclass; its fields are its keys in the scenario. If it has a field
+    `weights`, the initial weights are given there, else in the section `model`. Most tasks train a
+    network on batches, and derive from `p2pftl.learning.tasks.network_task.NetworkTask`.
+
+    Attributes:
+        unsupported: settings of the scenario that do not work with it, and the reason for each: KEY
+            for any value but the default, or KEY=VALUE, as for `--set`
+        initial_settings: its keys that determine the initial parameters, besides `weights`; None
+            for all; runs that differ in other keys start from the same parameters
+        has_class_logits: whether the network's output is the logits of classes, [B, classes, ...],
+            so that a knowledge policy can compare the predictions of twins
+        is_classifier: whether it answers with one class for each image; its learner then has
+            `compute_logits`, and the policy `tabulate_probabilities`
+        checks_inputs: whether a saved model flags inputs that are unlike its training data
+        output_names: what a saved network returns, in order; see `is_detector`
+    """
+
+    metrics: ClassVar[MetricSet]
+    data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels",)
+    unsupported: ClassVar[Mapping[str, str]] = UNSUPPORTED_SETTINGS
+    initial_settings: ClassVar[tuple[str, ...] | None] = None
+    has_class_logits: ClassVar[bool] = False
+    is_classifier: ClassVar[bool] = False
+    checks_inputs: ClassVar[bool] = False
+    output_names: ClassVar[tuple[str, ...]] = ("outputs",)
+
+    @property
+    def is_detector(self) -> bool:
+        """Whether a saved network returns boxes; its exported files take one image at a time."""
+        return self.output_names == ("boxes",)
+
+    def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
+        """Return what in the scenario does not work with this task."""
+        return ()
+
+    def accepts_metric(self, metric: ImageMetric) -> bool:
+        """Return whether an additional metric can judge the answers of this task."""
+        return False
+
+    def check_data(self, catalogue: Catalogue) -> None:
+        """Check, before any image is read, that the data have what the task learns.
+
+        Raises:
+            DataError: they do not
+        """
+        return
+
+    def describe_network(self) -> str:
+        """Return a few words about the network, for the plan and the report.
+
+        "" if it is the one of the section `model`.
+        """
+        return f"network for {type(self).__name__}"
+
+    def describe_source_network(self) -> str:
+        """Return the network that a source task must train, as `describe_network` of it says."""
+        return self.describe_network()
+
+    def describe_goal(self, classes: tuple[str, ...]) -> str:
+        """Return what is learned, such as "to segment the heart", for the report, or ""."""
+        return ""
+
+    def describe_outputs(self, target_scale: tuple[float, float]) -> Mapping[str, float]:
+        """Return what one must know to use a saved network; its file has it as metadata.
+
+        Args:
+            target_scale: mean and standard deviation of the first target of all training images
+        """
+        return {}
+
+    def make_example(self, data: DataShape) -> Tensor:
+        """Return an input of the network with two samples; by default grey images."""
+        import torch
+
+        return torch.zeros(2, *data.model.get_input_shape(data.size))
+
+    def build_inference_network(self, data: DataShape, seed: int) -> FlatModule | None:
+        """Return the network that a saved model is loaded into; None if it cannot answer alone.
+
+        Args:
+            seed: seed of the run, from which the network's constants were drawn
+        """
+        return None
+
+    def build_saved_network(
+        self, data: DataShape, shapes: Mapping[str, tuple[int, ...]]
+    ) -> nn.Module | None:
+        """Return a module whose state is that of a model file; None for `build_inference_network`.
+
+        Args:
+            data: size of the images, and the classes that `list_output_classes` returned
+        """
+        return None
+
+    def list_output_classes(self, classes: tuple[str, ...], *, trains: bool) -> tuple[str, ...]:
+        """Return those of a twin's classes that its saved model answers with.
+
+        Args:
+            classes: names of the classes of the twin's data
+            trains: False for a twin that only receives models
+        """
+        return classes
+
+    def predict(
+        self, network: Callable[[Tensor], Tensor], cohort: Any, card: Mapping[str, Any]
+    ) -> Mapping[str, Sequence[Any]]:
+        """Return column -> answer for each image, for `p2pftl predict`; by default the outputs.
+
+        A task on masks returns the column "mask", [D, H, W] uint8 for each volume; a detector the
+        column "boxes", [k, 6] for each image: left, top, right, bottom, score and class.
+
+        Args:
+            network: returns the output for a batch of inputs, without gradients
+            cohort: the images; their labels mean nothing
+            card: what the model file says of itself, such as `classes` and `outputs`
+        """
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        outputs = compute_answers(network, cohort).reshape(len(cohort), -1)
+        return {f"output {k}": values for k, values in enumerate(outputs.T.tolist(), 1)}
+
+    @abstractmethod
+    def get_layout(self, data: DataShape) -> ParameterLayout:
+        """Return the layout of the network's parameters. Runs in a process that has torch.
+
+        Raises:
+            ScenarioError: the network cannot be built
+        """
+        ...
+
+    def list_source_parameters(
+        self, data: DataShape, source: ParameterLayout, *, head: bool
+    ) -> list[str]:
+        """Return the names of the parameters that are taken from the model of a source task.
+
+        Args:
+            data: classes and size of the data of this task
+            source: layout of the source task's network
+            head: whether to take the last layer group too
+        """
+        layout = self.get_layout(data)
+        last = () if head else layout.names_in_groups(layout.depth - 1)
+        return [name for name in layout.names if name not in last]
+
+    @abstractmethod
+    def build_task(self, setup: TwinSetup) -> Task:
+        """Return what one twin learns. Runs in the process of the twin."""
+        ...
+
+
+class NetworkPolicy(Protocol):
+    """Interface of a task that trains a network on batches.
+
+    Attributes:
+        metrics: what `score` returns
+        repeats_inputs: whether the network gets the same inputs again and again, so that it pays to
+            keep what frozen layers make of them
+        max_gradient_norm: longer gradients are scaled down to this norm
+        needs_logits: whether loss and scores apply a softmax or a sigmoid to the output
+    """
+
+    metrics: ClassVar[MetricSet]
+    repeats_inputs: ClassVar[bool] = True
+    max_gradient_norm: ClassVar[float] = 10.0
+    needs_logits: ClassVar[bool] = False
+
+    @abstractmethod
+    def describe_network(self) -> str:
+        """Return a few words about the network, see `TaskPolicy`."""
+        ...
+
+    @abstractmethod
+    def build_network(self, data: DataShape) -> nn.Module:
+        """Return the network with its initial values, drawn from torch's random state."""
+        ...
+
+    @abstractmethod
+    def make_example(self, data: DataShape) -> Tensor:
+        """Return an input of the network with two samples, see `TaskPolicy`."""
+        ...
+
+    @abstractmethod
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        """Return the network to train: that of `build_network`, or of the section `model`."""
+        ...
+
+    def make_batch(
+        self, cohort: Any, rows: RowIndices, recipe: Recipe, generator: np.random.Generator
+    ) -> Batch:
+        """Return a training batch.
+
+        By default: the images as the recipe augments them, and `get_targets`.
+        """
+        import torch
+
+        from p2pftl.learning.augmentation import augment_images
+
+        images = augment_images(cohort.images(rows), recipe, generator)
+        return Batch(torch.from_numpy(images), self.get_targets(cohort, rows))
+
+    def get_targets(self, cohort: Any, rows: RowIndices) -> Tensor:
+        """Return the classes of some images, or their values if they have `targets`."""
+        import torch
+
+        return torch.from_numpy((cohort.targets if cohort.target_names else cohort.labels)[rows])
+
+    @abstractmethod
+    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+        """Return the loss of a batch, a scalar."""
+        ...
+
+    def make_example_targets(self, outputs: Tensor) -> Any:
+        """Return targets that go with outputs, to try a loss of the user's own; None if unknown."""
+        return None
+
+    @abstractmethod
+    def score(self, network: Callable[[Tensor], Tensor], cohort: Any) -> Mapping[str, Any]:
+        """Return the metrics of a network by key, None for an undefined one.
+
+        A value can also be a mapping from the name of a part, such as a structure, to its number;
+        the report shows it as a table.
+
+        Args:
+            network: returns the output for a batch of inputs, without gradients
+            cohort: validation or test data, not empty
+        """
+        ...
+
+    def list_answers(self, network: Callable[[Tensor], Tensor], cohort: Any) -> tuple[Any, Any]:
+        """Return what additional metrics compare: the truth, and the answers of a network.
+
+        Args:
+            network: returns the output for a batch of inputs, without gradients
+            cohort: validation or test data, not empty
+        """
+        raise NotImplementedError
+
+    def draw_results(self, network: Callable[[Tensor], Tensor], cohort: Any, path: Path) -> None:
+        """Write a picture of results in test data, a PNG; by default there is none."""
+        return

@@ -1,0 +1,159 @@
+"""Base class of local training: a network, and one twin's data."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from p2pftl.core.params import ParameterLayout, Vector, count_elements
+from p2pftl.learning.batching import samples_seen, spread_shift
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    RoundWorkload,
+    Teacher,
+)
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
+from p2pftl.learning.privacy.settings import GaussianMechanism
+from p2pftl.learning.training_loop import (
+    FlatNetwork,
+    Objective,
+    TrainingKey,
+    TrainingResult,
+    train_network,
+)
+from p2pftl.learning.transfer import TrainingPlan, Transfer
+
+
+@dataclass(frozen=True)
+class LocalTask:
+    """Trains a network on a twin's own data; a kind of task adds `make_objective` and `score`.
+
+    Attributes:
+        model: network; the twins of a process share it, and load their parameters when they need it
+        cohorts: data by split ("train", "validation", "test"), unless the current data replace them
+    """
+
+    name: str
+    model: FlatNetwork
+    start: Vector = field(repr=False)
+    cohorts: Mapping[str, Any]
+    recipe: Recipe
+    transfer: Transfer
+    seed: int
+
+    @property
+    def layout(self) -> ParameterLayout:
+        return self.model.layout
+
+    @property
+    def samples(self) -> int:
+        return len(self.cohorts["train"])
+
+    def initial_parameters(self) -> Vector:
+        return self.start
+
+    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
+        plan, available = self.training_plan(round), len(self.cohort("train", data))
+        return RoundWorkload(plan.shared, samples_seen(self.recipe, plan, available), available)
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Train on the current data; `teachers` must be empty. The same input gives the same bytes.
+
+        Raises:
+            TrainingDiverged: E340 if the loss or the parameters are not finite
+            DataError: E304 if there are no training data
+        """
+        assert not teachers
+        recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
+        objective = self.make_objective(self.cohort("train", data), recipe, key)
+        plan, shift = self.training_plan(round), self._spread_shift(round, data, objective)
+        result = train_network(
+            self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state,
+            step_shift=shift,
+        )  # fmt: skip
+        return replace(self.summarise_training(result), is_shifted=shift is not None)
+
+    def train_privately(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        mechanism: GaussianMechanism,
+        steps_spent: int,
+    ) -> LocalTrainingResult:
+        """Train on the current data by DP-SGD.
+
+        Args:
+            data: the twin's current data, with the rows that `mechanism` names
+            steps_spent: noisy steps so far. Seeded noise depends on it and not on the round, which
+                may be repeated after a crash: the same noise in two models would cancel.
+
+        Raises:
+            TrainingDiverged: E340 if the parameters are not finite
+            ScenarioError: E167 if the network changed values that no noise covers
+        """
+        recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
+        is_seeded = mechanism.privacy.randomness == "seed"
+        source = NoiseSource((self.seed, self.name, steps_spent) if is_seeded else None)
+        objective = self.make_objective(self.cohort("train", data), recipe, key)
+        shift = self._spread_shift(round, data, objective)
+        training = PrivateTraining(
+            self.model, objective, recipe, self.transfer, key, mechanism, source, shift
+        )
+        with self.use_model():
+            result = training.run(vector, self.training_plan(round), optimizer_state)
+        return replace(self.summarise_training(result), is_shifted=shift is not None)
+
+    def _spread_shift(self, round: int, data: CurrentData, objective: Objective) -> Vector | None:
+        if data.shift is None:
+            return None
+        plan = self.training_plan(round)
+        return spread_shift(data.shift, self.layout, self.recipe, plan, len(objective))
+
+    def use_model(self) -> AbstractContextManager[None]:
+        """Return the context in which the shared network answers as this twin's."""
+        return nullcontext()
+
+    @abstractmethod
+    def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> Objective:
+        """Return the batches and the loss of local training.
+
+        Args:
+            key: seed, twin and round
+        """
+        ...
+
+    def summarise_training(self, result: TrainingResult) -> LocalTrainingResult:
+        """Return what a twin needs of the result of local training."""
+        size = self.layout.size + self.layout.frozen
+        trained_fraction = count_elements(self.layout.ranges(result.trained)) / size
+        return LocalTrainingResult(
+            result.vector,
+            result.loss,
+            result.samples,
+            result.steps,
+            trained_fraction,
+            result.optimizer_state,
+        )
+
+    def training_plan(self, round: int) -> TrainingPlan:
+        """Return which parameters `round` trains and shares."""
+        return self.transfer.plan(round, self.layout)
+
+    def cohort(self, split: str, data: CurrentData) -> Any:
+        """Return the data of `split`: the current ones, or else the task's own."""
+        return data.cohorts.get(split, self.cohorts[split])

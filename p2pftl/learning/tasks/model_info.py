@@ -1,0 +1,121 @@
+"""Inspect a network before training, in a process that has torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.plugins.policy_files import OwnFunction
+from p2pftl.learning.config import Compute, ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import (
+    extend_layout,
+    has_extra_parameters,
+)
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
+
+if TYPE_CHECKING:
+    from p2pftl.learning.networks.flat_module import FlatModule
+
+
+@dataclass(frozen=True)
+class NetworkFacts:
+    """Facts about the network of a run, for a process without torch.
+
+    Attributes:
+        layout: parameter layout of a twin: its model, followed by the extra parameters of the
+            knowledge policy
+        compute: settings of the computation; "auto" is replaced by a precision, because all
+            processes of a run must use the same one
+        normalisation: `mean` and `std` of the network's input per channel, if it has any
+        has_constants: whether it has frozen parameters or constant buffers
+    """
+
+    layout: ParameterLayout
+    compute: Compute
+    normalisation: Mapping[str, list[float]]
+    has_constants: bool
+
+
+def inspect_network(
+    task: TaskPolicy,
+    data: DataShape,
+    knowledge: DistillationPolicy | None,
+    compute: Compute,
+    recipe: Recipe,
+) -> NetworkFacts:
+    """Build the network of a run once, try it, and describe it. Imports torch (a second).
+
+    Args:
+        knowledge: knowledge policy, which may add parameters
+        recipe: how it is trained; functions of the user's own in it are tried
+
+    Raises:
+        ScenarioError: E127, if the weights do not fit the network; E126, E139 or E140, if a network
+            of one's own cannot be used; E128, if the knowledge policy does not work with it;
+            E118 or E126, if the optimizer cannot be used
+    """
+    from p2pftl.learning.networks.build import describe_normalisation
+    from p2pftl.learning.networks.precision import choose_precision
+    from p2pftl.learning.torch_optimizers import check_optimizer
+
+    check_optimizer(recipe)
+    if isinstance(recipe.loss, OwnFunction) or recipe.augment is not None:
+        from p2pftl.learning.tasks.own_functions import try_functions
+
+        try_functions(recipe, task, data)
+    network = task.build_inference_network(data, 0)
+    if network is not None and getattr(knowledge, "uses_embeddings", False):
+        check_embeddings(network, data.model)
+    layout = task.get_layout(data) if network is None else network.layout
+    if has_extra_parameters(knowledge) and any(
+        name.startswith(knowledge.prefix) for name in layout.names
+    ):
+        raise ScenarioError(
+            codes.USER_CODE_FAILED,
+            f"the knowledge policy has reserved this name of a module: {knowledge.prefix[:-1]}",
+            where=f"model.use = {data.model.backbone}",
+            fix="rename it",
+        )
+    if "compute.precision=bf16" in task.unsupported:
+        compute = replace(compute, precision="fp32")
+    else:
+        compute = replace(compute, precision=choose_precision(compute, data.model.backbone))
+    if "compute.device=cuda" in task.unsupported:
+        compute = replace(compute, device="cpu")
+    normalisation = {} if network is None else describe_normalisation(network)
+    has_constants = network is not None and bool(network.list_constants())
+    layout = extend_layout(layout, data.model, knowledge)
+    return NetworkFacts(layout, compute, normalisation, has_constants)
+
+
+def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Vector]:
+    """Return the frozen parameters and constant buffers, which are not in a twin's vector."""
+    network = task.build_inference_network(data, seed)
+    constants = {} if network is None else network.list_constants()
+    return {name: tensor.detach().contiguous().numpy() for name, tensor in constants.items()}
+
+
+def check_embeddings(network: FlatModule, spec: ModelSpec) -> None:
+    """Check that a network has the embeddings that some knowledge policies need.
+
+    Raises:
+        ScenarioError: E128 if its head is not one linear layer
+    """
+    import torch
+
+    from p2pftl.learning.networks.trial import has_embeddings
+
+    if spec.backbone == "squeezenet1_1" and spec.embedding == "last":
+        problem, fix = "squeezenet1_1 ends in a ReLU", "use squeezenet1_1_linear"
+    elif not has_embeddings(network, torch.zeros(2, *spec.get_input_shape(spec.image_size))):
+        problem = f"{spec.backbone} has another one"
+        fix = "use another policy, or let the network end in nn.Linear(width, classes)"
+    else:
+        return
+    problem = f"this policy needs a network whose output is that of a linear layer, and {problem}"
+    raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="knowledge", fix=fix)

@@ -1,0 +1,91 @@
+"""Multi-label classification task, such as findings that may occur together.
+
+This module imports no torch, so that reading a scenario is fast.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.data.cohort import Catalogue, Cohort
+from p2pftl.learning.tasks.target_task import TargetTask
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+Values = npt.NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Multilabel(TargetTask):
+    """Predict several binary labels for each image (multi-label classification).
+
+    The loss is the binary cross-entropy. A label that is unknown for an image is left out of loss
+    and metrics.
+    """
+
+    needs_logits: ClassVar[bool] = True
+    metrics: ClassVar[MetricSet] = MetricSet(
+        (
+            Metric("auroc", "AUROC", description="mean over the labels", chance=0.5),
+            Metric("average_precision", description="mean over the labels"),
+            Metric("f1", "F1", description="mean over the labels, at a probability of one half"),
+        )
+    )
+
+    def check_data(self, catalogue: Catalogue) -> None:
+        """Check that every label is 0, 1 or unknown.
+
+        Raises:
+            DataError: E333
+        """
+        if catalogue.amounts:
+            raise DataError(
+                codes.INVALID_LABEL,
+                f"{catalogue.amounts[0]} has other values than 0 and 1",
+                where="data.targets",
+                fix="write 0, 1, or nothing if unknown; for other numbers use `task: regression`",
+            )
+
+    def describe_goal(self, classes: tuple[str, ...]) -> str:
+        return f"to tell which labels an image has ({', '.join(classes)})"
+
+    def compute_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean binary cross-entropy of the labels that are known."""
+        from torch.nn.functional import binary_cross_entropy_with_logits
+
+        known = targets.isfinite()
+        losses = binary_cross_entropy_with_logits(
+            outputs, targets.nan_to_num().float(), reduction="none"
+        )
+        return (losses * known).sum() / known.sum().clamp(min=1)
+
+    def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
+        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
+
+        logits = compute_answers(network, cohort).numpy()
+        return compute_label_metrics(logits, cohort.targets, cohort.target_names)
+
+    def predict(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
+    ) -> Mapping[str, Sequence[Any]]:
+        """Return the probability of each label."""
+        _, shares = self.list_answers(network, cohort)
+        return {f"p({name})": shares[:, k].tolist() for k, name in enumerate(card["classes"])}
+
+    def list_answers(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort
+    ) -> tuple[Values, Values]:
+        """Return the labels, and their probabilities, [N, labels] each; NaN for unknown labels."""
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        return cohort.targets, compute_answers(network, cohort).double().sigmoid().numpy()

@@ -1,0 +1,271 @@
+"""Training and scoring of the network of a task, with one twin's data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import KW_ONLY, dataclass, field, fields
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pftl import __version__
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, ScenarioError
+from p2pftl.core.metrics import ImageMetric, compute_metrics
+from p2pftl.core.params import Vector
+from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, get_policy_file, locate_error
+from p2pftl.core.utils.optional import suggest_install
+from p2pftl.core.utils.rng import derive_seed
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import (
+    Compute,
+    CustomModelSpec,
+    FeatureCache,
+    ModelSpec,
+    PretrainedSpec,
+    Recipe,
+    find_feature_folder,
+)
+from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
+from p2pftl.learning.distillation.losses import compute_embeddings, train_with_distillation
+from p2pftl.learning.feature_cache import CachedFeatures
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    Teacher,
+)
+from p2pftl.learning.networks.build import NetworkBuilder
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
+from p2pftl.learning.tasks.local_task import LocalTask
+from p2pftl.learning.tasks.network_objective import NetworkObjective
+from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups, use_own_random_state
+
+NO_CACHE = FeatureCache(cache=False)
+
+
+def build_flat_network(
+    policy: NetworkPolicy, data: DataShape, seed: int, compute: Compute
+) -> FlatModule:
+    """Build the network of a task, or the one that the scenario names.
+
+    Its initial values depend on `seed` alone.
+
+    Raises:
+        ScenarioError: E118, E126, E127, E139 or E140, if the network or its weights do not fit
+    """
+    with (
+        _explain_errors(policy),
+        use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")),
+    ):
+        example = policy.make_example(data)
+        builder = NetworkBuilder(data.model, example, compute, data.transfer, policy.needs_logits)
+        network = policy.build_network(data)
+        if isinstance(data.model, CustomModelSpec | PretrainedSpec):
+            return builder.build_for_task(network(builder.example))
+        # Lazy layers draw their values when they see the example.
+        return builder.wrap(network, name=policy.describe_network())
+
+
+@contextmanager
+def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
+    """Turn an exception of a task's own code into one error.
+
+    Raises:
+        ScenarioError: E140
+    """
+    try:
+        yield
+    except P2pftlError:
+        raise
+    except Exception as error:
+        text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
+        raise ScenarioError(
+            codes.USER_CODE_FAILED,
+            f"its network cannot be built or used: {type(error).__name__} at"
+            f" {locate_error(error)}: {text}",
+            where=f"task.use = {type(policy).__name__}",
+            fix=suggest_install(error) or "the network must take what `make_example` returns",
+        ) from None
+
+
+def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, Any]:
+    """Return the fields of one twin's `NetworkLearner`; a process has one network for all."""
+
+    def build() -> FlatModule:
+        return policy.build_flat_network(setup.data, setup.seed, setup.compute)
+
+    model = setup.make_once("model", build)
+    has_teachers = setup.knowledge is not None and not isinstance(
+        setup.knowledge, ParameterExtension
+    )
+    folder = find_feature_folder(setup.data.model, setup.feature_cache)
+    code = _identify_code(policy, setup.data.model)
+    return {
+        "name": setup.name,
+        "model": model,
+        "start": setup.make_once("start", model.to_vector),
+        "cohorts": setup.cohorts,
+        "recipe": setup.recipe,
+        "transfer": setup.transfer,
+        "seed": setup.seed,
+        "policy": policy,
+        "features": setup.make_once(
+            "features", lambda: CachedFeatures(model, setup.feature_cache, folder, code)
+        ),
+        "knowledge": setup.knowledge,
+        "peer_model": (
+            setup.make_once("peer model", lambda: build().share_constants(model))
+            if has_teachers
+            else None
+        ),
+        "extra_metrics": setup.extra_metrics,
+        "preview_path": setup.preview_path,
+        "last_round": setup.last_round,
+    }
+
+
+def _identify_code(policy: NetworkPolicy, model: ModelSpec) -> str:
+    """Return all that builds a network, except for its weights and the places of files."""
+    files = getattr(model, "file", None), get_policy_file(type(policy).__module__)
+    ignored = ("weights", "head", "sha256", "file", "config_file", "config_sha256", "revision")
+    names = (item.name for item in fields(model) if item.compare and item.name not in ignored)
+    settings = [getattr(model, name) for name in names]
+    return repr([__version__, settings, [file.sha256 for file in files if file]])
+
+
+@dataclass(frozen=True)
+class NetworkLearner(LocalTask):
+    """Trains and scores the network of a task on a twin's own data.
+
+    Attributes:
+        features: cached outputs of frozen layers, shared by the twins of a process; None: no cache
+        knowledge: how the twin learns from received models; needs `peer_model`
+        peer_model: second network, for a received model; shared too
+        preview_path: file for a picture of results in test data, None for no picture
+    """
+
+    model: FlatModule
+    _: KW_ONLY
+    policy: NetworkPolicy
+    features: CachedFeatures | None = None
+    knowledge: DistillationPolicy | None = None
+    peer_model: FlatModule | None = None
+    extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
+    preview_path: Path | None = None
+    last_round: int = 0
+
+    @cached_property
+    def cache(self) -> CachedFeatures:
+        """`features`, or else a cache that stores nothing."""
+        return self.features or CachedFeatures(self.model, NO_CACHE)
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Train on the current data, and learn from `teachers` as the knowledge policy says.
+
+        Raises:
+            TrainingDiverged: E340 if the loss or the parameters are not finite
+            DataError: E304 if there are no training data
+        """
+        if not teachers or self.knowledge is None or self.peer_model is None:
+            return super().train_locally(vector, round, data, optimizer_state)
+        student = self.make_student(vector, round, data, self.peer_model)
+        plan, loss = self.training_plan(round), self.knowledge.build_loss(student, teachers)
+        return self.summarise_training(
+            train_with_distillation(student, loss, plan, self.transfer, optimizer_state)
+        )
+
+    def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> NetworkObjective:
+        return NetworkObjective(self.cache, self.policy, cohort, recipe, key)
+
+    def make_student(
+        self, vector: Vector, round: int, data: CurrentData, peer_model: FlatModule
+    ) -> Student:
+        """Return the input of a knowledge policy: this twin's model in `round`, and its data.
+
+        Args:
+            peer_model: second network, for another model
+        """
+        cohort, recipe = self.cohort("train", data), self.recipe.at_round(round)
+        key = self.seed, self.name, round
+
+        def make_objective(network: FlatModule) -> NetworkObjective:
+            cache = self.cache if network is self.model else CachedFeatures(network, NO_CACHE)
+            return NetworkObjective(cache, self.policy, cohort, recipe, key)
+
+        return Student(self.model, peer_model, vector, cohort, recipe, key, make_objective)
+
+    def count_frozen(self, round: int) -> int:
+        """Return the number of layer groups at the input whose output is worth caching."""
+        phases = self.training_plan(round).phases
+        trained = (name for phase in phases for name in phase.trained)
+        return count_frozen_groups(self.layout, trained) if self.policy.repeats_inputs else 0
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        """Return the metrics of the task; empty if the split has no data.
+
+        Raises:
+            ScenarioError: E140 if the task does not return its leading metric
+        """
+        cohort = self.cohort(split, data)
+        if not len(cohort):
+            return {}
+        self.model.load(vector)
+        self.model.freeze()
+        layers = self.cache.freeze(self.count_frozen(round))
+
+        @torch.inference_mode()
+        def predict(inputs: Tensor) -> Tensor:
+            outputs: Tensor = self.model.forward_from(layers.look_up(inputs), layers.depth)
+            return outputs.cpu()
+
+        scores: dict[str, Any] = _convert_to_numbers(self.policy.score(predict, cohort))
+        lead = self.policy.metrics.leading
+        if lead.key not in scores and (lead.on_validation or split == "test"):
+            raise ScenarioError(
+                codes.USER_CODE_FAILED,
+                f"`score` returns {join_names(scores) or 'nothing'}, but `metrics` has {lead.key}",
+                where=f"task.use = {type(self.policy).__name__}",
+                fix="use the same names",
+            )
+        if self.extra_metrics:
+            truth, answers = self.policy.list_answers(predict, cohort)
+            scores |= compute_metrics(self.extra_metrics, truth, answers)
+        if self.preview_path is not None and split == "test" and round == self.last_round:
+            self.policy.draw_results(predict, cohort, self.preview_path)
+        return scores
+
+    def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
+        """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
+        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round))
+
+    @torch.no_grad()
+    def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
+        """Return the output of the model `vector` for inputs, as `score` gets it in 32 bits."""
+        self.model.load(vector)
+        self.model.freeze()
+        layers = self.cache.freeze(self.count_frozen(self.last_round))
+        with self.model.use_32_bits():
+            return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
+
+
+def _convert_to_numbers(scores: Any) -> Any:
+    """Return the values of a mapping, and of those in it, as numbers of Python."""
+    if isinstance(scores, Mapping):
+        return {key: _convert_to_numbers(value) for key, value in scores.items()}
+    return scores.item() if isinstance(scores, Tensor | np.generic) else scores

@@ -1,0 +1,115 @@
+"""Batches and loss of a task's network, with cached outputs of frozen layers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, is_dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pftl.core.plugins.policy_files import OwnFunction
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.learning.augmentation import ImageMoves, call_augmentation
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.feature_cache import CachedFeatures, View
+from p2pftl.learning.interfaces import Batch
+from p2pftl.learning.metrics import compute_log_priors
+from p2pftl.learning.networks.deep_supervision import compute_mean_loss
+from p2pftl.learning.tasks.interfaces import NetworkPolicy
+from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
+from p2pftl.learning.transfer import Phase
+
+
+@dataclass
+class NetworkObjective(Objective):
+    """Batches and loss of a task, for local training.
+
+    Attributes:
+        features: the network, and the cache for the output of its frozen layers
+        key: seed, twin and round
+    """
+
+    features: CachedFeatures
+    policy: NetworkPolicy
+    cohort: Any
+    recipe: Recipe
+    key: TrainingKey
+
+    def __post_init__(self) -> None:
+        self.network, self.max_gradient_norm = self.features.network, self.policy.max_gradient_norm
+        self._augments = bool(self.recipe.shift or self.recipe.flip or self.recipe.augment)
+        self._takes_images = type(self.policy).make_batch is NetworkPolicy.make_batch
+        self._layers = self.features.freeze(0)
+        self._view: View | None = None
+
+    def __len__(self) -> int:
+        return len(self.cohort)
+
+    def begin_phase(self, phase: Phase, frozen: int) -> None:
+        self._layers = self.features.freeze(frozen if self.policy.repeats_inputs else 0)
+        self._view = None
+
+    def begin_epoch(self, epoch: int) -> None:
+        recipe, (seed, twin, round) = self.recipe, self.key
+        if self._augments and recipe.views is not None:
+            number = (round + epoch) % recipe.views
+            generator = make_generator(seed, "view", twin, number)
+            moves = ImageMoves.draw(len(self.cohort), recipe, generator)
+            self._view = View(self.cohort, moves, (seed, twin, number, recipe.shift, recipe.flip))
+        elif self._takes_images and not self._augments and self._view is None:
+            self._view = View(self.cohort)
+        else:
+            return
+        self._layers.prefetch(self._view)
+
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        layers, (seed, twin, round) = self._layers, self.key
+        if self._view is not None:
+            inputs, targets = (
+                layers.read(self._view, rows),
+                self.policy.get_targets(self.cohort, rows),
+            )
+        else:
+            generator = make_generator(seed, "augment", twin, round, step)
+            batch = self.policy.make_batch(self.cohort, rows, self.recipe, generator)
+            inputs, targets = batch.inputs, batch.targets
+            if (augment := self.recipe.augment) is not None:
+                inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
+            inputs = layers.compute(inputs) if self._augments else layers.look_up(inputs)
+        return Batch(inputs, move_tensors(targets, self.network.device), layers.depth)
+
+    def compute_outputs(self, batch: Batch) -> Any:
+        # If one batch is a single image, all are; its statistics would remove its own brightness.
+        if len(batch.inputs) == 1 and self._takes_images:
+            self.network.fix_statistics()
+        try:
+            return self.network.forward_from(batch.inputs, batch.depth)
+        except ValueError:
+            if len(batch.inputs) > 1:
+                raise
+            self.network.fix_statistics()  # a single value has no variance
+            return self.network.forward_from(batch.inputs, batch.depth)
+
+    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+        loss = self.recipe.loss
+        if loss == "balanced":
+            log_priors = compute_log_priors(self.cohort.labels, outputs.shape[1])
+            outputs = outputs + torch.from_numpy(log_priors).to(outputs)
+        compute = loss.load() if isinstance(loss, OwnFunction) else self.policy.compute_loss
+        return compute_mean_loss(compute, outputs, targets)
+
+
+def move_tensors(value: Any, device: torch.device) -> Any:
+    """Return `value` with the tensors in it on `device`: in sequences, mappings and dataclasses."""
+    if isinstance(value, Tensor):
+        return value.to(device)
+    if isinstance(value, Mapping):
+        return {key: move_tensors(part, device) for key, part in value.items()}
+    if type(value) in (tuple, list):
+        return type(value)(move_tensors(part, device) for part in value)
+    if is_dataclass(value) and not isinstance(value, type):
+        parts = {item.name: getattr(value, item.name) for item in fields(value) if item.init}
+        return replace(value, **move_tensors(parts, device))
+    return value

@@ -1,0 +1,60 @@
+"""Base class of the tasks that train a network on batches."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, ClassVar
+
+from p2pftl.core.metrics import ImageMetric
+from p2pftl.core.params import ParameterLayout
+from p2pftl.learning.config import Compute
+from p2pftl.learning.tasks.interfaces import (
+    UNSUPPORTED_SETTINGS,
+    DataKind,
+    DataShape,
+    NetworkPolicy,
+    TaskPolicy,
+    TwinSetup,
+)
+
+if TYPE_CHECKING:
+    from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
+
+
+class NetworkTask(TaskPolicy, NetworkPolicy):
+    """A task that is a network, its batches, its loss and its metrics.
+
+    Define `metrics`, `build_network`, `compute_loss` and `score`; for other data than images with
+    a class also `make_batch`. Training, optimizer memory and exchange are the same for all of them.
+    """
+
+    data_kinds: ClassVar[tuple[DataKind, ...]] = (
+        "labels",
+        "targets",
+        "volume_labels",
+        "volume_targets",
+    )
+    unsupported: ClassVar[Mapping[str, str]] = {
+        key: reason for key, reason in UNSUPPORTED_SETTINGS.items() if key != "feature_cache.memory"
+    }
+
+    def accepts_metric(self, metric: ImageMetric) -> bool:
+        lists_answers = type(self).list_answers is not NetworkPolicy.list_answers
+        return lists_answers and not metric.for_classifiers
+
+    def get_layout(self, data: DataShape) -> ParameterLayout:
+        return self.build_inference_network(data, 0).layout
+
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        from p2pftl.learning.tasks.network_learner import build_flat_network
+
+        return build_flat_network(self, data, seed, compute)
+
+    def build_inference_network(self, data: DataShape, seed: int) -> FlatModule:
+        return self.build_flat_network(data, seed, Compute(device="cpu"))
+
+    def build_task(self, setup: TwinSetup) -> Task:
+        from p2pftl.learning.tasks.network_learner import NetworkLearner, list_learner_fields
+
+        return NetworkLearner(**list_learner_fields(self, setup))

@@ -1,0 +1,95 @@
+"""Validate a custom loss and augmentation before a run begins."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, OwnFunction
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.tasks.interfaces import DataShape
+from p2pftl.learning.tasks.network_task import NetworkTask
+
+
+def try_functions(recipe: Recipe, network: object, data: DataShape) -> None:
+    """Call the functions in `recipe` once, with a batch of noise.
+
+    Args:
+        recipe: `loss` and `augment` may be functions of the user's own
+        network: the task, or settings of a classifier
+
+    Raises:
+        ScenarioError: E139 or E126 if one cannot be loaded, E140 if it fails, or returns something
+            else than it should
+    """
+    with torch.random.fork_rng(devices=[]):
+        images, outputs, targets = _make_batch(network, data)
+        if isinstance(recipe.loss, OwnFunction):
+            outputs.requires_grad_()
+            loss = _call(recipe.loss, "loss", outputs, targets)
+            if targets is not None and not (
+                isinstance(loss, Tensor) and loss.dim() == 0 and loss.requires_grad
+            ):
+                raise _make_error(
+                    recipe.loss,
+                    "loss",
+                    f"returns {_describe(loss)}, not a number that depends on the outputs",
+                    "return one torch number, such as losses.mean()",
+                )
+        if recipe.augment is not None:
+            result = _call(recipe.augment, "augment", images, targets, np.random.default_rng(0))
+            if targets is not None and not (
+                isinstance(result, tuple)
+                and len(result) == 2
+                and isinstance(result[0], Tensor)
+                and result[0].shape[1:] == images.shape[1:]
+            ):
+                raise _make_error(
+                    recipe.augment,
+                    "augment",
+                    f"returns {_describe(result)}",
+                    f"return images of the shape they had, {list(images.shape)}, and the targets",
+                )
+
+
+def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, Any]:
+    """Return images, outputs and targets; the targets are None if the task does not know them."""
+    if isinstance(network, NetworkTask):
+        images = torch.rand_like(network.make_example(data))
+        outputs = network.build_network(data).eval()(images).detach()
+        return images, outputs, network.make_example_targets(outputs)
+    classes = len(data.classes)
+    images = torch.rand(4, *data.model.get_input_shape(data.size))
+    return images, torch.randn(4, classes), torch.arange(4) % classes
+
+
+def _call(function: OwnFunction, key: str, *arguments: object) -> object:
+    """Call a function; without targets only load it, because it would fail."""
+    call: Callable[..., object] = function.load()
+    if arguments[1] is None:
+        return None
+    try:
+        return call(*arguments)
+    except Exception as error:
+        text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
+        shapes = ", ".join(map(_describe, arguments))
+        raise _make_error(
+            function, key, f"{type(error).__name__}: {text}", f"it is called with {shapes}"
+        ) from None
+
+
+def _make_error(function: OwnFunction, key: str, problem: str, fix: str) -> ScenarioError:
+    where = f"training.{key} = {function.file.stem}:{function.name}"
+    return ScenarioError(codes.USER_CODE_FAILED, problem, where=where, fix=fix)
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, Tensor):
+        return f"a tensor {list(value.shape)}"
+    return type(value).__name__

@@ -1,0 +1,145 @@
+"""Image regression task, such as an emphysema index or a dose.
+
+This module imports no torch, so that reading a scenario is fast.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Gt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.data.cohort import Catalogue, Cohort
+from p2pftl.learning.tasks.interfaces import RowIndices, TwinSetup
+from p2pftl.learning.tasks.target_task import TargetTask
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from p2pftl.learning.interfaces import Task
+
+Values = npt.NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Regression(TargetTask):
+    """Predict a continuous value for each image.
+
+    The network learns (value - mean) / deviation. All twins use the same two numbers, else what
+    they exchange would not fit.
+
+    Attributes:
+        mean: mean of the values; null: that of all training images, which the twins tell each other
+        deviation: standard deviation of the values; null: that of all training images
+        huber: errors beyond this many deviations count linearly, so that a few wrong values do
+            little harm (Huber 1964); null: the squared error
+    """
+
+    mean: float | None = None
+    deviation: Annotated[float, Gt(0)] | None = None
+    huber: Annotated[float, Gt(0)] | None = None
+    metrics: ClassVar[MetricSet] = MetricSet(
+        (
+            Metric("mae", "absolute error", higher_is_better=False, is_share=False),
+            Metric("rmse", "RMSE", higher_is_better=False, is_share=False),
+            Metric("r2", "R2", is_share=False, description="share of the variance explained"),
+        )
+    )
+
+    def check_data(self, catalogue: Catalogue) -> None:
+        """Check that there is one number for each image.
+
+        Raises:
+            DataError: E333
+        """
+        if len(catalogue.classes) > 1:
+            raise DataError(
+                codes.INVALID_LABEL,
+                f"{len(catalogue.classes)} values for each image, and regression estimates one",
+                where="data.targets",
+                fix=f"for example targets: [{catalogue.classes[0]}]",
+            )
+
+    def describe_goal(self, classes: tuple[str, ...]) -> str:
+        return f"to estimate {classes[0]}"
+
+    def describe_outputs(self, target_scale: tuple[float, float]) -> Mapping[str, float]:
+        """Return `mean` and `deviation`: an estimate is output * deviation + mean."""
+        mean, deviation = target_scale
+        return {
+            "mean": mean if self.mean is None else self.mean,
+            "deviation": self.deviation or deviation,
+        }
+
+    def build_task(self, setup: TwinSetup) -> Task:
+        chosen = replace(self, **self.describe_outputs(setup.target_scale))
+        return super(Regression, chosen).build_task(setup)
+
+    def get_targets(self, cohort: Cohort, rows: RowIndices) -> Tensor:
+        """Return the values of some images as the network learns them."""
+        assert self.mean is not None
+        assert self.deviation is not None
+        return (super().get_targets(cohort, rows) - self.mean) / self.deviation
+
+    def compute_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean error of the images whose value is known."""
+        from torch.nn.functional import huber_loss, mse_loss
+
+        known = targets.isfinite()
+        wanted = targets[known].float()
+        if not len(wanted):
+            return outputs.sum() * 0
+        if self.huber is None:
+            return mse_loss(outputs[known], wanted)
+        return huber_loss(outputs[known], wanted, delta=self.huber)
+
+    def score(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort
+    ) -> Mapping[str, float | None]:
+        return compute_errors(*self.list_answers(network, cohort))
+
+    def predict(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
+    ) -> Mapping[str, Sequence[Any]]:
+        """Return the estimate, in the unit of the training values."""
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        outputs, scale = compute_answers(network, cohort).double()[:, 0], card["outputs"]
+        return {card["classes"][0]: (outputs * scale["deviation"] + scale["mean"]).tolist()}
+
+    def list_answers(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort
+    ) -> tuple[Values, Values]:
+        """Return the values that are known, and their estimates, [N] each."""
+        from p2pftl.learning.tasks.image_network import compute_answers
+
+        assert self.mean is not None
+        assert self.deviation is not None
+        answers = compute_answers(network, cohort).double().numpy() * self.deviation + self.mean
+        known = np.isfinite(cohort.targets)
+        return cohort.targets[known], answers[known]
+
+
+def compute_errors(values: Values, answers: Values) -> dict[str, float | None]:
+    """Return mean absolute error, RMSE and R2; None where they are undefined.
+
+    Args:
+        values: true values, [N]
+        answers: estimated values, [N]
+    """
+    if not len(values):
+        return {"mae": None, "rmse": None, "r2": None}
+    errors, spread = answers - values, float(np.var(values))
+    squared = float(np.mean(errors**2))
+    return {
+        "mae": round(float(np.abs(errors).mean()), 7),
+        "rmse": round(squared**0.5, 7),
+        "r2": round(1 - squared / spread, 7) if spread else None,
+    }

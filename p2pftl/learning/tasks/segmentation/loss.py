@@ -1,0 +1,46 @@
+"""Cross-entropy plus soft Dice loss for partially labelled volumes."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn.functional import one_hot
+
+from p2pftl.learning.tasks.segmentation.patches import PatchTargets
+
+SMOOTHING = 1.0  # voxels
+LEAST_PROBABILITY = 1e-30  # its logarithm is finite
+
+
+def compute_partial_loss(logits: Tensor, targets: PatchTargets, balance: float = 0.0) -> Tensor:
+    """Return cross-entropy plus soft Dice of some patches.
+
+    A structure that was not contoured may be anywhere in the background. So its probability and
+    that of the background are added before the cross-entropy is computed (marginal loss, Shi et al.
+    2021), and its Dice is left out.
+
+    Args:
+        logits: output of the network, [B, 1 + structures, ...]
+        balance: a voxel weighs 1 / (voxels of its class in the batch) ** balance in the
+            cross-entropy
+    """
+    classes = logits.shape[1]
+    masks = targets.masks.to(logits.device).flatten(1)
+    contoured = targets.contoured.to(logits)
+    # [B, voxels, classes]: a view, as the channels are last in memory
+    probabilities = logits.softmax(1).movedim(1, -1).flatten(1, -2)
+    is_true = one_hot(masks, classes).to(probabilities)
+    counts = is_true.sum(1)
+
+    # row k: the classes that a voxel may have whose mask is k
+    possible = torch.eye(classes, device=logits.device).repeat(len(logits), 1, 1)
+    possible[:, 0, 1:] = 1 - contoured
+    marginal = (probabilities * torch.bmm(is_true, possible)).sum(-1)
+    weights = (counts.sum(0).clamp(min=1) ** -balance)[masks]
+    cross_entropy = -(weights * marginal.clamp(min=LEAST_PROBABILITY).log()).sum() / weights.sum()
+
+    overlap = (torch.bmm(marginal[:, None], is_true)[:, 0, 1:] * contoured).sum(0)
+    total = ((probabilities.sum(1) + counts)[:, 1:] * contoured).sum(0)
+    dice = (2 * overlap + SMOOTHING) / (total + SMOOTHING)
+    is_present = (counts[:, 1:] * contoured).sum(0) > 0
+    return cross_entropy + 1 - (dice * is_present).sum() / is_present.sum().clamp(min=1)

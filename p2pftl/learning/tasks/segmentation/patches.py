@@ -1,0 +1,130 @@
+"""Training patches of CT volumes, most of them around a structure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.learning.tasks.interfaces import Batch, RowIndices
+
+Corner = tuple[int, ...]
+Scalar = TypeVar("Scalar", bound=np.generic)
+
+
+@dataclass(frozen=True)
+class PatchTargets:
+    """Masks of some patches.
+
+    Attributes:
+        masks: [B, ...] int64: 0 background, k for structure k
+        contoured: [B, structures] bool: whether a structure was contoured in the patch's volume
+    """
+
+    masks: Tensor
+    contoured: Tensor
+
+
+def draw_patches(
+    cohort: VolumeCohort,
+    rows: RowIndices,
+    window: tuple[int, ...],
+    count: int,
+    focus: float,
+    flip: bool,
+    generator: np.random.Generator,
+    context: int = 0,
+) -> Batch:
+    """Return `count` random patches of each volume in `rows`.
+
+    Args:
+        window: sides of a patch; two for slices, three for volumes
+        focus: probability that a patch contains a given voxel of a random contoured structure
+        flip: whether to mirror half of the patches left to right
+        context: neighbouring slices on each side that are further channels
+    """
+    box = (1,) * (3 - len(window)) + window
+    images, masks = [], []
+    for row in rows:
+        volume, mask = cohort.volumes[row], cohort.masks[row]
+        present = [
+            voxels
+            for structure in np.flatnonzero(cohort.contoured[row]) + 1
+            if len(voxels := np.flatnonzero(mask == structure))
+        ]
+        for _ in range(count):
+            corner = _draw_corner(present, mask.shape, box, focus, generator)
+            image, target = cut_input(volume, corner, window, context), cut_box(mask, corner, box)
+            if flip and generator.random() < 0.5:
+                image, target = image[..., ::-1], target[..., ::-1]
+            images.append(image)
+            masks.append(target.reshape(window))
+    contoured = np.repeat(cohort.contoured[rows], count, 0)
+    return Batch(
+        scale_to_window(np.stack(images), cohort.window),
+        PatchTargets(
+            torch.from_numpy(np.stack(masks).astype(np.int64)), torch.from_numpy(contoured)
+        ),
+    )
+
+
+def scale_to_window(hu: npt.NDArray[np.int16], window: tuple[float, float]) -> Tensor:
+    """Return CT numbers as float32 from 0 to 1, limits of the window (centre, width)."""
+    centre, width = window
+    values = (hu.astype(np.float32) - np.float32(centre - width / 2)) / np.float32(width)
+    return torch.from_numpy(np.clip(values, 0, 1, out=values))
+
+
+def cut_input(
+    volume: npt.NDArray[np.int16], corner: Corner, window: tuple[int, ...], context: int = 0
+) -> npt.NDArray[np.int16]:
+    """Return what the network sees of a volume, [1 + 2 context, ...].
+
+    Args:
+        volume: CT numbers, [D, H, W]
+        corner: first voxel of the patch
+        window: sides of the patch; two for slices, three for volumes
+        context: neighbouring slices on each side that are further channels; beyond the volume, its
+            last slice is repeated
+    """
+    box = (1,) * (3 - len(window)) + window
+    slices = np.clip(np.arange(-context, context + 1) + corner[0], 0, len(volume) - 1)
+    return np.stack([cut_box(volume, (int(z), *corner[1:]), box).reshape(window) for z in slices])
+
+
+def cut_box(volume: npt.NDArray[Scalar], corner: Corner, box: Corner) -> npt.NDArray[Scalar]:
+    """Return a part of a volume; beyond the border, the last voxel is repeated."""
+    limits = zip(corner, box, volume.shape, strict=True)
+    part = volume[tuple(slice(start, min(start + side, size)) for start, side, size in limits)]
+    missing = [(0, side - size) for side, size in zip(box, part.shape, strict=True)]
+    return np.pad(part, missing, mode="edge") if any(after for _, after in missing) else part
+
+
+def _draw_corner(
+    structures: Sequence[npt.NDArray[np.int64]],
+    shape: tuple[int, ...],
+    box: Corner,
+    focus: float,
+    generator: np.random.Generator,
+) -> Corner:
+    """Return the first voxel of a random box within a volume.
+
+    Args:
+        structures: flat indices of the voxels of each structure
+        focus: probability that the box contains a random voxel of a random structure
+    """
+    last = [max(size - side, 0) for size, side in zip(shape, box, strict=True)]
+    if not structures or generator.random() >= focus:
+        return tuple(int(generator.integers(0, end + 1)) for end in last)
+    voxels = structures[int(generator.integers(len(structures)))]
+    voxel = np.unravel_index(voxels[generator.integers(len(voxels))], shape)
+    return tuple(
+        int(np.clip(position - generator.integers(0, side), 0, end))
+        for position, side, end in zip(voxel, box, last, strict=True)
+    )

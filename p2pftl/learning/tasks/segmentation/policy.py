@@ -1,0 +1,244 @@
+"""Segmentation task for CT volumes.
+
+This module imports no torch, so that reading a scenario is fast.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Ge, Interval, Le, MultipleOf
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.tasks.interfaces import (
+    UNSUPPORTED_SETTINGS,
+    Batch,
+    DataKind,
+    DataShape,
+    RowIndices,
+)
+from p2pftl.learning.tasks.network_task import NetworkTask
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+    from p2pftl.data.volumes.cohort import VolumeCohort
+
+SEGMENTATION_METRICS = MetricSet(
+    (
+        Metric(
+            "dice",
+            "Dice",
+            description="mean over the structures, of the mean over patients",
+            chance=0.0,
+        ),
+        Metric(
+            "hd95",
+            "HD95 in mm",
+            higher_is_better=False,
+            is_share=False,
+            on_validation=False,
+            description="95th percentile of the distance between the surfaces; the diagonal of the"
+            " volume for a structure that was not found",
+        ),
+        Metric(
+            "lesion_sensitivity",
+            description="share of the connected parts of a structure that were found, with an IoU"
+            " of 0.1 or more; mean over the structures",
+        ),
+        Metric(
+            "false_positives",
+            "false positives per scan",
+            higher_is_better=False,
+            is_share=False,
+            description="connected parts of the answer that match none; mean over the structures",
+        ),
+    )
+)
+"""Metrics that `metrics.py` in this folder computes."""
+DEFAULT_PATCHES = {2: (64, 64), 3: (32, 32, 32)}
+DEFAULT_WIDTHS = {2: 8, 3: 16}
+LEVELS = {2: 4, 3: 3}
+"""Levels of the U-Net."""
+
+
+@dataclass(frozen=True)
+class Segmentation(NetworkTask):
+    """Segment structures in CT volumes with a compact U-Net.
+
+    The loss is cross-entropy plus soft Dice. A structure that a site did not contour is unknown
+    there, not background: loss and metrics leave it out.
+
+    Attributes:
+        dimensions: 2 to segment slice by slice, 3 for volumes
+        patch: sides of the patches that the network sees, voxels (z, y, x, or y, x); null for 64 x
+            64 or 32 x 32 x 32
+        patches: patches of each volume in a training step
+        focus: share of these patches that contain a voxel of a structure chosen at random; the
+            others are anywhere
+        balance: weight of small structures in the cross-entropy, from 0, where all voxels weigh the
+            same, to 1, where all classes of a batch do; more finds small structures earlier, but
+            twins that contoured different structures drift apart
+        width: channels of the first level; null for 8, or 16 for volumes
+        context: neighbouring slices on each side that the network also sees, as channels (2.5-D);
+            for `dimensions: 2`
+    """
+
+    dimensions: Literal[2, 3] = 2
+    patch: tuple[Annotated[int, Interval(ge=8, le=512), MultipleOf(8)], ...] | None = None
+    patches: Annotated[int, Interval(ge=1, le=256)] = 1
+    focus: Annotated[float, Interval(ge=0, le=1)] = 0.75
+    balance: Annotated[float, Interval(ge=0, le=1)] = 0.0
+    width: Annotated[int, Ge(4), Le(128), MultipleOf(4)] | None = None
+    context: Annotated[int, Interval(ge=0, le=16)] = 0
+    metrics: ClassVar[MetricSet] = SEGMENTATION_METRICS
+    data_kinds: ClassVar[tuple[DataKind, ...]] = ("masks",)
+    initial_settings: ClassVar[tuple[str, ...] | None] = ("dimensions", "width", "context")
+    unsupported: ClassVar[Mapping[str, str]] = {
+        **UNSUPPORTED_SETTINGS,
+        "training.shift": "patches are cut at random places anyway",
+        "device": "simulated scanners act on single slices, and the data are volumes",
+        "arrivals": "new studies are single slices without masks, and the data are volumes",
+    }
+    has_class_logits: ClassVar[bool] = True
+    needs_logits: ClassVar[bool] = True
+    checks_inputs: ClassVar[bool] = True
+    repeats_inputs: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        """Choose the width if it is null, and check the sides of the patches.
+
+        Raises:
+            ScenarioError: E118 if there are not as many as dimensions, or volumes have a context
+        """
+        if self.width is None:  # so that it can be compared with that of a source task
+            object.__setattr__(self, "width", DEFAULT_WIDTHS[self.dimensions])
+        if len(self.window) != self.dimensions:
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                f"patch has {len(self.window)} sides, but dimensions is {self.dimensions}",
+                fix=f"for example patch: {list(DEFAULT_PATCHES[self.dimensions])}",
+            )
+
+        if self.context and self.dimensions == 3:
+            raise ScenarioError(
+                codes.OUT_OF_RANGE,
+                "context is for slices, but dimensions is 3: a volume has its neighbours in it",
+                fix="leave context out, or use dimensions: 2",
+            )
+
+    @property
+    def window(self) -> tuple[int, ...]:
+        """Sides of a patch, voxels."""
+        return DEFAULT_PATCHES[self.dimensions] if self.patch is None else self.patch
+
+    def describe_network(self) -> str:
+        neighbours = f", {self.context} more slices on each side" if self.context else ""
+        return f"U-Net in {self.dimensions} dimensions{neighbours}"
+
+    def describe_goal(self, classes: tuple[str, ...]) -> str:
+        return f"to segment structures ({', '.join(classes)})"
+
+    def build_network(self, data: DataShape) -> nn.Module:
+        from p2pftl.learning.tasks.segmentation.network import UNet, VolumeUNet
+
+        assert self.width is not None
+        levels, classes = LEVELS[self.dimensions], len(data.classes) + 1
+        if self.dimensions == 3:
+            return VolumeUNet(self.width, levels, classes)
+        return UNet(self.width, levels, classes, 1 + 2 * self.context)
+
+    def make_example(self, data: DataShape) -> Tensor:
+        import torch
+
+        return torch.zeros(2, 1 + 2 * self.context, *self.window)
+
+    def make_batch(
+        self,
+        cohort: VolumeCohort,
+        rows: RowIndices,
+        recipe: Recipe,
+        generator: np.random.Generator,
+    ) -> Batch:
+        from p2pftl.learning.tasks.segmentation.patches import draw_patches
+
+        return draw_patches(
+            cohort,
+            rows,
+            self.window,
+            self.patches,
+            self.focus,
+            recipe.flip,
+            generator,
+            self.context,
+        )
+
+    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+        from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
+
+        return compute_partial_loss(outputs, targets, self.balance)
+
+    def make_example_targets(self, outputs: Tensor) -> Any:
+        import torch
+
+        from p2pftl.learning.tasks.segmentation.patches import PatchTargets
+
+        contoured = torch.ones(outputs.shape[0], outputs.shape[1] - 1, dtype=torch.bool)
+        return PatchTargets(outputs.argmax(1), contoured)
+
+    def score(self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort) -> Mapping[str, Any]:
+        from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
+
+        return compute_segmentation_metrics(cohort, self._segment(network, cohort))
+
+    def list_answers(
+        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
+    ) -> tuple[Any, Any]:
+        """Return the true label maps and those of the network, [D, H, W] of the original voxels."""
+        answers = list(self._segment(network, cohort))
+        return (
+            _OnDemand(lambda row: cohort.get_original(row).paint(), len(cohort)),
+            _OnDemand(lambda row: cohort.get_original(row).restore(answers[row]), len(cohort)),
+        )
+
+    def predict(
+        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort, card: Mapping[str, Any]
+    ) -> Mapping[str, Sequence[Any]]:
+        return {"mask": list(self._segment(network, cohort))}
+
+    def draw_results(
+        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort, path: Path
+    ) -> None:
+        from p2pftl.learning.tasks.segmentation.pictures import draw_patients
+
+        draw_patients(cohort, list(self._segment(network, cohort)), path)
+
+    def _segment(
+        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
+    ) -> Iterator[npt.NDArray[np.uint8]]:
+        from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
+
+        return segment_volumes(network, cohort, self.window, self.context)
+
+
+@dataclass(frozen=True)
+class _OnDemand(Sequence[Any]):
+    """A sequence whose items are made when they are used, as all would not fit in memory."""
+
+    make: Callable[[int], Any]
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __getitem__(self, index: Any) -> Any:
+        rows = range(self.length)[index]
+        return list(map(self.make, rows)) if isinstance(rows, range) else self.make(rows)

@@ -1,0 +1,74 @@
+"""Sliding-window inference on whole volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import product
+from operator import add
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.learning.tasks.segmentation.patches import cut_input, scale_to_window
+
+OVERLAP = 0.25  # least share of a window that the next one covers again
+BATCH_VOXELS = 2**17  # voxels in a batch: more take memory, not less time
+
+
+def segment_volumes(
+    network: Callable[[Tensor], Tensor],
+    cohort: VolumeCohort,
+    window: tuple[int, ...],
+    context: int = 0,
+) -> Iterator[npt.NDArray[np.uint8]]:
+    """Yield for each volume the most likely class of every voxel, [D, H, W].
+
+    Where windows overlap, their probabilities are averaged; voxels near the border of a window
+    count less.
+
+    Args:
+        network: returns the logits [B, classes, ...] of patches [B, 1 + 2 context, ...]
+        window: sides of the windows; two for slices, three for volumes
+        context: neighbouring slices on each side that are further channels
+    """
+    box = (1,) * (3 - len(window)) + window
+    weights = _make_weights(box)
+    for volume in cohort.volumes:
+        corners = list(product(*map(_place_windows, volume.shape, box)))
+        total: Tensor | None = None
+        size = max(1, BATCH_VOXELS // weights.numel())
+        for start in range(0, len(corners), size):
+            batch = corners[start : start + size]
+            patches = np.stack([cut_input(volume, corner, window, context) for corner in batch])
+            probabilities = network(scale_to_window(patches, cohort.window)).softmax(1)
+            if total is None:
+                padded = map(max, volume.shape, box)
+                total = torch.zeros(probabilities.shape[1], *padded)
+            for corner, part in zip(batch, probabilities, strict=True):
+                place = tuple(map(slice, corner, map(add, corner, box)))
+                total[:, *place] += part.reshape(-1, *box) * weights
+        assert total is not None
+        inside = tuple(slice(side) for side in volume.shape)
+        yield total.argmax(0)[inside].to(torch.uint8).numpy()
+
+
+def _place_windows(size: int, side: int) -> list[int]:
+    """Return the first voxels of windows that cover an axis evenly."""
+    if size <= side:
+        return [0]
+    step = max(1, int(side * (1 - OVERLAP)))
+    count = -(-(size - side) // step) + 1
+    return [round(k * (size - side) / (count - 1)) for k in range(count)]
+
+
+def _make_weights(box: tuple[int, ...]) -> Tensor:
+    """Return the weight of each voxel of a window: 1 in the middle, less towards the border."""
+    weights = torch.ones(box)
+    for axis, side in enumerate(box):
+        distance = (torch.arange(side) - (side - 1) / 2).abs() / side
+        shape = [-1 if other == axis else 1 for other in range(len(box))]
+        weights *= torch.exp(-8 * distance.square()).view(shape)
+    return weights

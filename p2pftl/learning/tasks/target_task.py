@@ -1,0 +1,42 @@
+"""Base class of the tasks on images that have values instead of a class."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.learning.tasks.interfaces import DataKind, DataShape
+from p2pftl.learning.tasks.network_task import NetworkTask
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+
+class TargetTask(NetworkTask):
+    """A task on images with `targets`, with any network that classifies images."""
+
+    data_kinds: ClassVar[tuple[DataKind, ...]] = ("targets", "volume_targets")
+    initial_settings: ClassVar[tuple[str, ...] | None] = ()
+    checks_inputs: ClassVar[bool] = True
+    unsupported: ClassVar[Mapping[str, str]] = {
+        key: reason
+        for key, reason in NetworkTask.unsupported.items()
+        if key not in ("model.backbone", "model.windows")
+    }
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if scenario.model.backbone == "squeezenet1_1":
+            problem = "it ends in a ReLU, and this task needs outputs below 0 too"
+            yield Conflict("model", problem, "use squeezenet1_1_linear")
+
+    def describe_network(self) -> str:
+        return ""
+
+    def make_example_targets(self, outputs: Tensor) -> Tensor:
+        return (outputs.detach() > 0).double()
+
+    def build_network(self, data: DataShape) -> nn.Module:
+        from p2pftl.learning.tasks.image_network import build_image_network
+
+        return build_image_network(data.model, len(data.classes))

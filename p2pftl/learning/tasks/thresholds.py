@@ -1,0 +1,94 @@
+"""Choose the positive class of a binary classifier, and its threshold on validation data."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
+
+DEFAULT_THRESHOLD = 0.5
+MIN_YOUDEN_IMAGES = 20
+"""Of each class, unless the scenario asks for Youden's index: with fewer it mostly fits noise."""
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|^0$")  # also those of "CT_NonCOVID"
+_NEGATIVE_WORD = re.compile(
+    "normal|healthy|neg(ative)?|benign|controls?|absent|false|not?|non.*|without|0", re.IGNORECASE
+)
+
+
+@dataclass(frozen=True)
+class Threshold:
+    """The probability of the positive class above which it is predicted.
+
+    Attributes:
+        rule: "youden", "sensitivity", "fixed" by the scenario, or "default" where the validation
+            data are too few or may not be used
+        positives: validation images of the positive class that chose it, as `negatives`
+    """
+
+    value: float
+    rule: Literal["youden", "sensitivity", "fixed", "default"]
+    positives: int = 0
+    negatives: int = 0
+
+
+@dataclass(frozen=True)
+class ThresholdRule:
+    """How a twin chooses its threshold; see the section `evaluate` for the last two attributes."""
+
+    positive: int
+    threshold: float | Literal["youden"] | None = None
+    sensitivity: float | None = None
+
+    def choose(
+        self, probabilities: npt.NDArray[np.float64], labels: npt.NDArray[np.int64]
+    ) -> Threshold:
+        """Return the threshold for validation images with `probabilities` [N, 2] and `labels` [N].
+
+        It lies midway between the probabilities of two images. Of equally good ones, Youden's index
+        takes 0.5 or the closest; a target sensitivity takes the highest that reaches it.
+        """
+        if isinstance(self.threshold, float):
+            return Threshold(self.threshold, "fixed")
+        scores, is_positive = probabilities[:, self.positive], labels == self.positive
+        positives, negatives = np.sort(scores[is_positive]), np.sort(scores[~is_positive])
+        counts, ordered = (len(positives), len(negatives)), np.unique(np.r_[0.0, scores])
+        if self.sensitivity is not None and len(positives):
+            lowest = positives[-math.ceil(self.sensitivity * len(positives) - 1e-9)]
+            below = ordered[max(0, np.searchsorted(ordered, lowest) - 1)]
+            return Threshold(float(below + lowest) / 2, "sensitivity", *counts)
+        if self.sensitivity or min(counts) < (1 if self.threshold else MIN_YOUDEN_IMAGES):
+            return Threshold(DEFAULT_THRESHOLD, "default", *counts)
+        candidates = np.r_[DEFAULT_THRESHOLD, (ordered[1:-1] + ordered[2:]) / 2]
+        missed, cleared = (
+            np.searchsorted(own, candidates, "right") for own in (positives, negatives)
+        )
+        index = cleared * len(positives) - missed * len(negatives)  # in integers, for exact ties
+        best = candidates[index == index.max()]
+        return Threshold(float(best[np.abs(best - DEFAULT_THRESHOLD).argmin()]), "youden", *counts)
+
+
+def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int, bool]:
+    """Return the number of the positive one of two classes, and whether it is a guess.
+
+    Unless `named`, it is the one beside a class like "normal" or "non-covid", else the second.
+
+    Raises:
+        ScenarioError: E118 if `named` is no class
+    """
+    if named is None:
+        is_negative = [any(map(_NEGATIVE_WORD.fullmatch, _WORD.findall(name))) for name in classes]
+        return int(is_negative != [False, True]), is_negative[0] == is_negative[1]
+    if named not in classes:
+        problem, where = f"the data have no class {named}", "evaluate.positive_class"
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, problem, where=where, fix=suggest_name(named, classes)
+        )
+    return classes.index(named), False

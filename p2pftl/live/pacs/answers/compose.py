@@ -1,0 +1,149 @@
+"""Make the answer for one series. The functions run in the process that has torch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.data.dicom.derived_object import ObjectLabel
+from p2pftl.live.pacs.model_files import hide_error_text, load_serving
+
+if TYPE_CHECKING:
+    from p2pftl.experiments.inference.trained_model import TrainedModel
+
+T = TypeVar("T")
+
+_UNUSUAL = {True: "yes", False: "no", None: "not checked"}
+
+
+@dataclass(frozen=True)
+class Order:
+    """A series to answer.
+
+    Attributes:
+        model: file of the model that answers for `twin`
+        folder: the originals of the series
+        label: UIDs of the answer and hash of the model
+        replaces: the same of the last answer, if the series has grown since
+        quarantine: a sentence on the scanner if it is not to be trusted, else ""
+    """
+
+    twin: str
+    model: Path
+    folder: Path
+    label: ObjectLabel
+    replaces: ObjectLabel | None = None
+    quarantine: str = ""
+
+
+@dataclass(frozen=True)
+class Answer:
+    """A DICOM file, and whether its series is unlike the training images; None if not checked."""
+
+    content: bytes
+    is_unusual: bool | None
+
+
+def prepare_model(twin: str, file: Path) -> None:
+    """Load a model and the libraries, so that the first series does not wait for them.
+
+    Raises:
+        P2pftlError: as `load_model`; E620 for a model whose answers have no DICOM form here
+    """
+    from p2pftl.live.pacs.answers.report import load_standard
+
+    model = load_serving(twin, file)
+    if model.task.is_detector or model.card["input"]["unit"] != "HU":
+        problem = "only models that classify, measure or segment CT in HU can answer"
+        raise UsageError(codes.CANNOT_USE_MODEL, problem)
+    import_module("p2pftl.experiments.inference.prediction")
+    load_standard()
+
+
+def compose_answer(order: Order) -> Answer:
+    """Return the SEG of a segmentation model for a series, or the SR of any other.
+
+    Raises:
+        P2pftlError: E3xx if the series cannot be read, E620 if the model fails on it
+    """
+    model = load_serving(order.twin, order.model)
+    with hide_error_text("answering"):
+        compose = _compose_segmentation if "masks" in model.task.data_kinds else _compose_report
+        return compose(model, order)
+
+
+def _compose_report(model: TrainedModel, order: Order) -> Answer:
+    from p2pftl.experiments.inference.prediction import predict_files
+    from p2pftl.experiments.inference.series import UNFAMILIAR, join_rows
+    from p2pftl.live.pacs.answers.report import Findings, encode_report
+
+    predictions = predict_files(model, [order.folder], order.folder)  # it writes no masks
+    row = _take_only(join_rows(model, predictions.rows, "series"))
+    numbers = {name: value for name, value in row.items() if isinstance(value, float)}
+    if not all(map(math.isfinite, numbers.values())):
+        raise UsageError(codes.CANNOT_USE_MODEL, "the model's output is not a number")
+    if threshold := model.card.get("threshold"):
+        positive = model.data.classes[threshold["positive"]]
+        numbers[f"Threshold for p({positive})"] = float(threshold["value"])
+    files, images = sorted({Path(one["file"]) for one in predictions.rows}), row["images"]
+    if model.card["input"]["slices"]:  # a row stands for a volume, and names only its first file
+        files = sorted(order.folder.glob("*.dcm"))
+        images = len(files)
+    is_unusual = row.get(UNFAMILIAR)
+    choices = {"Class": row["prediction"]} if model.is_classifier else {}
+    findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images)
+    label = _complete_label(model, order, is_unusual, predictions.notes)
+    return Answer(encode_report(findings, files, label, order.replaces), is_unusual)
+
+
+def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:
+    import torch
+
+    from p2pftl.data.volumes.mask_writer import encode_segmentation
+    from p2pftl.experiments.inference.prediction import list_structures, segment_volumes
+
+    notes = model.list_notes()
+    with torch.no_grad():
+        volumes = [*segment_volumes(model, order.folder, notes)]
+    volume, mask, geometry, is_unusual = _take_only(volumes)
+    label = _complete_label(model, order, is_unusual, notes)
+    if content := encode_segmentation(mask, geometry, volume, list_structures(model), label):
+        return Answer(content, is_unusual)
+    raise DataError(codes.MALFORMED_HEADER, "the series lacks elements that a SEG needs")
+
+
+def _take_only(parts: Sequence[T]) -> T:
+    if len(parts) != 1:
+        problem = f"the images make up {len(parts)} volumes or series"
+        raise DataError(codes.INCONSISTENT_SERIES, problem)
+    return parts[0]
+
+
+def _complete_label(
+    model: TrainedModel, order: Order, is_unusual: bool | None, notes: Sequence[str]
+) -> ObjectLabel:
+    """Return the label with all warnings; the series list of a viewer shows the short ones."""
+    marks = {
+        "RESEARCH, not for clinical use": True,
+        "QUARANTINE": order.quarantine,
+        "UNUSUAL": is_unusual,
+        "REVISED": order.replaces,
+    }
+    remarks = (
+        "For research only, not for clinical use. No person has verified this result.",
+        order.quarantine,
+        f"Model: {order.label.model}.",
+        "The model was trained on synthetic images." * model.card["synthetic"],
+        f"Unusual input: {_UNUSUAL[is_unusual]}.",
+        "The series is unlike the training images: do not rely on this result." * bool(is_unusual),
+        f"The series has grown: this replaces {order.replaces.instance}." if order.replaces else "",
+        *(f"Note: {note}." for note in notes),
+    )
+    description = "; ".join(mark for mark, applies in marks.items() if applies)
+    return replace(order.label, description=description, remarks=tuple(filter(None, remarks)))

@@ -1,0 +1,116 @@
+"""Associations with the PACS that gets the answers."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, SegmentationStorage
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.optional import require_extra
+from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.scanner.monitor.receive import VERIFICATION
+
+if TYPE_CHECKING:
+    from pynetdicom.association import Association
+
+CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S = 10.0, 60.0
+ANSWER_CLASSES = {"SR": ComprehensiveSRStorage, "SEG": SegmentationStorage}
+
+
+class _ClosingTlsSocket(ssl.SSLSocket):
+    """Closes with its shutdown: pynetdicom leaves a socket open whose shutdown has failed."""
+
+    def shutdown(self, how: int) -> None:
+        with self:
+            super().shutdown(how)
+
+
+class PacsLink:
+    """Opens one association at a time with `settings.answers.to`.
+
+    Raises:
+        UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
+    """
+
+    def __init__(self, settings: PacsSettings) -> None:
+        assert settings.answers is not None
+        require_extra("pacs", "answering a PACS", code=codes.DICOMNET_EXTRA_MISSING)
+        self.name, self._title = settings.answers.to, settings.title
+        self._destination, tls = settings.answers.destination, settings.answers.tls
+        self._context = tls.make_context(is_server=False) if tls else None
+        if self._context:
+            self._context.sslsocket_class = _ClosingTlsSocket
+            # `trusted` may be the PACS's own certificate, without the authority that signed it
+            self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        self._association: Association | None = None
+
+    @contextmanager
+    def associate(self) -> Iterator[Association]:
+        """Yield an association. It is not established if the PACS accepts none of our classes.
+
+        Raises:
+            UsageError: E646 if the PACS cannot be reached or rejects this node
+        """
+        with ExitStack() as stack:
+            try:
+                association = self._request(stack)
+            except (OSError, UnicodeError):
+                raise self.make_error("cannot be reached", "check its host name") from None
+            stack.callback(association.release)
+            if association.is_rejected:
+                fix = f"let it accept the AE title {self._title}, and check its own in answers.to"
+                raise self.make_error("rejects this node", fix)
+            if not (association.is_established or association.rejected_contexts):
+                fix = "check its address" + " and the certificates" * bool(self._context)
+                raise self.make_error("cannot be reached", fix)
+            yield association
+
+    def hang_up(self) -> None:
+        """End the connection from another thread, so that nobody waits for a reply."""
+        transport = self._association.dul.socket if self._association else None
+        if connection := transport.socket if transport else None:
+            with suppress(OSError):
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)  # below TLS, which is in use
+
+    def make_error(self, problem: str, fix: str = "") -> UsageError:
+        """Return the error for a PACS that takes no answers now."""
+        return UsageError(codes.SITE_CHECK_FAILED, f"{self.name} {problem}", fix=fix)
+
+    def _request(self, stack: ExitStack) -> Association:
+        """Ask for an association; `stack` will close its socket, also if it never connects."""
+        from pynetdicom import AE, evt
+
+        def remember(event: Any) -> None:
+            if self._association is not event.assoc:  # the request is about to be sent
+                self._association = event.assoc
+                stack.callback(event.assoc.dul.socket.socket.close)
+
+        def limit_waiting(event: Any) -> None:
+            # pynetdicom's own limits do not end a write to a PACS that has stopped reading
+            event.assoc.dul.socket.socket.settimeout(REPLY_TIMEOUT_S)
+
+        logging.getLogger("pynetdicom").propagate = False  # its lines quote data
+        entity, (title, host, port) = AE(self._title), self._destination
+        entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
+        entity.dimse_timeout = entity.network_timeout = REPLY_TIMEOUT_S
+        for sop_class in (VERIFICATION, *ANSWER_CLASSES.values()):
+            entity.add_requested_context(sop_class, ImplicitVRLittleEndian)  # that of the files
+        return entity.associate(
+            host,
+            port,
+            ae_title=title,
+            tls_args=(self._context, host) if self._context else None,
+            evt_handlers=[(evt.EVT_ACSE_SENT, remember), (evt.EVT_CONN_OPEN, limit_waiting)],
+        )
+
+
+def list_accepted_classes(association: Association) -> set[str]:
+    """Return the UIDs of the SOP classes that the PACS has accepted."""
+    return {str(context.abstract_syntax) for context in association.accepted_contexts}

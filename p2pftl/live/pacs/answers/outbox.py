@@ -1,0 +1,150 @@
+"""Send the queued answers by C-STORE, and outlast a PACS that is down."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from pydicom import dcmread
+from pydicom.errors import InvalidDicomError
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, UsageError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.live.pacs.answers.link import PacsLink, list_accepted_classes
+from p2pftl.live.pacs.store import Say, StudyStore
+
+if TYPE_CHECKING:
+    from pynetdicom.association import Association
+
+BATCH = 50  # answers in one association
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 30.0
+SWEEP_S = 600.0
+
+# PS3.4 B.2.3 and PS3.7 annex C. Success, warnings, and an object that the PACS has already:
+_STORED = frozenset((0x0000, 0x0001, 0x0107, 0x0111, 0x0116, *range(0xB000, 0xC000)))
+# Faults of the object or its class, which a repetition would not change:
+_REFUSED = frozenset((0x0117, 0x0122, *range(0xA900, 0xAA00), *range(0xC000, 0xD000)))
+
+
+class Outbox:
+    """The queue of answers: rows that are `queued`, each with a file in `store.outgoing`.
+
+    Args:
+        retention_s: age at which an unsent answer is deleted
+        stopped: once it is set, nothing more is sent
+    """
+
+    def __init__(
+        self,
+        store: StudyStore,
+        link: PacsLink,
+        retention_s: float,
+        say: Say,
+        stopped: threading.Event,
+    ) -> None:
+        self._store, self._link, self._retention_s = store, link, retention_s
+        self._say, self._stopped = say, stopped
+        self._pause = self._retry_at = self._swept_at = 0.0
+        self._failures = Counter[str]()  # by answer
+        self._is_down = False
+
+    def work(self, now: float) -> bool:
+        """Send the oldest answers, and return whether more may be sent at once.
+
+        Args:
+            now: POSIX seconds
+
+        Raises:
+            CheckpointError: E509 if the disk is full, E502 if the index is damaged
+        """
+        self._expire(now)
+        if abs(now - self._swept_at) >= SWEEP_S:
+            self._delete_stray_files()
+            self._swept_at = now
+        if 0 < self._retry_at - now <= LONGEST_PAUSE_S:  # the clock may have been set back
+            return False
+        rows = self._store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY created")
+        # One on which the PACS fails again and again must not hold up the others.
+        queue = sorted((row[0] for row in rows), key=self._failures.__getitem__)
+        if not queue:
+            self._failures.clear()
+            return False
+        uid = ""
+        try:
+            with self._link.associate() as association:
+                for uid in queue[:BATCH]:
+                    if not self._stopped.is_set():
+                        self._send(association, uid)
+        except UsageError as error:
+            self._back_off(now, error, uid)
+            return False
+        return True
+
+    def _send(self, association: Association, uid: str) -> None:
+        try:
+            answer = dcmread(self._store.outgoing / f"{uid}.dcm")
+            sop_class = answer.SOPClassUID
+        except (OSError, EOFError, InvalidDicomError, AttributeError):
+            if self._finish(uid, "failed"):  # else its patient was withdrawn
+                self._say(f"{codes.DAMAGED_STATE} the file of an answer cannot be read", "warn")
+            return
+        if sop_class not in list_accepted_classes(association):
+            self._refuse(uid, f"it does not accept {sop_class.name}")
+            return
+        status = None
+        with suppress(RuntimeError):  # the association has ended
+            status = association.send_c_store(answer).get("Status")
+        if status is None:
+            raise self._link.make_error("does not reply")
+        if status in _REFUSED:
+            self._refuse(uid, f"status 0x{status:04X}")
+        elif status in _STORED:
+            self._finish(uid, "sent")
+        else:
+            raise self._link.make_error(f"cannot store now (status 0x{status:04X})")
+        if self._is_down:
+            self._say(f"{self._link.name} takes answers again", "good")
+        self._is_down, self._pause = False, 0.0
+
+    def _refuse(self, uid: str, reason: str) -> None:
+        self._finish(uid, "refused")
+        self._say(f"{self._link.name} refuses an answer for good: {reason}", "warn")
+
+    def _back_off(self, now: float, error: P2pftlError, uid: str) -> None:
+        """Pause after a failure to send the answer `uid`, or to connect ("")."""
+        if not (self._is_down or self._failures[uid] or self._stopped.is_set()):
+            advice = f"; {error.fix}" * bool(error.fix)
+            self._say(f"answers wait, as {error.problem}{advice}", "warn")
+            self._is_down = True
+        if uid:
+            self._failures[uid] += 1
+        self._pause = min(max(2 * self._pause, FIRST_PAUSE_S), LONGEST_PAUSE_S)
+        self._retry_at = now + self._pause
+
+    def _finish(self, uid: str, state: str) -> bool:
+        """Take an answer out of the queue, and return whether it was in it."""
+        with self._store.transaction():
+            sql = "SELECT 1 FROM answers WHERE uid = ? AND state = 'queued'"
+            was_queued = bool(self._store.query(sql, uid))
+            self._store.query("UPDATE answers SET state = ? WHERE uid = ?", state, uid)
+        del self._failures[uid]
+        with suppress(OSError):  # the next sweep tries again, as after a crash at this line
+            (self._store.outgoing / f"{uid}.dcm").unlink()
+        return was_queued
+
+    def _expire(self, now: float) -> None:
+        sql = "SELECT uid FROM answers WHERE state = 'queued' AND created <= ?"
+        old = self._store.query(sql, now - self._retention_s)
+        if count := sum(self._finish(row[0], "expired") for row in old):
+            self._say(f"{format_count(count, 'unsent answer')} deleted after retention_days", "bad")
+
+    def _delete_stray_files(self) -> None:
+        with self._store.transaction():  # in which a file gets its row
+            rows = self._store.query("SELECT uid FROM answers WHERE state = 'queued'")
+            queued = {f"{row[0]}.dcm" for row in rows}
+            for file in self._store.outgoing.iterdir():
+                if file.name not in queued:
+                    file.unlink(missing_ok=True)

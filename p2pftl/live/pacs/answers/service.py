@@ -1,0 +1,132 @@
+"""The threads of a node that make answers and send them."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Self
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.plugins.policy_files import locate_error
+from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepted_classes
+from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
+from p2pftl.live.pacs.model_files import RunWithTorch
+from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.scanner.monitor.receive import VERIFICATION
+
+POLL_S = 1.0  # for what the operator's commands change
+STOP_TIMEOUT_S = 1.0
+
+
+class AnswerService:
+    """Answers each complete series and sends the answers, within a `with` block.
+
+    Args:
+        settings: with a section `answers`
+        open_store: is called once by each thread
+
+    Raises:
+        UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
+    """
+
+    def __init__(
+        self,
+        settings: PacsSettings,
+        open_store: Callable[[], StudyStore],
+        run_with_torch: RunWithTorch,
+        say: Say,
+    ) -> None:
+        self._link, self._open_store, self._say = PacsLink(settings), open_store, say
+        self._stopped, self._has_series, self._has_answers = (threading.Event() for _ in range(3))
+        self._error: P2pftlError | None = None
+        retention_s = settings.retention_days * 86_400
+
+        def make_answerer(store: StudyStore) -> Answerer:
+            return Answerer(store, run_with_torch, say, self._stopped)
+
+        def make_outbox(store: StudyStore) -> Outbox:
+            return Outbox(store, self._link, retention_s, say, self._stopped)
+
+        jobs = {
+            "answers": (make_answerer, self._has_series),
+            "outbox": (make_outbox, self._has_answers),
+        }
+        # daemons, as a model that is computing cannot be interrupted
+        self._threads = [
+            threading.Thread(target=self._run, name=name, args=job, daemon=True)
+            for name, job in jobs.items()
+        ]
+
+    def __enter__(self) -> Self:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for event in (self._stopped, self._has_series, self._has_answers):
+            event.set()
+        deadline = time.monotonic() + STOP_TIMEOUT_S
+        for thread in reversed(self._threads):
+            while thread.is_alive() and time.monotonic() < deadline:
+                self._link.hang_up()  # again and again: it may be about to connect
+                thread.join(0.05)
+
+    def wake(self) -> None:
+        """Look for work at once: a series is complete, or a model was promoted."""
+        self._has_series.set()
+
+    def check(self) -> None:
+        """Raise the error that has ended a thread, if there is one."""
+        if self._error:
+            raise self._error
+
+    def _run(self, make: Callable[[StudyStore], Answerer | Outbox], woken: threading.Event) -> None:
+        try:
+            with closing(self._open_store()) as store:
+                self._repeat(make(store).work, woken)
+        except P2pftlError as error:
+            self._error = error
+        except Exception as error:  # its text may quote a header
+            problem = f"answering has ended: {type(error).__name__} at {locate_error(error)}"
+            self._error = P2pftlError(codes.TWIN_FAILED, problem, fix="start the node again")
+
+    def _repeat(self, work: Callable[[float], bool], woken: threading.Event) -> None:
+        pause = 0.0  # while the disk is full
+        while not self._stopped.wait(pause):
+            woken.clear()
+            try:
+                has_worked, pause = work(time.time()), 0.0
+            except P2pftlError as error:
+                if error.code != codes.DISK_FULL:
+                    raise
+                if not pause:
+                    self._say(f"answers wait, as the disk cannot be written ({error.code})", "bad")
+                pause = min(max(2 * pause, POLL_S), LONGEST_PAUSE_S)
+                continue
+            if has_worked:
+                self._has_answers.set()
+            elif not self._stopped.is_set():
+                woken.wait(POLL_S)
+
+
+def check_destination(settings: PacsSettings) -> str:
+    """Send a C-ECHO to the PACS that gets the answers, and return a line on what it accepts.
+
+    Raises:
+        UsageError: E646 if it does not reply or accepts no answers; else as `AnswerService`
+    """
+    link = PacsLink(settings)
+    with link.associate() as association:
+        accepted = list_accepted_classes(association)
+        kinds = [kind for kind, uid in ANSWER_CLASSES.items() if uid in accepted]
+        if not kinds:
+            fix = "let it store Comprehensive SR and Segmentation objects"
+            raise link.make_error("accepts neither SR nor SEG", fix)
+        if VERIFICATION not in accepted or association.send_c_echo().get("Status") != 0:
+            raise link.make_error("does not reply to C-ECHO", "allow C-ECHO for this node")
+    return f"{link.name} replies to C-ECHO, and accepts {' and '.join(kinds)}"

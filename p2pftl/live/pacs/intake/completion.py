@@ -1,0 +1,117 @@
+"""Judge the series of a quiet study: complete, incomplete or unselected."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.dicom.slice_file import open_slices
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
+from p2pftl.live.pacs.store import Say, StudyStore
+
+
+def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None]) -> bool:
+    """Return whether the instance numbers and the positions (mm) of a series show a gap.
+
+    Either can clear it: slices may be spaced unevenly, or be numbered with gaps.
+    """
+    counted = sorted({number for number in numbers if number is not None})
+    is_numbered = len(counted) == len(numbers)
+    if is_numbered and counted[-1] - counted[0] == len(counted) - 1:
+        return False
+    placed = sorted(position for position in positions if position is not None)
+    gaps = [b - a for a, b in pairwise(placed) if b - a >= MIN_GAP_MM]
+    if len(gaps) < 2:
+        return is_numbered
+    return max(gaps) > WIDE_GAP * median(sorted(gaps)[:-1])
+
+
+def finish_study(store: StudyStore, study: str, choice: SeriesChoice | None, say: Say) -> bool:
+    """Give each series of a study its state; return whether one has become complete.
+
+    A series that comes late can take the place of an earlier one as the `pick` of its study.
+    """
+    rows = store.query(
+        "SELECT series.*, is_cut FROM series LEFT JOIN transfers ON series = key WHERE study = ?",
+        study,
+    )
+    states = {row["key"]: _judge_series(store, row) for row in rows}
+    whole = [row for row in rows if states[row["key"]] == "complete"]
+    if choice and choice.pick != "all" and len(whole) > 1:
+        found = {
+            row["key"]: _read_headers(store.studies / row["twin"] / row["key"]) for row in whole
+        }
+        found = {key: headers for key, headers in found.items() if headers}
+        verdicts = SeriesChoice(pick=choice.pick).judge_series([*found.values()])
+        states |= {key: "unselected" for key, out in zip(found, verdicts, strict=True) if out}
+    changed = [row for row in rows if states[row["key"]] != row["state"]]
+    with store.transaction():
+        for row in changed:
+            _drop_partial_originals(store.originals / row["key"], row["images"])
+            store.query("UPDATE series SET state = ? WHERE key = ?", states[row["key"]], row["key"])
+    for row in changed:
+        if states[row["key"]] == "incomplete":
+            why = "its transfer broke off" if row["is_cut"] else "slices are missing"
+            images = format_count(row["images"], "image")
+            say(f"{row['twin']}: a series of {images} waits for the rest: {why}", "warn")
+    return any(states[row["key"]] == "complete" for row in changed)
+
+
+def delete_expired_originals(store: StudyStore, oldest: float) -> None:
+    """Delete the originals of the series whose last image came before `oldest`, POSIX seconds."""
+    for folder in store.originals.iterdir():
+        if not store.query(
+            "SELECT 1 FROM series WHERE key = ? AND arrived >= ?", folder.name, oldest
+        ):
+            _delete_folder(folder)
+
+
+def delete_expired_answers(store: StudyStore, oldest: float) -> None:
+    """Delete the unsent answers that were made before `oldest`, POSIX seconds."""
+    for file in store.outgoing.iterdir():
+        sql = "UPDATE answers SET state = 'expired' WHERE uid = ? AND state = 'queued'"
+        if not store.query(
+            "SELECT 1 FROM answers WHERE uid = ? AND created >= ?", file.stem, oldest
+        ):
+            store.query(sql, file.stem)
+            file.unlink(missing_ok=True)
+
+
+def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
+    images = store.query(
+        "SELECT number, position, fits FROM instances WHERE series = ?", row["key"]
+    )
+    if 2 * sum(image["fits"] for image in images) <= len(images):  # the typical image decides
+        return "unselected"
+    numbers, positions, _ = zip(*images, strict=True)
+    return "incomplete" if row["is_cut"] or lacks_slices(numbers, positions) else "complete"
+
+
+def _read_headers(folder: Path) -> list[SliceHeader]:
+    headers = []
+    for path in folder.glob("*.dcm"):
+        with suppress(DataError), open_slices(path, "") as (slices, _):  # a withdrawal may be on
+            headers += slices
+    return headers
+
+
+def _drop_partial_originals(folder: Path, images: int) -> None:
+    """Delete late originals if the earlier ones have expired, or a part would be answered."""
+    with suppress(FileNotFoundError):
+        if len(os.listdir(folder)) < images:
+            _delete_folder(folder)
+
+
+def _delete_folder(folder: Path) -> None:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        shutil.rmtree(folder)

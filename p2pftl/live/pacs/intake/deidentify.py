@@ -1,0 +1,173 @@
+"""De-identify CT images and masks by the basic profile of DICOM PS3.15, annex E.
+
+Table E.1-1 comes from the library dicom-anonymizer. Its own walk is not used: it keeps every UID in
+a global dictionary, and empties the references from which a SEG finds its slices.
+
+Beyond the table go all private and unknown elements, curves and overlays, and any other name of a
+person, date, time, free text, and UID that the standard does not define. Pixel data stay as they
+are, byte for byte.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from io import BytesIO
+from typing import Any, Literal
+
+from pydicom import dcmread, dcmwrite
+from pydicom.datadict import DicomDictionary  # type: ignore[attr-defined]
+from pydicom.dataelem import DataElement
+from pydicom.dataset import Dataset, FileMetaDataset
+
+from p2pftl.data.dicom.elements import get_tag, silence_pydicom
+from p2pftl.live.pacs.intake.structure_names import DUMMY_TEXT, clean_name, match_structures
+
+TABLE_EDITION = "dicomfields_2026c"
+STANDARD_ROOT = "1.2.840.10008."
+
+Action = Literal["remove", "empty", "dummy", "uid", "foreign uid", "descend", "keep"]
+# where the table leaves a choice, the action that keeps any object conformant
+_TABLE_ACTIONS: dict[str, Action] = {
+    "X_TAGS": "remove",
+    "Z_TAGS": "empty",
+    "X_Z_TAGS": "empty",
+    "D_TAGS": "dummy",
+    "Z_D_TAGS": "dummy",
+    "X_D_TAGS": "dummy",
+    "X_Z_D_TAGS": "dummy",
+    "U_TAGS": "uid",
+    "X_Z_U_STAR_TAGS": "descend",
+}
+_OTHER_ACTIONS: dict[str, Action] = {
+    "SQ": "descend",
+    "UI": "foreign uid",
+    **dict.fromkeys(("PN", "DA", "DT", "TM"), "dummy"),
+    **dict.fromkeys(("AE", "LT", "ST", "UT", "UR", "UN"), "remove"),
+}
+_DUMMIES = {
+    **dict.fromkeys(("AE", "CS", "LO", "LT", "SH", "ST", "UC", "UT"), DUMMY_TEXT),
+    "PN": f"{DUMMY_TEXT}^",
+    "DA": "19000101",
+    "DT": "19000101000000",
+    "TM": "000000",
+}
+_BASIC_PROFILE = ("113100", "DCM", "Basic Application Confidentiality Profile")
+_CLEAN_DESCRIPTORS = ("113105", "DCM", "Clean Descriptors Option")
+_TISSUE = ("85756007", "SCT", "Tissue")
+_NAMES = {"StructureSetROISequence": "ROIName", "SegmentSequence": "SegmentLabel"}
+
+
+def deidentify(
+    data: bytes,
+    patient: str,
+    pseudonymize_uid: Callable[[str], str],
+    structures: Mapping[str, str] | None = None,
+) -> bytes | None:
+    """Return the de-identified copy of a DICOM file; None for a mask without any of `structures`.
+
+    Args:
+        patient: pseudonym to write as PatientID
+        structures: for a mask, structure -> regular expression for its names; None for an image
+
+    Raises:
+        Exception: whatever pydicom raises for a damaged file; its text may identify the patient
+    """
+    with silence_pydicom():
+        dataset = dcmread(BytesIO(data))
+        names = [str(item.get(keyword) or "") for item, keyword in _list_structures(dataset)]
+        if structures is not None and not any(match_structures(n, structures) for n in names):
+            return None
+        _apply_profile(dataset, pseudonymize_uid)
+        methods = [_BASIC_PROFILE]
+        if structures is not None:
+            _describe_structures(dataset, [clean_name(name, structures) for name in names])
+            methods.append(_CLEAN_DESCRIPTORS)
+        dataset.PatientID = patient
+        dataset.PatientIdentityRemoved = "YES"
+        dataset.DeidentificationMethod = "p2pftl, PS3.15 basic profile, keyed pseudonyms"
+        dataset.DeidentificationMethodCodeSequence = [_make_code(*code) for code in methods]
+        dataset.LongitudinalTemporalInformationModified = "REMOVED"
+        meta = FileMetaDataset()
+        meta.TransferSyntaxUID = dataset.file_meta.TransferSyntaxUID
+        dataset.file_meta, dataset.preamble = meta, bytes(128)
+        dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
+    return copy.getvalue()
+
+
+@cache
+def _load_actions() -> dict[int, tuple[Action, str]]:
+    """Return tag -> action and VR. Tags that are missing are removed: private, curves, overlays."""
+    from dicomanonymizer.dicomfields_selector import dicom_anonymization_database_selector
+
+    table = dicom_anonymization_database_selector(TABLE_EDITION)
+    listed = {
+        tag[0] << 16 | tag[1]: action
+        for category, action in _TABLE_ACTIONS.items()
+        for tag in table[category]
+    }
+    listed[get_tag("ReferencedStudySequence")] = "remove"  # X/Z, but it must not be empty
+    return {
+        tag: (listed.get(tag) or _OTHER_ACTIONS.get(vr, "keep"), vr)
+        for tag, (vr, *_) in DicomDictionary.items()
+        if tag >> 16 >= 8  # below are commands, file meta information and directories
+    }
+
+
+def _apply_profile(dataset: Dataset, pseudonymize_uid: Callable[[str], str]) -> None:
+    """Clean a data set in place. Elements that stay are never decoded, which is most of them."""
+    actions = _load_actions()
+    for tag, found in list(dataset.items()):
+        action, vr = actions.get(int(tag), ("remove", ""))
+        if action == "keep" and found.VR != "SQ":
+            continue
+        if action == "descend" and dataset[tag].VR == "SQ":
+            for item in dataset[tag].value:
+                _apply_profile(item, pseudonymize_uid)
+        elif vr == "UI" and action in ("uid", "foreign uid", "dummy"):
+            uids = [
+                uid if action == "foreign uid" and _is_standard(uid) else pseudonymize_uid(uid)
+                for uid in _read_uids(found.value)
+            ]
+            dataset[tag] = DataElement(tag, vr, uids)
+        elif action == "empty" or (action == "dummy" and vr in _DUMMIES):
+            value = _DUMMIES[vr] if action == "dummy" and found.value else None
+            dataset[tag] = DataElement(tag, vr, value)
+        else:
+            del dataset[tag]
+
+
+def _read_uids(value: Any) -> list[str]:
+    text = value.decode("latin-1") if isinstance(value, bytes) else str(value or "")
+    return [uid for part in text.split("\\") if (uid := part.strip(" \0"))]
+
+
+def _is_standard(uid: str) -> bool:
+    return uid.startswith(STANDARD_ROOT) and uid.replace(".", "").isdigit()
+
+
+def _list_structures(dataset: Dataset) -> list[tuple[Dataset, str]]:
+    """Return the item of each region or segment, and the keyword of its name."""
+    return [(item, name) for key, name in _NAMES.items() for item in dataset.get(key) or ()]
+
+
+def _describe_structures(dataset: Dataset, names: list[str]) -> None:
+    """Write the cleaned names, and replace the other descriptors, which the table lets pass."""
+    for (item, keyword), name in zip(_list_structures(dataset), names, strict=True):
+        if keyword == "SegmentLabel":
+            number = item.SegmentNumber
+            item.clear()
+            item.SegmentNumber, item.SegmentAlgorithmType = number, "MANUAL"
+            item.SegmentedPropertyCategoryCodeSequence = [_make_code(*_TISSUE)]
+            item.SegmentedPropertyTypeCodeSequence = [_make_code(*_TISSUE)]
+        setattr(item, keyword, name)
+    if "SegmentSequence" in dataset:
+        dataset.ContentLabel, dataset.ContentDescription = DUMMY_TEXT, ""
+    if "RTROIObservationsSequence" in dataset:
+        dataset.RTROIObservationsSequence = []
+
+
+def _make_code(value: str, scheme: str, meaning: str) -> Dataset:
+    code = Dataset()
+    code.CodeValue, code.CodingSchemeDesignator, code.CodeMeaning = value, scheme, meaning
+    return code

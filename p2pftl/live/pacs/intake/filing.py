@@ -1,0 +1,202 @@
+"""Move queued objects into the store: the copy, its rows in the index, and the original.
+
+A file leaves the queue last, and every step before can be repeated, so a kill loses nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.dicom.kernels import find_added_kernel
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.live.pacs.intake.deidentify import deidentify
+from p2pftl.live.pacs.intake.inbox import Entry
+from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
+from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.store import StudyStore
+from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
+
+MAX_INSTANCE_NUMBER = 2**31  # PS3.5 table 6.2-1
+
+
+@dataclass(frozen=True)
+class Prepared:
+    """An entry of the queue, ready to be filed.
+
+    Attributes:
+        outcome: key of `OUTCOMES` for which it is set aside, else ""
+        copy: the de-identified file, None if nothing is kept
+        acquired: time of an image by the scanner's clock, s
+        number, position, fits: as in the table `instances`
+    """
+
+    entry: Entry
+    outcome: str = ""
+    copy: bytes | None = None
+    acquired: float = 0.0
+    number: int | None = None
+    position: float | None = None
+    fits: bool = True
+
+
+@dataclass
+class Filing:
+    """Writer of images and masks.
+
+    Attributes:
+        phantoms: the site's rule for phantoms, which are never kept
+        keeps_originals: whether answers will need them
+    """
+
+    store: StudyStore
+    source: DicomSource
+    phantoms: SitePhantomRule
+    keeps_originals: bool
+    log: OutcomeLog
+
+    def prepare(self, entry: Entry) -> Prepared:
+        """Read and de-identify an entry, without writing anything."""
+        if entry.is_cut:
+            return Prepared(entry)
+        try:
+            data = entry.path.read_bytes()
+            return self._prepare_object(entry, data, inspect_object(data))
+        except FileNotFoundError:  # its patient has been withdrawn
+            return Prepared(entry)
+        except Exception:  # one odd file must not block the queue; the text may quote its header
+            return Prepared(entry, "unreadable")
+
+    def file(self, batch: Sequence[Prepared]) -> None:
+        """Write a batch in one transaction, and take it off the queue.
+
+        Raises:
+            CheckpointError: E509 if the disk is full; the batch can be filed again
+            OSError: if a file cannot be taken off the queue
+        """
+        with self.store.transaction():
+            results = [self._file_entry(item) for item in batch]
+        for item, (outcome, original) in zip(batch, results, strict=True):
+            # a withdrawal empties the queue before the folders, so it cannot miss a file in between
+            with suppress(FileNotFoundError):
+                if original:
+                    item.entry.path.replace(original)
+            item.entry.path.unlink(missing_ok=True)
+            if outcome:
+                self.log.note(outcome, item.entry.association)
+
+    def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
+        patient, pseudonymize = entry.keys.patient, self.store.pseudonymize_uid
+        if found.kind == "mask":
+            copy = deidentify(data, patient, pseudonymize, getattr(self.source, "structures", {}))
+            return Prepared(entry, "" if copy else "mask_unmatched", copy)
+        values = HeaderValues(found.elements.split_frames("")[0])
+        if found.kind == "report" or values.is_phantom(self.phantoms):
+            return Prepared(entry)
+        if found.kind != "image":
+            return Prepared(entry, "unreadable" if found.kind == "broken" else found.kind)
+        if not self.source.assume_hu and any(header.unit_unspecified for header in found.slices):
+            return Prepared(entry, "unusable")
+        first, acquired = found.slices[0], values.acquisition_time()
+        number = first.instance_number
+        return Prepared(
+            entry,
+            copy=deidentify(data, patient, pseudonymize),
+            acquired=entry.arrived if acquired is None else acquired,
+            number=number if abs(number or 0) <= MAX_INSTANCE_NUMBER else None,
+            position=first.position if len(found.slices) == 1 else None,
+            fits=self._meets_conditions(found.slices),
+        )
+
+    def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
+        """Return whether `data.series` wants these slices; their descriptions will not last."""
+        if added := find_added_kernel(slices[0].kernel_text, self.source.kernels):
+            slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
+        return (self.source.series or SeriesChoice()).judge_series([slices]) == [None]
+
+    def _file_entry(self, item: Prepared) -> tuple[str, Path | None]:
+        """Return the outcome of an entry, and where its original belongs if it is kept."""
+        entry = item.entry
+        if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
+            self._mark_cut(entry)
+        if item.copy is None:
+            return item.outcome, None
+        if self.store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study):
+            return "withdrawn", None
+        if not entry.twin:
+            return self._file_mask(entry, item.copy), None
+        return self._file_image(item, item.copy)
+
+    def _file_image(self, item: Prepared, copy: bytes) -> tuple[str, Path | None]:
+        store, entry, keys = self.store, item.entry, item.entry.keys
+        series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
+        known = store.query("SELECT series FROM instances WHERE key = ?", keys.instance)
+        if (series and (series["patient"], series["study"]) != (keys.patient, keys.study)) or (
+            known and known[0]["series"] != keys.series
+        ):
+            if series and series["study"] == keys.study and series["patient"] != keys.patient:
+                # its PatientID was corrected, and a withdrawal will name the new one
+                store.query("REPLACE INTO aliases VALUES (?, ?)", keys.patient, keys.study)
+            return "conflict", None
+        is_done = known and series and series["state"] in ("complete", "unselected")
+        if is_done and not self._forget_expired_answer(keys.series):
+            return "repeated", None
+        twin, name = series["twin"] if series else entry.twin, f"{keys.instance}.dcm"
+        if not known:
+            folder = _make_durable_folder(_make_durable_folder(store.studies / twin) / keys.series)
+            write_atomically(folder / name, copy, mode=0o600, durable=True)
+            facts = keys.instance, keys.series, item.number, item.position, item.fits
+            store.query("INSERT INTO instances VALUES (?, ?, ?, ?, ?)", *facts)
+        store.query(
+            "INSERT INTO series (key, study, patient, twin, images, acquired, arrived, state)"
+            " VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 'open') ON CONFLICT DO UPDATE SET"
+            " images = images + ?5, acquired = min(acquired, ?6), arrived = ?7, state = 'open'",
+            *(keys.series, keys.study, keys.patient, twin, not known, item.acquired, entry.arrived),
+        )
+        store.query("REPLACE INTO transfers VALUES (?, ?, 0)", keys.series, entry.association)
+        original = None
+        if self.keeps_originals:
+            original = _make_durable_folder(store.originals / keys.series) / name
+        return "repeated" if known else "", original
+
+    def _forget_expired_answer(self, series: str) -> bool:
+        """Let a series that is sent again be answered if its answer has expired; say if it has."""
+        sql = "DELETE FROM answers WHERE series = ? AND state = 'expired' RETURNING uid"
+        return self.keeps_originals and bool(self.store.query(sql, series))
+
+    def _file_mask(self, entry: Entry, copy: bytes) -> str:
+        keys = entry.keys
+        # Some planning systems keep the UID of an edited structure set; twins see only its key.
+        key = f"{keys.instance}-{hashlib.sha256(copy).hexdigest()[:16]}"
+        sql = "SELECT key, max(arrived) FROM masks WHERE key GLOB ?"
+        if self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key:
+            return "repeated"
+        write_atomically(self.store.masks / f"{key}.dcm", copy, mode=0o600, durable=True)
+        row = key, keys.series, keys.patient, entry.arrived
+        self.store.query("REPLACE INTO masks VALUES (?, ?, ?, ?)", *row)
+        return ""
+
+    def _mark_cut(self, entry: Entry) -> None:
+        """Have a series judged as cut off, unless it was whole before this association began."""
+        key = entry.keys.series
+        if self.store.query(
+            "SELECT 1 FROM series JOIN transfers ON series = key"
+            " WHERE key = ? AND NOT is_cut AND (state = 'open' OR association = ?)",
+            key,
+            entry.association,
+        ):
+            self.store.query("UPDATE transfers SET is_cut = 1 WHERE series = ?", key)
+            self.store.query("UPDATE series SET state = 'open' WHERE key = ?", key)
+
+
+def _make_durable_folder(folder: Path) -> Path:
+    if not folder.is_dir():
+        make_private_folder(folder)
+        sync_folder(folder.parent)
+    return folder

@@ -1,0 +1,124 @@
+"""The queue of acknowledged objects, in identified/incoming.
+
+The name of a file holds all that must be remembered with it, so one rename enters both.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import threading
+import time
+from contextlib import suppress
+from dataclasses import astuple, dataclass
+from pathlib import Path
+
+from p2pftl.core.utils.atomic_write import write_atomically
+
+MAX_BACKLOG = 5000  # objects
+RESERVE_BYTES = 256 * 2**20  # stay free, so that the worker can write its copies and the index
+
+# UIDs are hexadecimal here, so that the longest name of a twin still fits into 255 bytes
+_UID_ROOT, _UID = "2.25.", "([0-9a-f]{32})"
+_NAME = re.compile(rf"(\d{{20}})_(\w{{8}})_(\w{{24}})_{_UID}_{_UID}_{_UID}_(.*)\.(dcm|cut)")
+
+
+@dataclass(frozen=True)
+class Keys:
+    """Pseudonyms of an object; the series of a mask is the one that it was drawn on."""
+
+    patient: str
+    study: str
+    series: str
+    instance: str
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A file of the queue.
+
+    Attributes:
+        arrived: POSIX seconds
+        association: token of the one that brought it
+        twin: "" for a mask
+        is_cut: whether it is no object, but says that the transfer of its series broke off
+    """
+
+    path: Path
+    arrived: float
+    association: str
+    keys: Keys
+    twin: str
+    is_cut: bool
+
+
+class Inbox:
+    """The queue between the threads of the receiver and the worker.
+
+    Attributes:
+        has_news: set when a file is added
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.has_news = folder, threading.Event()
+        self._waiting = 0  # may be off by the few objects that are being written
+        self._lock = threading.Lock()
+        self._unwritten_cuts: dict[str, tuple[str, Keys]] = {}
+
+    def find_shortage(self, size: int) -> str:
+        """Return the key of `OUTCOMES` for which `size` bytes find no room, "" if they do."""
+        if self._waiting >= MAX_BACKLOG:
+            return "backlog"
+        return "disk_full" if shutil.disk_usage(self.folder).free < RESERVE_BYTES + size else ""
+
+    def add(self, association: str, keys: Keys, twin: str, data: bytes) -> None:
+        """Add an object durably.
+
+        Raises:
+            OSError: if it cannot be written
+        """
+        self._write(association, keys, f"{twin}.dcm", data)
+        with self._lock:
+            self._unwritten_cuts.pop(keys.series, None)
+
+    def mark_cut(self, association: str, keys: Keys) -> None:
+        """Add the news that the transfer of a series broke off; on a full disk, later."""
+        with self._lock:
+            self._unwritten_cuts[keys.series] = association, keys
+        with suppress(OSError):
+            self.write_cuts()
+
+    def write_cuts(self) -> None:
+        """Write what `mark_cut` could not.
+
+        Raises:
+            OSError: if the disk is still full
+        """
+        with self._lock:
+            for series, (association, keys) in list(self._unwritten_cuts.items()):
+                self._write(association, keys, ".cut", b"")
+                del self._unwritten_cuts[series]
+
+    def list_entries(self) -> list[Entry]:
+        """Return the waiting files, the oldest first."""
+        names = [*filter(None, map(_NAME.fullmatch, sorted(os.listdir(self.folder))))]
+        self._waiting = len(names)
+        return [
+            Entry(
+                self.folder / name[0],
+                int(name[1]) / 1e9,
+                name[2],
+                Keys(name[3], *(f"{_UID_ROOT}{int(uid, 16)}" for uid in name.group(4, 5, 6))),
+                name[7],
+                name[8] == "cut",
+            )
+            for name in names
+        ]
+
+    def _write(self, association: str, keys: Keys, end: str, data: bytes) -> None:
+        uids = (f"{int(uid.removeprefix(_UID_ROOT)):032x}" for uid in astuple(keys)[1:])
+        name = "_".join((f"{time.time_ns():020d}", association, keys.patient, *uids, end))
+        write_atomically(self.folder / name, data, mode=0o600, durable=True)
+        self._waiting += 1
+        self.has_news.set()

@@ -1,0 +1,109 @@
+"""Keep the table `labels` equal to the hospital's table of labels, under pseudonyms."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, read_manifest
+from p2pftl.data.tables import read_table
+from p2pftl.live.pacs.store import Say, StudyStore
+
+SETTLE_S = 0.5  # for which a table must be unchanged; it may still be being written
+
+
+class LabelWatcher:
+    """Read the table at `path` whenever it has changed."""
+
+    def __init__(self, path: Path, source: DicomSource, say: Say) -> None:
+        self._path, self._source, self._say = path, source, say
+        self._read: tuple[int, ...] | None = None  # so that a missing table is said once
+        self._seen: tuple[int, ...] = ()
+        self._since = 0.0
+
+    def poll(self, store: StudyStore, now: float) -> None:
+        """Take the table if it has changed and settled; `now` is in seconds.
+
+        A table that is missing or bad leaves the labels as they are.
+        """
+        try:
+            status = self._path.stat()
+            stamp: tuple[int, ...] = status.st_ino, status.st_size, status.st_ctime_ns
+        except OSError:
+            stamp = ()
+        if stamp != self._seen:
+            self._seen, self._since = stamp, now
+        if stamp == self._read or abs(now - self._since) < SETTLE_S:
+            return
+        try:
+            labels = self._parse(read_labels(self._path, self._source), store)
+        except DataError as problem:
+            fix = f" ({problem.fix})" if problem.fix and stamp else ""
+            line = f"{problem.where}: {problem.problem}{fix}; the labels stay as they were"
+            self._say(line, "warn")
+        else:
+            _replace_labels(store, labels)
+        self._read = stamp
+
+    def _parse(self, manifest: Manifest, store: StudyStore) -> dict[str, str]:
+        """Return pseudonym -> cells as JSON."""
+        by_patient = manifest.id_field == "patient"
+        pseudonymize = store.pseudonymize_patient if by_patient else store.pseudonymize_uid
+        cells = [(row, self._make_cells(row)) for row in manifest.rows]
+        if unknown := [row for row, own in cells if own is None]:
+            classes = ", ".join(self._source.get_declared_classes())
+            lines = format_count(len(unknown), "such line")
+            self._say(
+                f"{unknown[0].where}: the class is none of {classes}; {lines} left out", "warn"
+            )
+        return {
+            pseudonymize(row.id): json.dumps(own) for row, own in cells if own and any(own.values())
+        }
+
+    def _make_cells(self, row: ManifestRow) -> dict[str, str] | None:
+        """Return the cells of a line as the federation names them, None for an unknown class."""
+        if self._source.targets:
+            texts = ("" if value is None else repr(value) for value in row.targets)
+            return dict(zip(self._source.targets, texts, strict=True))
+        classes = self._source.get_declared_classes()
+        alike = (own for own in classes if simplify_spelling(own) == simplify_spelling(row.label))
+        name = row.label if row.label in classes else next(alike, None)
+        return None if name is None else {"label": name}
+
+
+def read_labels(path: Path, source: DicomSource) -> Manifest:
+    """Read a table of labels by StudyInstanceUID, SeriesInstanceUID or PatientID; it may be empty.
+
+    Raises:
+        DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
+    """
+    table, where = read_table(str(path)), f"{path}:1"
+    if "split" in table.columns:
+        problem, fix = "has a column split", "delete it; the site's keyed split decides"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+    id_field = find_id_column(table)[1]
+    if id_field in ("", "instance"):
+        problem = "does not name studies, series or patients"
+        fix = "use StudyInstanceUID, SeriesInstanceUID or PatientID, without file or SOPInstanceUID"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+    if not table.lines:
+        return Manifest(())
+    return read_manifest(str(path), None, source.targets, allow_ids=True, at_site=True)
+
+
+def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:
+    """Write what differs, so that an unchanged table is no news to the twins."""
+    with store.transaction():
+        barred = store.query("SELECT patient FROM withdrawn UNION SELECT key FROM erased")
+        for (key,) in barred:
+            labels.pop(key, None)
+        old = {row["key"]: row["cells"] for row in store.query("SELECT * FROM labels")}
+        for key in old.keys() - labels.keys():
+            store.query("DELETE FROM labels WHERE key = ?", key)
+        for key, cells in labels.items() - old.items():
+            store.query("REPLACE INTO labels VALUES (?, ?)", key, cells)

@@ -1,0 +1,121 @@
+"""Tell what a received object is, from its header."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from io import BytesIO
+from typing import Literal
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.dicom.derived_object import MANUFACTURER
+from p2pftl.data.dicom.dicom_file import (
+    UNDEFINED_LENGTH,
+    DicomHeader,
+    FileMeta,
+    read_data_set,
+    read_file_meta,
+)
+from p2pftl.data.dicom.elements import Elements
+from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES
+from p2pftl.data.dicom.header_parser import HeaderParser
+from p2pftl.data.dicom.patient_ids import names_nobody
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.volumes.dicom_series import find_references
+from p2pftl.live.pacs.intake.inbox import Keys
+from p2pftl.live.pacs.store import StudyStore
+
+SEGMENTATION_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.4", "1.2.840.10008.5.1.4.1.1.66.7")
+MASK_CLASSES = (*SEGMENTATION_CLASSES, "1.2.840.10008.5.1.4.1.1.481.3")  # and RTSTRUCT
+
+
+_END_OF_FRAGMENTS = b"\xfe\xff\xdd\xe0\0\0\0\0"
+# errors of a sound image that training cannot use -> its kind; any other means that it is broken
+_NOT_FOR_TRAINING: dict[str, Kind] = {
+    codes.NOT_A_CT_SLICE: "scout",
+    codes.BURNED_IN_TEXT: "burned_in",
+    codes.NOT_HOUNSFIELD: "unusable",
+    codes.NOT_MONOCHROME: "unusable",
+    codes.UNSUPPORTED_BIT_LAYOUT: "unusable",
+    codes.INVALID_RESCALE: "unusable",
+}
+
+Kind = Literal[
+    "image", "mask", "report", "scout", "burned_in", "unusable",
+    "other", "own_answer", "mask_unplaced", "mismatch", "broken",
+]  # fmt: skip
+"""Each but the first three is a key of `OUTCOMES`."""
+
+
+@dataclass(frozen=True)
+class ReceivedObject:
+    """The header of an object.
+
+    Attributes:
+        slices: of an image that training can read, else empty
+    """
+
+    kind: Kind
+    elements: Elements
+    slices: tuple[SliceHeader, ...] = ()
+
+    def make_keys(self, store: StudyStore) -> Keys:
+        """Return its pseudonyms. Without a PatientID each study counts as one patient."""
+        text = self.elements.text
+        series = text("SeriesInstanceUID")
+        study, patient = text("StudyInstanceUID") or series, text("PatientID")
+        if self.kind == "mask":
+            (series,) = find_references(self.elements)
+        # no PatientID can hold a backslash
+        person = store.pseudonymize_patient(f"\\{study}" if names_nobody(patient) else patient)
+        return Keys(person, *map(store.pseudonymize_uid, (study, series, text("SOPInstanceUID"))))
+
+
+def inspect_object(data: bytes) -> ReceivedObject:
+    """Read the header of a DICOM file, and check that the file is whole. Pixels are not decoded."""
+    file, elements = BytesIO(data), Elements({})
+    try:
+        meta = read_file_meta(file, "")
+        header = read_data_set(file, meta, "")
+        elements = header.elements
+        kind = "broken" if _is_cut_short(header, data) else _classify(header)
+        return ReceivedObject(
+            kind, elements, _parse_slices(header, meta) if kind == "image" else ()
+        )
+    except DataError as problem:
+        return ReceivedObject(_NOT_FOR_TRAINING.get(problem.code, "broken"), elements)
+    except Exception:  # whatever an odd header brings about; its text may quote the header
+        return ReceivedObject("broken", elements)
+
+
+def _is_cut_short(header: DicomHeader, data: bytes) -> bool:
+    if header.bulk is None:
+        return header.elements.text("SOPClassUID") in SEGMENTATION_CLASSES
+    if header.bulk.length == UNDEFINED_LENGTH:
+        return data.rfind(_END_OF_FRAGMENTS, header.bulk.offset) < 0
+    return header.bulk.remaining < header.bulk.length
+
+
+def _classify(header: DicomHeader) -> Kind:
+    text = header.elements.text
+    is_ct = text("SOPClassUID") in CT_IMAGE_CLASSES
+    if not is_ct and text("Manufacturer").casefold() == MANUFACTURER:
+        return "own_answer"
+    if text("SOPClassUID") in MASK_CLASSES:
+        return "mask" if len(find_references(header.elements)) == 1 else "mask_unplaced"
+    match header.kind:
+        case "image":
+            return "image" if text("SeriesInstanceUID") else "broken"
+        case "report":
+            return "report"
+        case "scout" | "screenshot":
+            return "scout"
+    return "mismatch" if is_ct else "other"
+
+
+def _parse_slices(header: DicomHeader, meta: FileMeta) -> tuple[SliceHeader, ...]:
+    frames = header.elements.split_frames("")
+    return tuple(
+        HeaderParser(elements, "").parse(meta, header.bulk, frame, len(frames))
+        for frame, elements in enumerate(frames)
+    )

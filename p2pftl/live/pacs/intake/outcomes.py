@@ -1,0 +1,82 @@
+"""Count the objects that are refused or set aside, and say so without flooding the log."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter, defaultdict, deque
+
+from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.scanner.monitor.receive import MAX_OBJECT_BYTES
+
+MAX_LINES, LINES_WINDOW_S = 5, 60.0  # for each outcome
+
+# key in the table `outcomes` -> its text for the log and the site's page
+OUTCOMES = {
+    "scout": "set aside: scouts and dose screens, which only the scanner twin sees",
+    "other": "set aside: reports and pictures that are not of a CT scanner",
+    "repeated": "received again, and kept once",
+    "own_answer": "set aside: answers of p2pftl that came back, which are never labels",
+    "burned_in": "set aside: images with text in their pixels (BurnedInAnnotation)",
+    "unusable": "set aside: images that are not grey CT slices in HU (see data.assume_hu)",
+    "conflict": "set aside: images with the UIDs of another patient, study or series",
+    "mask_unmatched": "set aside: masks without any of the federation's structures",
+    "mask_unplaced": "set aside: masks that do not refer to exactly one series",
+    "unreadable": "set aside: objects that could not be de-identified or read again",
+    "caller": "associations rejected: caller not in pacs.callers, or called AE not pacs.title",
+    "tls": "connections closed: no TLS, or no certificate that pacs.tls trusts",
+    "busy": "associations rejected: too many at once",
+    "unsupported": "refused: classes or encodings that this node does not take, such as MR",
+    "mismatch": "refused (0xA900): not what their class or request says, such as MR sent as CT",
+    "broken": "refused (0xC000): damaged or cut short",
+    "unrouted": "refused (0x0124): station, serial or caller is missing, or matches no twin",
+    "ambiguous": "refused (0x0124): of a scanner that two twins in site.yaml match equally well",
+    "withdrawn": "refused (0x0124): of a patient who is withdrawn",
+    "too_large": f"refused (0xA700): above {MAX_OBJECT_BYTES >> 20} MB; send each slice by itself",
+    "backlog": "refused (0xA700): too many objects wait; the sender must try again",
+    "disk_full": "refused (0xA700): the disk is almost full, or cannot be written",
+    "aborted": "associations that broke off",
+}
+_HARMLESS = ("scout", "other", "repeated", "own_answer")
+
+
+class OutcomeLog:
+    """Counts and log lines of `OUTCOMES`, from any thread."""
+
+    def __init__(self, say: Say) -> None:
+        self._say, self._lock = say, threading.Lock()
+        self._unsaved: Counter[str] = Counter()
+        self._said: dict[str, deque[tuple[float, str]]] = defaultdict(
+            lambda: deque(maxlen=MAX_LINES)
+        )
+
+    def note(self, outcome: str, association: str, sender: str = "") -> None:
+        """Count one object, and write one line for each association and outcome.
+
+        Args:
+            association: its token
+            sender: a listed AE title or an IP address, "" if unknown
+        """
+        now = time.monotonic()
+        with self._lock:
+            self._unsaved[outcome] += 1
+            said = self._said[outcome]
+            is_flood = len(said) == MAX_LINES and now - said[0][0] < LINES_WINDOW_S
+            if is_flood or any(token == association for _, token in said):
+                return
+            said.append((now, association))
+            is_last = len(said) == MAX_LINES and now - said[0][0] < LINES_WINDOW_S
+        line = f"DICOM{f' from {sender}' * bool(sender)}: {OUTCOMES[outcome]}"
+        line += "; more of these are only counted for a while" * is_last
+        self._say(line, "info" if outcome in _HARMLESS else "warn")
+
+    def save(self, store: StudyStore) -> None:
+        """Add the new counts to the index. The receiver never waits for its write lock."""
+        with self._lock:
+            counts = self._unsaved.copy()
+        if counts:
+            with store.transaction():
+                for outcome, objects in counts.items():
+                    store.count_outcome(outcome, objects)
+            with self._lock:
+                self._unsaved -= counts

@@ -1,0 +1,136 @@
+"""Decide on the status of each C-STORE, and queue what is accepted."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from dataclasses import astuple, dataclass, field
+from weakref import WeakKeyDictionary
+
+from p2pftl.core.errors import CheckpointError
+from p2pftl.data.dicom.elements import Elements
+from p2pftl.live.pacs.intake.inbox import Inbox, Keys
+from p2pftl.live.pacs.intake.objects import MASK_CLASSES, ReceivedObject, inspect_object
+from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.settings import ScannerRule
+from p2pftl.live.pacs.store import StudyStore
+from p2pftl.scanner.monitor import receive
+from p2pftl.scanner.monitor.receive import Association, Refusal
+
+_STATUSES = {
+    "broken": receive.CANNOT_UNDERSTAND,
+    "mismatch": receive.MISMATCH,
+    "unrouted": receive.NOT_AUTHORIZED,
+    "ambiguous": receive.NOT_AUTHORIZED,
+    "withdrawn": receive.NOT_AUTHORIZED,
+    "backlog": receive.OUT_OF_RESOURCES,
+    "disk_full": receive.OUT_OF_RESOURCES,
+}
+_NOT_QUEUED = ("broken", "mismatch", "other", "own_answer", "mask_unplaced")
+_LEAVE_A_GAP = ("broken", "backlog", "disk_full")
+
+
+@dataclass
+class _Transfer:
+    """What an association may leave unfinished.
+
+    Attributes:
+        last: the image that it sent last, None if that was another object
+        refused: series -> its last image that was refused, unless that has come since
+    """
+
+    last: Keys | None = None
+    refused: dict[str, Keys] = field(default_factory=dict)
+
+
+class Reception:
+    """The `Recipient` of a node.
+
+    Args:
+        scanners: twin -> the rule for its scanner
+        store: a connection that nobody else uses
+    """
+
+    classes: tuple[str, ...] = MASK_CLASSES
+
+    def __init__(
+        self, scanners: Mapping[str, ScannerRule], store: StudyStore, inbox: Inbox, log: OutcomeLog
+    ) -> None:
+        self._scanners, self._store, self._inbox, self._log = scanners, store, inbox, log
+        self._lock = threading.Lock()
+        self._transfers: WeakKeyDictionary[Association, _Transfer] = WeakKeyDictionary()
+
+    def store(self, data: bytes, association: Association) -> int:
+        """Queue an object, or say why not; return the status of its C-STORE."""
+        found = inspect_object(data)
+        keys = found.make_keys(self._store)
+        try:
+            outcome = self._queue(found, keys, data, association)
+        except (OSError, CheckpointError):
+            outcome = "disk_full"
+        self._follow(association, None if found.kind == "mask" else keys, outcome)
+        if outcome:
+            self._log.note(outcome, association.token, association.caller)
+        return _STATUSES.get(outcome, receive.SUCCESS)
+
+    def note_refusal(self, reason: Refusal, association: Association) -> None:
+        """Count what the receiver itself has refused."""
+        is_listed = reason not in ("caller", "tls", "busy")
+        sender = association.caller if is_listed else association.address
+        self._log.note(reason, association.token, sender)
+
+    def end_association(self, association: Association, is_cut: bool) -> None:
+        """Mark the series that lack a refused image, and the one that was cut off."""
+        with self._lock:
+            transfer = self._transfers.pop(association, _Transfer())
+        if is_cut and transfer.last:
+            self._log.note("aborted", association.token, association.caller)
+            transfer.refused[transfer.last.series] = transfer.last
+        for keys in transfer.refused.values():
+            self._inbox.mark_cut(association.token, keys)
+
+    def _queue(
+        self, found: ReceivedObject, keys: Keys, data: bytes, association: Association
+    ) -> str:
+        """Add an object to the inbox and return "", or return the key of `OUTCOMES` why not."""
+        if found.kind in _NOT_QUEUED:
+            return found.kind
+        twins = [""] if found.kind == "mask" else self._route(found.elements, association.caller)
+        if len(twins) != 1:
+            return "ambiguous" if twins else "unrouted"
+        with self._lock:
+            if self._store.is_withdrawn(keys.patient, keys.series, keys.study):
+                return "withdrawn"
+        if shortage := self._inbox.find_shortage(len(data)):
+            return shortage
+        self._inbox.add(association.token, keys, twins[0], data)
+        return ""
+
+    def _route(self, elements: Elements, caller: str) -> list[str]:
+        """Return the twins whose rules match, of these the ones with most conditions."""
+        values = elements.text("StationName"), elements.text("DeviceSerialNumber"), caller
+        conditions = {
+            twin: sum(map(bool, astuple(rule)))
+            for twin, rule in self._scanners.items()
+            if rule.matches(*values)
+        }
+        return [twin for twin, count in conditions.items() if count == max(conditions.values())]
+
+    def _follow(self, association: Association, keys: Keys | None, outcome: str) -> None:
+        """Remember which series the association would leave unfinished if it ended now."""
+        with self._lock:
+            own = self._transfers.setdefault(association, _Transfer())
+            own.last = keys
+            if keys is None:
+                return
+            is_first_gap = outcome in _LEAVE_A_GAP and keys.series not in own.refused
+            if outcome in _LEAVE_A_GAP:
+                own.refused[keys.series] = keys
+            # a sender may be back before the end of its last association is noticed
+            for transfer in () if outcome else self._transfers.values():
+                if transfer.refused.get(keys.series) == keys:
+                    del transfer.refused[keys.series]
+                if transfer is not own and transfer.last and transfer.last.series == keys.series:
+                    transfer.last = None
+        if is_first_gap:  # at once, since the association may outlast the quiet time
+            self._inbox.mark_cut(association.token, keys)

@@ -1,0 +1,131 @@
+"""Feed the originals to the twins of the scanners, and publish their status."""
+
+from __future__ import annotations
+
+import shlex
+import sqlite3
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from p2pftl.core.errors import CheckpointError
+from p2pftl.data.dicom.kernels import KernelGroup
+from p2pftl.live.pacs.intake.inbox import Entry
+from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.live.pacs.store import Say, ScannerStatus, StudyStore, Tone
+from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
+from p2pftl.scanner.monitor.alarm_dispatch import AlarmDispatcher
+from p2pftl.scanner.monitor.alarms import Alarm
+from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, DicomIngest
+from p2pftl.scanner.monitor.watch import update_twins
+from p2pftl.scanner.qa.health import build_shared_status
+from p2pftl.scanner.readers.headers import SitePhantomRule
+from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scenario.limits_file import load_limits
+from p2pftl.twin.transport.messages import MAX_FINGERPRINT_VALUE
+
+_TONES: dict[str, Tone] = {"quarantined": "bad", "failed": "bad", "ok": "good"}
+
+
+class ScannerTwins:
+    """The device logs of a site, with their alarms. The constructor locks their folder.
+
+    Args:
+        kernels: name -> group of the kernels that the federation has added
+
+    Attributes:
+        phantoms: the site's rule for phantoms
+        logs: twin -> its log at the last update; never changed in place, so any thread may read
+
+    Raises:
+        P2pftlError: as `DicomIngest`, `load_limits` and `create_alarm_channels`
+    """
+
+    def __init__(
+        self,
+        settings: PacsSettings,
+        kernels: Mapping[str, KernelGroup],
+        store: StudyStore,
+        say: Say,
+    ) -> None:
+        qa = settings.qa
+        self.phantoms = SitePhantomRule(qa.phantom_patient, qa.phantom_protocol, kernels=kernels)
+        self._store, self._say, self._quiet = store, say, settings.quiet_seconds
+        self._policy = load_limits(qa.limits) if qa.limits else None
+        channels = create_alarm_channels(qa.alarm_command, qa.alarm_file, qa.alarm_webhook)
+        self._alarms = AlarmDispatcher(
+            store.scanners, channels, lambda line: say(line, "warn"), self._announce
+        )
+        self.logs: Mapping[str, DeviceLog] = {}
+        self._ingest: DicomIngest | None = DicomIngest(store.scanners, self.phantoms)
+
+    def __enter__(self) -> ScannerTwins:
+        self._alarms.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._alarms.__exit__()
+        self.reset()
+
+    def feed(self, entries: Sequence[Entry]) -> None:
+        """Ingest the originals of a batch, and save that."""
+        ingest = self._open()
+        for entry in entries:
+            try:
+                ingest.ingest_file(entry.path, "an object", entry.arrived, twin=entry.twin)
+            except CheckpointError:
+                raise
+            except Exception as failure:  # one odd file must not block the queue
+                kind = type(failure).__name__
+                self._say(f"{entry.twin}: the scanner twin has left out an object ({kind})", "warn")
+        ingest.commit()
+
+    def update(self, now: float) -> None:
+        """Judge what is quiet at `now` (POSIX seconds), publish the changes, and raise alarms."""
+        ingest = self._open()
+        update_twins(ingest, now, self._quiet, DOSE_REPORT_WAIT_S, self._policy)
+        for twin, log in ingest.logs.items():
+            if twin not in self.logs or self.logs[twin].head_hash != log.head_hash:
+                self._store.set_scanner(twin, describe_scanner(log.state))
+                self.logs = {**self.logs, twin: log.fork()}
+        self._alarms.update(ingest.logs)
+
+    def reset(self) -> None:
+        """Drop what is not saved; after a failed write, the next use starts from the disk."""
+        ingest, self._ingest = self._ingest, None
+        if ingest:
+            with suppress(sqlite3.Error):
+                ingest.store.close()
+
+    def _open(self) -> DicomIngest:
+        self._ingest = self._ingest or DicomIngest(self._store.scanners, self.phantoms)
+        return self._ingest
+
+    def _announce(self, alarm: Alarm, is_known: bool) -> None:
+        line = alarm.format_line(known=is_known)
+        if alarm.kind == "quarantined":
+            place = shlex.quote(str(self._store.scanners))
+            line += (
+                f"; after its service: p2pftl twin service {place} {alarm.scanner} KIND --by ROLE"
+            )
+        self._say(line, _TONES.get(alarm.kind, "warn"))
+
+
+def describe_scanner(state: DeviceState) -> ScannerStatus:
+    """Return the status of a real scanner. One that was never sent a phantom is trusted."""
+    shared, verdict = build_shared_status(state), state.get("qa.status", "")
+    quality = shared["q"]
+    if state.lifecycle == "commissioning":
+        quality = 0.5 if verdict else 1.0  # only a warning leaves it in this state
+    # Peers accuse a sender of any other numbers, and these come from headers and pixels.
+    fingerprint = tuple(map(float, shared["fingerprint"] or ()))
+    is_sendable = all(abs(number) <= MAX_FINGERPRINT_VALUE for number in fingerprint)
+    return ScannerStatus(
+        lifecycle=state.lifecycle,
+        quality=float(quality),
+        qa=verdict,
+        reason=state.get("lifecycle.reason", ""),
+        fingerprint=fingerprint if is_sendable else (),
+        kernel_group=shared["kernel_group"],
+        quarantines=tuple((window["since"], window["until"]) for window in state.quarantine),
+    )

@@ -1,0 +1,184 @@
+"""Run the DICOM receiver of a node and its worker, in threads."""
+
+from __future__ import annotations
+
+import sqlite3
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.utils.optional import require_extra
+from p2pftl.data.cohort import DataSource
+from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.files import translate_os_error
+from p2pftl.live.pacs.intake.reception import Reception
+from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
+from p2pftl.live.pacs.intake.worker import POLL_S, Worker
+from p2pftl.live.pacs.settings import PacsSettings, ScannerRule
+from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
+from p2pftl.scanner.monitor.receive import DicomReceiver
+from p2pftl.scenario.limits_file import load_limits
+
+GATHER_S = 0.1  # for which objects gather into a batch
+# the lock: `twin service` can take the folder of the scanners while the worker waits for room
+_PASSING_CODES = (codes.DISK_FULL, codes.OUTPUT_NOT_WRITABLE, codes.FOLDER_LOCKED)
+
+
+def check_intake(settings: PacsSettings, source: DataSource) -> None:
+    """Check what `Intake` needs, without listening.
+
+    Raises:
+        UsageError: E614 without the extra `pacs`, E613 for an alarm channel, E640 for the TLS
+            files or a data source that does not read DICOM
+        ScenarioError: E1xx for the file of limits
+    """
+    require_extra("pacs", "receiving studies", code=codes.DICOMNET_EXTRA_MISSING)
+    if not isinstance(source, DicomSource):
+        problem = "the federation's data source does not read DICOM"
+        fix = "a twin with a scanner needs dicom, labelled_volumes or volumes"
+        raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+    if settings.tls:
+        settings.tls.make_context(is_server=True)
+    qa = settings.qa
+    if qa.limits:
+        load_limits(qa.limits)
+    create_alarm_channels(qa.alarm_command, qa.alarm_file, qa.alarm_webhook)
+
+
+def check_writable(folder: Path) -> None:
+    """Raise a DataError if no file can be made in `folder`; else it would look like a full disk."""
+    try:
+        with tempfile.TemporaryFile(dir=folder):
+            return
+    except OSError as failure:
+        problem = translate_os_error(failure, folder.name)
+    raise problem
+
+
+class Intake:
+    """Receive studies, feed the scanner twins, and keep de-identified copies, within `with`.
+
+    Args:
+        scanners: twin -> the rule for its scanner
+        open_store: returns a new connection
+        source: the federation's data source; its data are not read
+        on_complete: called from the worker's thread after a series has become complete
+
+    Attributes:
+        port: on which it listens
+        twins: of the scanners, once it is entered
+
+    Raises:
+        P2pftlError: on entering, as `check_intake`; E603 if the port is in use, E512 if another
+            process has the scanners of this site
+    """
+
+    def __init__(
+        self,
+        settings: PacsSettings,
+        scanners: Mapping[str, ScannerRule],
+        open_store: Callable[[], StudyStore],
+        source: DataSource,
+        say: Say,
+        on_complete: Callable[[], None],
+    ) -> None:
+        self._settings, self._scanners, self._source = settings, scanners, source
+        self._open_store, self._say, self._on_complete = open_store, say, on_complete
+        self._stopped = threading.Event()
+        self._failure: P2pftlError | None = None
+        self.port = settings.bind_address[1]
+
+    def __enter__(self) -> Intake:
+        settings, source = self._settings, self._source
+        check_intake(settings, source)
+        assert isinstance(source, DicomSource)
+        with ExitStack() as stack:
+            # around all threads: the inner uses restore each other's settings in any order
+            stack.enter_context(silence_pydicom())
+            store, own = (stack.enter_context(closing(self._open_store())) for _ in range(2))
+            twins = stack.enter_context(ScannerTwins(settings, source.kernels, store, self._say))
+            self.twins = twins
+            worker = Worker(
+                settings, source, store, twins, self._say, self._on_complete, time.time()
+            )
+            stack.callback(_save_counts, worker, store)
+            check_writable(store.incoming)
+            stack.enter_context(
+                self._listen(Reception(self._scanners, own, worker.inbox, worker.log))
+            )
+            thread = threading.Thread(
+                target=self._run, args=(worker, twins), name="intake", daemon=True
+            )
+            thread.start()
+            for step in (thread.join, worker.inbox.has_news.set, self._stopped.set):
+                stack.callback(step)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Stop; what is acknowledged and not yet processed waits for the next start."""
+        self._stack.close()
+
+    def check(self) -> None:
+        """Raise the P2pftlError that has ended the worker, if any."""
+        if self._failure:
+            raise self._failure
+
+    def _listen(self, reception: Reception) -> DicomReceiver:
+        settings = self._settings
+        try:
+            return DicomReceiver(
+                reception,
+                host=settings.bind_address[0],
+                port=self.port,
+                title=settings.title,
+                callers=settings.callers,
+                tls=settings.tls.make_context(is_server=True) if settings.tls else None,
+            )
+        except UsageError as error:
+            if error.code != codes.PORT_UNAVAILABLE:
+                raise
+            fix = "change pacs.listen in site.yaml"
+            raise UsageError(error.code, error.problem, where=error.where, fix=fix) from None
+
+    def _run(self, worker: Worker, twins: ScannerTwins) -> None:
+        try:
+            self._work_until_stopped(worker, twins)
+        except P2pftlError as error:
+            self._failure = error
+        except Exception as error:  # its text may quote a header
+            problem = f"the intake of studies has failed ({type(error).__name__})"
+            self._failure = P2pftlError(codes.PROCESS_DIED, problem, fix="please report this")
+
+    def _work_until_stopped(self, worker: Worker, twins: ScannerTwins) -> None:
+        is_stuck = False
+        while not self._stopped.is_set():
+            worker.inbox.has_news.clear()
+            try:
+                pause = worker.work(time.time())
+            except (P2pftlError, OSError, sqlite3.OperationalError) as error:
+                if isinstance(error, P2pftlError) and error.code not in _PASSING_CODES:
+                    raise
+                twins.reset()
+                if not is_stuck:
+                    self._say("received studies wait: the disk is full or cannot be written", "bad")
+                is_stuck = True
+                self._stopped.wait(POLL_S)
+                continue
+            if is_stuck:
+                self._say("the disk has room again; received studies go on", "good")
+            is_stuck = False
+            if pause and not self._stopped.is_set() and worker.inbox.has_news.wait(pause):
+                self._stopped.wait(GATHER_S)
+
+
+def _save_counts(worker: Worker, store: StudyStore) -> None:
+    with suppress(CheckpointError):  # a full disk has been reported, and must not hide the stop
+        worker.log.save(store)

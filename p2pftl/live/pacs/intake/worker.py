@@ -1,0 +1,127 @@
+"""One pass over all that the intake has to do: new objects, scanners, quiet studies, labels."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+from p2pftl.core.utils.atomic_write import remove_unfinished_files
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.live.pacs.intake.completion import (
+    delete_expired_answers,
+    delete_expired_originals,
+    finish_study,
+)
+from p2pftl.live.pacs.intake.filing import Filing
+from p2pftl.live.pacs.intake.inbox import Entry, Inbox
+from p2pftl.live.pacs.intake.labels import LabelWatcher
+from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
+from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+POLL_S, RETENTION_POLL_S = 1.0, 60.0
+BATCH_OBJECTS, BATCH_BYTES = 100, 16 * 2**20
+# A study that was open when the node stopped may have been cut off, or its last image may have
+# been acknowledged just before. Its sender gets this many quiet times to come back.
+RESTART_QUIET_TIMES = 10
+
+
+class Worker:
+    """The work between the inbox and the index; use it from one thread at a time.
+
+    Args:
+        twins: holds the lock of the site, so that nobody else is writing
+        on_complete: called after a series has become complete
+        started: when the node started, POSIX seconds
+    """
+
+    def __init__(
+        self,
+        settings: PacsSettings,
+        source: DicomSource,
+        store: StudyStore,
+        twins: ScannerTwins,
+        say: Say,
+        on_complete: Callable[[], None],
+        started: float,
+    ) -> None:
+        self.inbox, self.log = Inbox(store.incoming), OutcomeLog(say)
+        self._settings, self._choice, self._store = settings, source.series, store
+        self._twins, self._say, self._on_complete = twins, say, on_complete
+        self._filing = Filing(store, source, twins.phantoms, bool(settings.answers), self.log)
+        self._labels = None
+        if settings.labels and hasattr(source, "structures"):
+            say("pacs.labels is not read: this federation learns from masks", "warn")
+        elif settings.labels:
+            self._labels = LabelWatcher(settings.labels, source, say)
+        self._started, self._updated, self._swept = started, -math.inf, -math.inf
+        self._has_fed = False
+        waiting = {entry.keys.series for entry in self.inbox.list_entries()}
+        copies = [folder for key in waiting for folder in store.studies.glob(f"*/{key}")]
+        for folder in (store.incoming, store.masks, *copies):
+            remove_unfinished_files(folder)
+
+    def work(self, now: float) -> float:
+        """Do what is due at `now`, POSIX seconds; return the seconds until more is.
+
+        Raises:
+            P2pftlError, OSError, sqlite3.Error: if the disk is full; reset the twins and call again
+        """
+        self.inbox.write_cuts()
+        entries = self.inbox.list_entries()
+        waiting = entries[self._file_batch(entries) :]
+        # what has been quiet is known only up to the oldest object that is not read yet
+        horizon = min(now, waiting[0].arrived) if waiting else now
+        busy = {entry.keys.study for entry in waiting}
+        left = {
+            study: self._measure_wait(arrived, horizon)
+            for study, arrived in self._store.query(
+                "SELECT study, max(arrived) FROM series WHERE state = 'open' GROUP BY study"
+            )
+            if study not in busy
+        }
+        due = [study for study, seconds in left.items() if seconds <= 0]
+        # each update after new images adds an entry to the device log
+        pause = self._settings.quiet_seconds if self._has_fed else POLL_S
+        if due or abs(now - self._updated) >= pause:
+            self._twins.update(horizon)  # first, so that a quarantine is known with its series
+            self._updated, self._has_fed = now, False
+        for study in due:
+            if finish_study(self._store, study, self._choice, self._say):
+                self._on_complete()
+        self._do_chores(now)
+        return 0.0 if waiting else min([POLL_S, *(s for s in left.values() if s > 0)])
+
+    def _file_batch(self, entries: Sequence[Entry]) -> int:
+        """File the oldest entries, and return their number."""
+        batch, size = [], 0
+        for entry in entries[:BATCH_OBJECTS]:
+            batch.append(item := self._filing.prepare(entry))
+            if (size := size + len(item.copy or b"")) >= BATCH_BYTES:
+                break
+        if batch:
+            self._twins.feed([item.entry for item in batch if item.entry.twin])
+            self._has_fed = True
+            self._filing.file(batch)
+        return len(batch)
+
+    def _measure_wait(self, arrived: float, now: float) -> float:
+        """Return the seconds for which a study must still be quiet."""
+        quiet = self._settings.quiet_seconds
+        if arrived < self._started:
+            return RESTART_QUIET_TIMES * quiet - max(now - self._started, 0.0)
+        # an image can be a little newer than `now`; much newer only if the clock was set back
+        return 0.0 if arrived - now > quiet + POLL_S else quiet - (now - arrived)
+
+    def _do_chores(self, now: float) -> None:
+        self.log.save(self._store)
+        if self._labels:
+            self._labels.poll(self._store, now)
+        if abs(now - self._swept) >= RETENTION_POLL_S:
+            oldest = now - self._settings.retention_days * SECONDS_PER_DAY
+            delete_expired_originals(self._store, oldest if self._settings.answers else math.inf)
+            if not self._settings.answers:  # no outbox runs, but an earlier start may have had one
+                delete_expired_answers(self._store, oldest)
+            self._swept = now

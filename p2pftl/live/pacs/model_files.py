@@ -1,0 +1,135 @@
+"""The site's own copies of its models, and their use in the process that has torch.
+
+models/TWIN-HASH/model.safetensors
+models/TWIN-HASH/code/       Python files that the model names
+models/backbone/             frozen layers, once for all models
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import shutil
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.plugins.policy_files import CODE_FOLDER, locate_error
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.learning.networks.model_file import (
+    BACKBONE_FOLDER,
+    find_backbone,
+    name_backbone_file,
+    read_card,
+)
+
+if TYPE_CHECKING:
+    from p2pftl.experiments.inference.trained_model import TrainedModel
+
+RunWithTorch = Callable[[Callable[[], Any]], Any]
+"""Calls a picklable function in a process that has torch; raises E610 if that process dies."""
+
+HASH_DIGITS = 16
+MAX_DEATHS = 3  # of that process in one job, before the job is given up
+_FILE_NAME = "model.safetensors"
+_TERMS_FOLDER = "terms"  # of a federation, beside its models
+_DECIDING_KEYS = ("digest", "backbone", "task", "model", "classes", "input", "outputs")
+
+_serving: dict[str, TrainedModel] = {}  # by twin, in the process that has torch
+
+
+def hash_model(card: Mapping[str, Any]) -> str:
+    """Return 16 hex digits for what decides a model's answers: parameters, threshold, inputs."""
+    threshold = card.get("threshold") or {}
+    parts = [*map(card.get, _DECIDING_KEYS), threshold.get("value"), threshold.get("positive")]
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:HASH_DIGITS]
+
+
+def locate_model(models: Path, twin: str, hash: str) -> Path:
+    """Return the path of the copy of a model."""
+    return models / f"{twin}-{hash}" / _FILE_NAME
+
+
+def require_card(file: Path) -> dict[str, Any]:
+    """Return the card of a model file; raise E501 for any other file."""
+    if (card := read_card(file)) is None:
+        raise CheckpointError(codes.RUN_NOT_FOUND, "is no model file of p2pftl", where=str(file))
+    return card
+
+
+def copy_model(file: Path, copy: Path) -> None:
+    """Copy a model of a federation durably, with its frozen layers and its code.
+
+    Args:
+        copy: from `locate_model`
+
+    Raises:
+        CheckpointError: E501 if the frozen layers are missing, E509 if a file cannot be written
+    """
+    from p2pftl.experiments.inference.trained_model import find_code_files
+
+    card, federation = require_card(file), file.absolute().parent.parent
+    try:
+        if digest := card.get("backbone"):
+            backbone = copy.parent.parent / BACKBONE_FOLDER / name_backbone_file(digest)
+            if not backbone.exists():
+                _write_durably(backbone, find_backbone(file, digest).read_bytes())
+        make_private_folder(copy.parent)
+        for folder in (federation, federation / _TERMS_FOLDER):
+            for code in find_code_files(card, folder):
+                _write_durably(copy.parent / CODE_FOLDER / f"{code.stem}.py", code.source)
+        _write_durably(copy, file.read_bytes())
+    except OSError as error:
+        problem = f"the model cannot be copied (errno {error.errno})"
+        raise CheckpointError(codes.DISK_FULL, problem, fix="free some space") from None
+
+
+def delete_other_models(models: Path, twin: str, kept: Collection[str]) -> None:
+    """Delete the copies of a twin but those with the hashes `kept`, and unused frozen layers."""
+    for folder in models.iterdir():
+        name = re.fullmatch(rf"{re.escape(twin)}-([0-9a-f]{{{HASH_DIGITS}}})", folder.name)
+        if name and name[1] not in kept:
+            shutil.rmtree(folder)
+    cards = [read_card(file) or {} for file in models.glob(f"*/{_FILE_NAME}")]
+    used = {name_backbone_file(card["backbone"]) for card in cards if card.get("backbone")}
+    for file in (models / BACKBONE_FOLDER).glob("*"):
+        if file.name not in used:
+            file.unlink()
+
+
+def load_copy(file: Path) -> TrainedModel:
+    """Load a copy with its network. Runs in the process that has torch."""
+    from p2pftl.experiments.inference.trained_model import load_model
+
+    with hide_error_text("the model"):
+        model = load_model(file, trust=True)  # the site has consented to the federation's code
+        model.network  # noqa: B018 (built now, so that a fault is not taken for one of the data)
+    return model
+
+
+def load_serving(twin: str, file: Path) -> TrainedModel:
+    """Return the model that answers for a twin; it stays loaded until another one does."""
+    if twin not in _serving or _serving[twin].path != file:
+        _serving[twin] = load_copy(file)
+    return _serving[twin]
+
+
+@contextmanager
+def hide_error_text(subject: str) -> Iterator[None]:
+    """Turn a foreign exception into E620 without its text, which may quote a header."""
+    try:
+        yield
+    except P2pftlError:
+        raise
+    except Exception as error:
+        problem = f"{subject} raised {type(error).__name__} at {locate_error(error)}"
+        raise UsageError(codes.CANNOT_USE_MODEL, problem) from None
+
+
+def _write_durably(path: Path, content: bytes) -> None:
+    make_private_folder(path.parent)
+    write_atomically(path, content, mode=0o600, durable=True)

@@ -1,0 +1,185 @@
+"""Count what a site has received, learnt from and answered. The result names no patient."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from p2pftl.live.pacs.intake.outcomes import OUTCOMES
+from p2pftl.live.pacs.store import ScannerStatus, StudyStore
+
+MAX_MODELS = 200  # of a twin, the newest
+RECENT_S = 86_400.0
+
+
+class StudyCounts(NamedTuple):
+    """Numbers of studies. Each counts once, in the first field that fits one of its series.
+
+    Attributes:
+        learnt, validation, test: in this part of its twin's data
+        unused: complete and labelled, but its twin has not taken it yet
+        waiting: complete, without a label or mask
+        kept_out: complete, but acquired in a quarantine of its scanner
+        arriving: the quiet time has not passed
+        incomplete: slices are missing
+        unselected: not a series that the federation learns from
+    """
+
+    learnt: int = 0
+    validation: int = 0
+    test: int = 0
+    unused: int = 0
+    waiting: int = 0
+    kept_out: int = 0
+    arriving: int = 0
+    incomplete: int = 0
+    unselected: int = 0
+
+    @property
+    def received(self) -> int:
+        """All studies."""
+        return sum(self)
+
+
+class ModelTrial(NamedTuple):
+    """One row of the table `models`; see `store`."""
+
+    hash: str
+    created: float
+    round: int
+    metric: str
+    score: float | None
+    present_score: float | None
+    patients: int
+    is_promoted: bool
+
+
+@dataclass(frozen=True)
+class TwinOverview:
+    """One twin that receives studies.
+
+    Attributes:
+        models: its newest models and the one that answers, oldest first
+        serving: hash of the model that answers, "" if none does
+    """
+
+    scanner: ScannerStatus
+    studies: StudyCounts
+    models: tuple[ModelTrial, ...]
+    serving: str
+    is_pinned: bool
+
+
+@dataclass(frozen=True)
+class AnswerCounts:
+    """Numbers of answers.
+
+    Attributes:
+        states: by state: queued, sent, refused, failed or expired
+        recent: the same for those made in the last 24 hours
+        unusual: flagged for unusual input
+        in_quarantine: flagged for a quarantine of the scanner
+        queued_since: when the oldest queued one was made, POSIX seconds; None if there is none
+    """
+
+    states: Counter[str]
+    recent: Counter[str]
+    unusual: int
+    in_quarantine: int
+    queued_since: float | None
+
+
+@dataclass(frozen=True)
+class SiteOverview:
+    """The DICOM side of a site.
+
+    Attributes:
+        outcomes: why objects were refused or set aside -> their number, the largest first
+    """
+
+    twins: dict[str, TwinOverview]
+    answers: AnswerCounts
+    outcomes: dict[str, int]
+
+    @property
+    def studies(self) -> StudyCounts:
+        """The studies of all twins together."""
+        return StudyCounts(*map(sum, zip(*(t.studies for t in self.twins.values()), strict=True)))
+
+
+def read_overview(store: StudyStore, twins: Iterable[str], now: float) -> SiteOverview:
+    """Read the overview of these twins at the time `now`, POSIX seconds.
+
+    Raises:
+        CheckpointError: E502, E509 if the index cannot be read
+    """
+    outcomes = store.query(
+        "SELECT outcome, objects FROM outcomes WHERE objects > 0 ORDER BY objects DESC, outcome"
+    )
+    return SiteOverview(
+        {twin: _read_twin(store, twin) for twin in twins},
+        _count_answers(store, now),
+        {OUTCOMES[outcome]: objects for outcome, objects in outcomes},
+    )
+
+
+def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
+    scanner = store.get_scanner(twin)
+    chosen = store.query("SELECT hash, is_pinned FROM serving WHERE twin = ?", twin)
+    serving, is_pinned = chosen[0] if chosen else ("", False)
+    rows = store.query(
+        f"SELECT {', '.join(ModelTrial._fields)} FROM models WHERE twin = ?"
+        " ORDER BY hash = ? DESC, created DESC LIMIT ?",
+        *(twin, serving, MAX_MODELS),
+    )
+    models = sorted(map(ModelTrial._make, rows), key=lambda model: model.created)
+    studies = _count_studies(store, twin, scanner)
+    return TwinOverview(scanner, studies, tuple(models), serving, bool(is_pinned))
+
+
+def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> StudyCounts:
+    """Count in SQLite, which holds neither Python's lock nor all rows in memory meanwhile."""
+    windows = [(since, float("inf") if end is None else end) for since, end in scanner.quarantines]
+    was_quarantined = " OR ".join(["(? <= acquired AND acquired < ?)"] * len(windows)) or "0"
+    rows = store.query(
+        """
+        SELECT field, count(*) FROM (
+            SELECT min(CASE
+                WHEN part = 'train' THEN {learnt}
+                WHEN part = 'validation' THEN {validation}
+                WHEN part = 'test' THEN {test}
+                WHEN state = 'open' THEN {arriving}
+                WHEN state = 'incomplete' THEN {incomplete}
+                WHEN state != 'complete' THEN {unselected}
+                WHEN {was_quarantined} THEN {kept_out}
+                WHEN study IN (SELECT key FROM labels) OR key IN (SELECT key FROM labels)
+                    OR patient IN (SELECT key FROM labels) OR key IN (SELECT series FROM masks)
+                    THEN {unused}
+                ELSE {waiting} END
+            ) AS field FROM series NOT INDEXED WHERE twin = ? GROUP BY study
+        ) GROUP BY field
+        """.format(
+            was_quarantined=was_quarantined,
+            **{name: number for number, name in enumerate(StudyCounts._fields)},
+        ),
+        *(t for window in windows for t in window),
+        twin,
+    )
+    return StudyCounts(**{StudyCounts._fields[field]: count for field, count in rows})
+
+
+def _count_answers(store: StudyStore, now: float) -> AnswerCounts:
+    rows = store.query(
+        "SELECT state, count(*) AS total, sum(created > ?) AS recent, min(created) AS oldest,"
+        " sum(is_unusual) AS unusual, sum(in_quarantine) AS marked FROM answers GROUP BY state",
+        now - RECENT_S,
+    )
+    return AnswerCounts(
+        states=Counter({row["state"]: row["total"] for row in rows}),
+        recent=Counter({row["state"]: row["recent"] for row in rows}),
+        unusual=sum(row["unusual"] for row in rows),
+        in_quarantine=sum(row["marked"] for row in rows),
+        queued_since=next((row["oldest"] for row in rows if row["state"] == "queued"), None),
+    )

@@ -1,0 +1,192 @@
+"""The section `pacs` of `site.yaml`, and the rule that routes a study to its twin."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated
+from urllib.parse import urlsplit
+
+from annotated_types import Ge, Gt, Le
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.scenario.parsing.dataclass_forms import Section
+
+# PS3.5 table 6.2-1: up to 16 characters, no backslash; spaces at the ends do not count
+_AE_TITLE = re.compile(r"(?! )[ -\[\]-~]{1,16}(?<! )")
+
+
+@dataclass(frozen=True)
+class ScannerRule:
+    """Recognise the objects of one scanner. All values that are given must match, in any case.
+
+    Attributes:
+        station: StationName in the header
+        serial: DeviceSerialNumber in the header
+        caller: AE title of the sender, for a scanner that sends by itself
+    """
+
+    station: str | None = None
+    serial: str | None = None
+    caller: str | None = None
+
+    def __post_init__(self) -> None:
+        if not (self.station or self.serial or self.caller):
+            problem, fix = "scanner matches every study", "give station, serial or caller"
+            raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+
+    def matches(self, station: str, serial: str, caller: str) -> bool:
+        """Return whether an object with these values is of this scanner."""
+        pairs = (self.station, station), (self.serial, serial), (self.caller, caller)
+        return all(not own or own.casefold() == text.strip().casefold() for own, text in pairs)
+
+
+@dataclass(frozen=True)
+class DicomTls:
+    """Mutual TLS for DICOM; all files are PEM.
+
+    Attributes:
+        certificate: this node's certificate
+        key: its private key
+        trusted: certificates of the other side, or of the authority that signed them
+    """
+
+    certificate: Path
+    key: Path
+    trusted: Path
+
+    def make_context(self, is_server: bool) -> ssl.SSLContext:
+        """Return a context that requires a trusted certificate, of a server also its host name.
+
+        Raises:
+            UsageError: E640 if a file cannot be used
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_2, ssl.CERT_REQUIRED
+        try:
+            context.load_cert_chain(self.certificate, self.key, password="")
+            context.load_verify_locations(self.trusted)
+        except OSError:
+            problem = "the files for DICOM over TLS cannot be used"
+            fix = "give PEM files: a certificate, its key without a password, and those to trust"
+            raise UsageError(
+                codes.INVALID_SITE, problem, where=str(self.certificate), fix=fix
+            ) from None
+        return context
+
+
+@dataclass(frozen=True)
+class AnswerSettings:
+    """Destination of the answers.
+
+    Attributes:
+        to: AE@HOST:PORT of the PACS
+        tls: files for TLS, null for a plain connection
+    """
+
+    to: str
+    tls: Annotated[DicomTls, Section()] | None = None
+
+    def __post_init__(self) -> None:
+        title, _, address = self.to.rpartition("@")
+        if not (_AE_TITLE.fullmatch(title) and split_address(f"//{address}", None)):
+            problem, fix = "answers.to is not AE@HOST:PORT", "for example PACS@pacs.example:104"
+            raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+
+    @property
+    def destination(self) -> tuple[str, str, int]:
+        """AE title, host and port."""
+        title, _, text = self.to.rpartition("@")
+        address = split_address(f"//{text}", None)
+        assert address is not None
+        return title, *address
+
+
+@dataclass(frozen=True)
+class QaSettings:
+    """Quality assurance of the scanners, with the options of `p2pftl twin watch`.
+
+    Attributes:
+        phantom_patient: shell pattern for the PatientID of phantoms that the scanner does not mark
+        phantom_protocol: the same for their ProtocolName
+        limits: file with the site's own QA limits
+        alarm_command: shell command to run for each alarm
+        alarm_file: file to which each alarm is appended
+        alarm_webhook: address to which each alarm is posted
+    """
+
+    phantom_patient: str = ""
+    phantom_protocol: str = ""
+    limits: Path | None = None
+    alarm_command: str = ""
+    alarm_file: Path | None = None
+    alarm_webhook: str = ""
+
+
+@dataclass(frozen=True)
+class PacsSettings:
+    """DICOM receiver of a node, and what happens to the studies.
+
+    Attributes:
+        callers: AE titles that may send
+        title: AE title of this node
+        listen: HOST:PORT of the receiver
+        tls: files for TLS, null for plain connections
+        quiet_seconds: time without a new image after which a study is complete
+        retention_days: longest time for which identified copies and unsent answers are kept
+        labels: CSV table of labels by StudyInstanceUID, SeriesInstanceUID or PatientID
+        qa: phantoms, limits and alarms
+        answers: where answers go, null for none
+
+    Raises:
+        UsageError: E640 for a malformed AE title or address
+    """
+
+    callers: tuple[str, ...]
+    title: str = "P2PFTL"
+    listen: str = "127.0.0.1:11112"
+    tls: Annotated[DicomTls, Section()] | None = None
+    quiet_seconds: Annotated[float, Ge(0.1), Le(86_400)] = 30.0
+    retention_days: Annotated[float, Gt(0), Le(3650)] = 7.0
+    labels: Path | None = None
+    qa: Annotated[QaSettings, Section()] = field(default_factory=QaSettings)
+    answers: Annotated[AnswerSettings, Section()] | None = None
+
+    def __post_init__(self) -> None:
+        odd = [title for title in (self.title, *self.callers) if not _AE_TITLE.fullmatch(title)]
+        for is_wrong, problem, fix in (
+            (not self.callers, "pacs.callers is empty", "list the AE titles that may send"),
+            (odd, f"{odd[:1]} is no AE title", "use 1 to 16 ASCII characters, without \\"),
+            (
+                not split_address(f"//{self.listen}", None),
+                "pacs.listen is not HOST:PORT",
+                "for example 0.0.0.0:11112",
+            ),
+            (
+                self.retention_days * 86_400 <= self.quiet_seconds,
+                "a study would be deleted before it is complete",
+                "raise pacs.retention_days, or lower pacs.quiet_seconds",
+            ),
+        ):
+            if is_wrong:
+                raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+
+    @property
+    def bind_address(self) -> tuple[str, int]:
+        """Host and port to listen on."""
+        address = split_address(f"//{self.listen}", None)
+        assert address is not None
+        return address
+
+
+def split_address(url: str | None, default_port: int | None) -> tuple[str, int] | None:
+    """Return host and port of a URL or of `//HOST:PORT`, None if it lacks one."""
+    try:
+        parts = urlsplit(url or "")
+        port = default_port if parts.port is None else parts.port
+    except ValueError:
+        return None
+    return (parts.hostname, port) if parts.hostname and port else None

@@ -1,0 +1,160 @@
+"""Couple a twin to its real scanner, and to the studies that the site has received from it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol
+
+from p2pftl.core import events
+from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.live.pacs.store import ScannerStatus, StudyStore
+from p2pftl.live.pacs.training_data import LabelledSeries, record_parts, select_series
+from p2pftl.twin.interfaces import DeviceStatus
+
+_DIGEST_BYTES = 8
+
+
+@dataclass(frozen=True)
+class Studies:
+    """The samples of a twin at one time.
+
+    Attributes:
+        notes: why it has none, or has not all
+        cohorts: their pixels by split; empty if they were only listed
+        description: fields of the event TwinReady
+    """
+
+    catalogue: Catalogue
+    shard: Shard
+    notes: tuple[str, ...] = ()
+    cohorts: Mapping[str, Any] = field(default_factory=dict)
+    description: Mapping[str, Any] = field(default_factory=dict)
+
+
+class StudyReader(Protocol):
+    """Splits series by patient and reads their pixels."""
+
+    def __call__(self, series: Sequence[LabelledSeries]) -> Studies: ...
+
+
+class SiteLink:
+    """The `ScannerLink` of a twin that receives its studies.
+
+    It changes only between two rounds, when its host calls `look`, `load` and `begin_round`.
+
+    Args:
+        new_studies: how many new labelled studies are a reason for a cycle of rounds
+        by_mask: whether the labels are masks
+
+    Attributes:
+        studies: what the twin has now
+        scanner: status of the scanner at the last look
+    """
+
+    def __init__(
+        self, name: str, store: StudyStore, read: StudyReader, new_studies: int, *, by_mask: bool
+    ) -> None:
+        self.name, self._store, self._read = name, store, read
+        self._new_studies, self._by_mask = new_studies, by_mask
+        self.scanner, self.studies = ScannerStatus(), read(())
+        self._version: int | None = None
+        self._available: list[LabelledSeries] = []
+        self._loaded: frozenset[LabelledSeries] = frozenset()
+        self._shared: frozenset[bytes] = frozenset()  # digests of what the others have learnt from
+        self._used: frozenset[bytes] = frozenset()  # these, and what joined in a later round
+        self._has_withheld = self._has_changed = self._has_news = False
+        self._notes: list[str] = []
+        self._data = CurrentData()
+
+    def look(self) -> bool:
+        """Read the index if it has changed, and return whether there is a reason for a cycle.
+
+        Enough new studies are one. So is at once a study that was withdrawn, relabelled or
+        quarantined, and the return of the scanner.
+        """
+        if (version := self._store.version) == self._version:
+            return self._has_news
+        self._available = select_series(self._store, self.name, by_mask=self._by_mask)
+        self.scanner, self._version = self._store.get_scanner(self.name), version
+        new = {one.study for one in self._available if one.digest not in self._shared}
+        has_more = self._has_withheld or len(new) >= self._new_studies
+        self._has_news = self._has_lost_series() or (has_more and not self.withholding_reason)
+        return self._has_news
+
+    def load(self) -> bool:
+        """Read the studies of the last look, and return whether they have changed."""
+        if frozenset(self._available) == self._loaded:
+            return False
+        studies, version = self._read(self._available), self._data.version + 1
+        self._notes += [note for note in studies.notes if note not in self.studies.notes]
+        self.studies, self._loaded, self._has_changed = studies, frozenset(self._available), True
+        self._data = CurrentData(version, studies.cohorts, retracts=self._data.retracts)
+        return True
+
+    def begin_round(self, begins_cycle: bool) -> None:
+        """Note that the loaded studies are in use; at the start of a cycle, also shared."""
+        if self._has_changed:
+            record_parts(self._store, self.name, self.studies.shard)
+        is_withheld = bool(self.withholding_reason)
+        retracts = is_withheld and (self._data.retracts or self._has_lost_series())
+        if retracts != self._data.retracts:
+            self._data = replace(self._data, retracts=retracts)
+        self._has_withheld |= is_withheld
+        digests = frozenset(one.digest for one in self._available)
+        if not is_withheld:
+            self._used |= digests
+        if begins_cycle:
+            self._used &= digests
+            self._shared = self._shared & digests if is_withheld else digests
+            self._has_withheld, self._version = is_withheld, None
+
+    def _has_lost_series(self) -> bool:
+        return not self._used <= {one.digest for one in self._available}
+
+    # ------------------------------------------------------------------ interface for the twin
+
+    @property
+    def device_status(self) -> DeviceStatus:
+        scanner = self.scanner
+        # Peers take a header with a number of another type for a forgery.
+        fingerprint, quality = tuple(map(float, scanner.fingerprint)), float(scanner.quality)
+        return DeviceStatus(fingerprint, quality, scanner.lifecycle, scanner.kernel_group)
+
+    @property
+    def withholding_reason(self) -> str:
+        scanner = self.scanner
+        is_trusted = scanner.quality > 0 and not scanner.is_out_of_service
+        return "" if is_trusted else f"{scanner.lifecycle}: {scanner.reason}"
+
+    def advance(self, t: float) -> list[events.Event]:
+        found: list[events.Event] = [
+            events.Notice(t=t, twin=self.name, text=f"{self.name}: {note}") for note in self._notes
+        ]
+        if self._has_changed:  # its revivals are counted by other events
+            facts = self.studies.description
+            found.append(events.TwinReady(t=t, twin=self.name, incarnation=1, **facts))
+        self._notes, self._has_changed = [], False
+        return found
+
+    def current_data(self) -> CurrentData:
+        return self._data
+
+    def save_state(self) -> dict[str, Any]:
+        shared, later = map(_pack_digests, (self._shared, self._used - self._shared))
+        return {"shared": shared, "later": later, "withheld": self._has_withheld}
+
+    def restore_state(self, saved_state: Mapping[str, Any]) -> None:
+        self._shared = _unpack_digests(saved_state["shared"])
+        self._used = self._shared | _unpack_digests(saved_state["later"])
+        self._has_withheld, self._version = saved_state["withheld"], None
+
+
+def _pack_digests(digests: frozenset[bytes]) -> str:
+    return b"".join(sorted(digests)).hex()
+
+
+def _unpack_digests(text: str) -> frozenset[bytes]:
+    joined = bytes.fromhex(text)
+    return frozenset(joined[k : k + _DIGEST_BYTES] for k in range(0, len(joined), _DIGEST_BYTES))

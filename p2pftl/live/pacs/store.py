@@ -1,0 +1,263 @@
+"""Files and index of the studies that a site has received.
+
+    pacs/identified/         the only place with patient identities; see `retention_days`
+        incoming/            acknowledged objects that are not processed yet
+        series/SERIES/       originals, to file an answer in their study
+        answers/             answers that are not delivered yet
+    pacs/studies/TWIN/SERIES/    de-identified images
+    pacs/masks/              de-identified SEG and RTSTRUCT objects
+    pacs/scanners/           device logs, as `p2pftl twin watch` writes them
+    pacs/models/             the models that answer, and earlier ones
+    pacs/index.sqlite        pseudonyms, states and counts
+
+The receiver, the twins and the operator's commands each open a `StudyStore` of their own.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.utils.atomic_write import make_private_folder
+
+PACS_FOLDER = "pacs"
+LOCK_TIMEOUT_S = 60.0
+OUT_OF_SERVICE = ("quarantined", "maintenance", "verifying", "offline", "retired")
+
+Tone = Literal["good", "info", "warn", "bad"]
+Say = Callable[[str, Tone], None]
+"""Writes one line to the node's log, from any thread. The line must hold no patient data."""
+
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS series (
+    key TEXT PRIMARY KEY,            -- pseudonymous SeriesInstanceUID
+    study TEXT NOT NULL,             -- pseudonymous StudyInstanceUID
+    patient TEXT NOT NULL,           -- pseudonymous PatientID
+    twin TEXT NOT NULL,
+    images INTEGER NOT NULL,
+    acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log
+    arrived REAL NOT NULL,           -- of its last image, POSIX seconds
+    state TEXT NOT NULL,             -- open, incomplete, unselected or complete
+    part TEXT NOT NULL DEFAULT ''    -- train, validation or test while its twin uses it
+);
+CREATE INDEX IF NOT EXISTS series_by_state ON series (state);
+CREATE INDEX IF NOT EXISTS series_by_study ON series (study);
+CREATE TABLE IF NOT EXISTS transfers (
+    series TEXT PRIMARY KEY,
+    association TEXT NOT NULL,       -- random name of the one that brought its last image
+    is_cut INTEGER NOT NULL          -- whether that broke off, or an image was refused
+);
+CREATE TABLE IF NOT EXISTS instances (
+    key TEXT PRIMARY KEY,            -- pseudonymous SOPInstanceUID; the files are KEY.dcm
+    series TEXT NOT NULL,
+    number INTEGER,                  -- InstanceNumber
+    position REAL,                   -- along the normal of the slice, mm
+    fits INTEGER NOT NULL DEFAULT 1  -- whether its original meets the conditions of data.series
+);
+CREATE INDEX IF NOT EXISTS instances_by_series ON instances (series);
+CREATE TABLE IF NOT EXISTS labels (
+    key TEXT PRIMARY KEY,            -- pseudonym of a series, study or patient
+    cells TEXT NOT NULL              -- JSON: column of the table -> its text
+);
+CREATE TABLE IF NOT EXISTS masks (
+    key TEXT PRIMARY KEY,            -- pseudonymous SOPInstanceUID-HASH; the file is masks/KEY.dcm
+    series TEXT NOT NULL,            -- the images that it was drawn on
+    patient TEXT NOT NULL,
+    arrived REAL NOT NULL
+);
+CREATE TABLE IF NOT EXISTS aliases (  -- other patients under whom a study was sent again
+    patient TEXT NOT NULL, study TEXT NOT NULL, PRIMARY KEY (patient, study)
+);
+CREATE TABLE IF NOT EXISTS withdrawn (patient TEXT PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS erased (key TEXT PRIMARY KEY);  -- their studies and series
+CREATE TABLE IF NOT EXISTS outcomes (outcome TEXT PRIMARY KEY, objects INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS scanners (twin TEXT PRIMARY KEY, status TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS answers (
+    uid TEXT PRIMARY KEY,            -- SOPInstanceUID; the file is identified/answers/UID.dcm
+    series TEXT NOT NULL,
+    images INTEGER NOT NULL,         -- of the series when it was answered
+    model TEXT NOT NULL,
+    created REAL NOT NULL,
+    state TEXT NOT NULL,             -- queued, sent, refused, failed or expired
+    is_unusual INTEGER NOT NULL DEFAULT 0,
+    in_quarantine INTEGER NOT NULL DEFAULT 0
+);
+CREATE INDEX IF NOT EXISTS answers_by_series ON answers (series);
+CREATE INDEX IF NOT EXISTS answers_by_state ON answers (state, created);
+CREATE TABLE IF NOT EXISTS models (
+    twin TEXT NOT NULL,
+    hash TEXT NOT NULL,
+    created REAL NOT NULL,
+    round INTEGER NOT NULL,          -- completed rounds
+    metric TEXT NOT NULL,            -- title of the metric of the two scores
+    score REAL,                      -- on the site's validation patients
+    present_score REAL,              -- of the model that answered then, on the same patients
+    patients INTEGER NOT NULL,
+    is_promoted INTEGER NOT NULL,
+    PRIMARY KEY (twin, hash)
+);
+CREATE TABLE IF NOT EXISTS serving (
+    twin TEXT PRIMARY KEY, hash TEXT NOT NULL, is_pinned INTEGER NOT NULL
+);
+CREATE TABLE IF NOT EXISTS served (  -- the models that answered before, the latest last
+    place INTEGER PRIMARY KEY, twin TEXT NOT NULL, hash TEXT NOT NULL
+);
+"""
+
+
+@dataclass(frozen=True)
+class ScannerStatus:
+    """The part of a scanner's device log that steers learning and answers.
+
+    Attributes:
+        lifecycle: see `scanner.qa.lifecycle`; "unknown" before its first object
+        quality: weight of the twin's updates, 0 to 1
+        qa: verdict on its last phantom: pass, warn, fail or stale; "" before the first
+        reason: why it is in this lifecycle state
+        fingerprint: see `DeviceStatus`
+        quarantines: start and end (None while it lasts) by the scanner's clock, s
+    """
+
+    lifecycle: str = "unknown"
+    quality: float = 1.0
+    qa: str = ""
+    reason: str = ""
+    fingerprint: tuple[float, ...] = ()
+    kernel_group: str = "unknown"
+    quarantines: tuple[tuple[float, float | None], ...] = ()
+
+    @property
+    def is_out_of_service(self) -> bool:
+        """Whether it has failed its QA and not yet returned."""
+        return self.lifecycle in OUT_OF_SERVICE
+
+    def was_quarantined(self, acquired: float) -> bool:
+        """Return whether an image of this time lies in a quarantine."""
+        return any(
+            since <= acquired and (until is None or acquired < until)
+            for since, until in self.quarantines
+        )
+
+
+class StudyStore:
+    """One connection to the store of a site; use it from one thread at a time.
+
+    Args:
+        site: folder of the site
+        secret: the site's key, from which the pseudonyms are derived
+
+    Raises:
+        CheckpointError: E509 if the store cannot be written, E502 if it is damaged
+    """
+
+    def __init__(self, site: Path, secret: bytes) -> None:
+        self.site, self.folder = site, site / PACS_FOLDER
+        self.identified = self.folder / "identified"
+        self.incoming, self.originals = self.identified / "incoming", self.identified / "series"
+        self.outgoing = self.identified / "answers"
+        self.studies, self.masks = self.folder / "studies", self.folder / "masks"
+        self.scanners, self.models = self.folder / "scanners", self.folder / "models"
+        self._key = hmac.digest(secret, b"pseudonyms", "sha256")
+        with self._translate_errors():
+            for folder in (
+                self.folder, self.identified, self.incoming, self.originals, self.outgoing,
+                self.studies, self.masks, self.models,
+            ):  # fmt: skip
+                make_private_folder(folder)
+            self._db = sqlite3.connect(
+                self.folder / "index.sqlite",
+                LOCK_TIMEOUT_S,
+                isolation_level=None,
+                check_same_thread=False,
+            )
+            self._db.row_factory = sqlite3.Row
+            # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
+            self._db.executescript(f"PRAGMA secure_delete = ON; BEGIN; {_SCHEMA} COMMIT;")
+
+    def close(self) -> None:
+        self._db.close()
+
+    def pseudonymize_uid(self, uid: str) -> str:
+        """Return the UID that replaces `uid` at this site: 128 keyed bits under the root 2.25."""
+        return f"2.25.{int.from_bytes(self._sign('uid', uid)[:16], 'big')}"
+
+    def pseudonymize_patient(self, patient_id: str) -> str:
+        """Return the pseudonym of a PatientID at this site."""
+        return self._sign("patient", patient_id)[:12].hex()
+
+    def query(self, sql: str, *values: Any) -> list[sqlite3.Row]:
+        """Run one statement; outside `transaction` it is committed at once."""
+        with self._translate_errors():
+            return self._db.execute(sql, values).fetchall()
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Hold the write lock, and commit at the end or not at all.
+
+        Files of a patient are written and deleted within it, so that a withdrawal misses none.
+        """
+        with self._translate_errors(), self._db:
+            self._db.execute("BEGIN IMMEDIATE")
+            yield
+
+    @property
+    def version(self) -> int:
+        """A number that changes whenever another connection has written."""
+        return int(self.query("PRAGMA data_version")[0][0])
+
+    def count_outcome(self, outcome: str, objects: int = 1) -> None:
+        """Count objects that were refused, set aside or repeated, for the site's page."""
+        self.query(
+            "INSERT INTO outcomes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET objects = objects + ?2",
+            outcome,
+            objects,
+        )
+
+    def is_withdrawn(self, patient: str, series: str, study: str = "") -> bool:
+        """Return whether a patient is withdrawn, or a series or study was deleted for that."""
+        sql = "SELECT 1 FROM withdrawn WHERE patient = ?"
+        sql += " UNION SELECT 1 FROM erased WHERE key IN (?, ?)"
+        return bool(self.query(sql, patient, series, study))
+
+    def get_scanner(self, twin: str) -> ScannerStatus:
+        """Return the last status of a twin's scanner."""
+        rows = self.query("SELECT status FROM scanners WHERE twin = ?", twin)
+        if not rows:
+            return ScannerStatus()
+        saved = json.loads(rows[0][0])
+        saved["fingerprint"] = tuple(saved["fingerprint"])
+        saved["quarantines"] = tuple(map(tuple, saved["quarantines"]))
+        return ScannerStatus(**saved)
+
+    def set_scanner(self, twin: str, status: ScannerStatus) -> None:
+        """Publish the status of a twin's scanner, if it has changed."""
+        if status != self.get_scanner(twin):
+            self.query("REPLACE INTO scanners VALUES (?, ?)", twin, json.dumps(asdict(status)))
+
+    def _sign(self, purpose: str, text: str) -> bytes:
+        # DICOM pads values to an even length, and senders differ in whether they keep that.
+        return hmac.digest(self._key, f"{purpose} {text.strip(' ' + chr(0))}".encode(), "sha256")
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, sqlite3.OperationalError):
+            problem = "the received studies cannot be written"
+            fix = "free some space, and check the permissions"
+            raise CheckpointError(
+                codes.DISK_FULL, problem, where=str(self.folder), fix=fix
+            ) from None
+        except sqlite3.DatabaseError:
+            problem, fix = "the index of the received studies is damaged", "restore it"
+            raise CheckpointError(
+                codes.DAMAGED_STATE, problem, where=str(self.folder), fix=fix
+            ) from None

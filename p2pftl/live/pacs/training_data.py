@@ -1,0 +1,164 @@
+"""Select the received series that a twin may learn from, and list them as a data source."""
+
+from __future__ import annotations
+
+import csv
+import hashlib
+import io
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.cache_folder import SITE_CACHE
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cohort import Catalogue, DataSource, Shard
+from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts
+from p2pftl.data.manifest import NOT_IN_TABLE
+from p2pftl.data.site import list_site_samples
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.live.pacs.store import StudyStore
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+# A series in use stays so while late slices arrive, or each of them would count as a withdrawal.
+_USABLE = "twin = ? AND (state = 'complete' OR (part != '' AND state != 'unselected'))"
+_BY_TABLE = f"""
+SELECT key, study, patient, images, acquired, coalesce(
+    (SELECT cells FROM labels WHERE labels.key = series.key),
+    (SELECT cells FROM labels WHERE labels.key = series.study),
+    (SELECT cells FROM labels WHERE labels.key = series.patient)
+) AS label FROM series WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
+"""
+_BY_MASK = f"""
+SELECT series.key, study, series.patient, images, acquired, newest.key AS label
+FROM series JOIN (SELECT key, series, max(arrived) FROM masks GROUP BY series) AS newest
+ON newest.series = series.key WHERE {_USABLE} ORDER BY arrived DESC
+"""
+
+
+@dataclass(frozen=True)
+class LabelledSeries:
+    """A series that may be learnt from; `label` is a row of the table as JSON, or a mask's key."""
+
+    key: str
+    study: str
+    patient: str
+    images: int
+    label: str
+
+    @property
+    def digest(self) -> bytes:
+        """Eight bytes that change with the series or its label."""
+        return hashlib.sha256(f"{self.key} {self.label}".encode()).digest()[:8]
+
+
+def check_source(source: DataSource) -> None:
+    """Raise E640 unless received studies can stand in for the files of this data source."""
+    is_plain = isinstance(source, Dicom) and source.label in (None, "manifest") and not source.block
+    if not (is_plain or isinstance(source, LabelledVolumes | Volumes)):
+        problem = "the federation's data source cannot be filled with received studies"
+        fix = "it must be dicom (without label and block), labelled_volumes or volumes"
+        raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)
+
+
+def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSource:
+    """Return the federation's source for a twin's part of the store."""
+    # The intake has chosen the series, by descriptions that the de-identified files lack.
+    values: dict[str, Any] = {"series": None, "broken": "skip"}
+    values |= {"cache_folder": str(store.site / SITE_CACHE)}
+    values |= {"path": str(store.studies / twin), "manifest": str(store.studies / f"{twin}.csv")}
+    if isinstance(source, Dicom):
+        values["boxes"] = None
+    elif isinstance(source, Volumes):
+        values |= {"path": str(store.folder), "sites": ()}
+    return replace(source, **values)  # type: ignore[type-var]
+
+
+def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[LabelledSeries]:
+    """Return the complete, labelled series of a twin outside any quarantine, the newest first.
+
+    A series' own label goes before that of its study and its patient; of masks the newest counts.
+    """
+    rows = store.query(_BY_MASK if by_mask else _BY_TABLE, twin)
+    scanner = store.get_scanner(twin)  # afterwards, so that it is no older than the series
+    return [
+        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], row["label"])
+        for row in rows
+        if not scanner.was_quarantined(row["acquired"])
+    ]
+
+
+def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: int) -> Catalogue:
+    """List the samples of some series, for a source from `locate_source`.
+
+    Raises:
+        P2pftlError: E3xx if none of them can be used, E509 if the disk is full
+    """
+    text = io.StringIO()
+    rows = [_make_row(one, twin, by_mask=source.has_masks) for one in series]
+    writer = csv.DictWriter(text, [*rows[0]], restval="", extrasaction="ignore")
+    writer.writeheader()
+    writer.writerows(rows)
+    table = Path(source.manifest)
+    with translate_disk_errors("the list of the studies"):
+        write_atomically(table, text.getvalue(), mode=0o600)
+    try:
+        catalogue = list_site_samples(source, seed)
+    finally:
+        table.unlink(missing_ok=True)  # a withdrawal would miss it
+    # The table is our own: what it leaves out waits or is in quarantine, and is counted as such.
+    notes = tuple(note for note in catalogue.notes if NOT_IN_TABLE.text not in note)
+    return replace(catalogue, notes=notes)
+
+
+def find_odd_series(
+    source: Any, series: Sequence[LabelledSeries], code: str
+) -> set[LabelledSeries]:
+    """Return the series whose labels can have caused an error with this code, maybe none.
+
+    These share a slice under different labels (E305), or have a target that is not 0 or 1 (E333).
+    """
+    if code == codes.INVALID_LABEL and source.targets:
+        values = {one: json.loads(one.label).values() for one in series}
+        return {one for one in series if any(float(x or 0) not in (0, 1) for x in values[one])}
+    if code != codes.DUPLICATE_IMAGE or not isinstance(source, Dicom):
+        return set()
+    owners = {file: one for one in series for file in Path(source.path, one.key).glob("*.dcm")}
+    files = [ListedFile(file, "a received image") for file in owners]
+    found = source.open_cache().index(SliceDecoder(source.size), files)
+    sharing: dict[bytes, set[LabelledSeries]] = defaultdict(set)
+    for one, frames in zip(owners.values(), found, strict=True):
+        for facts in () if isinstance(frames, DataError) else frames:
+            if isinstance(facts, SliceFacts):
+                sharing[facts.fingerprint].add(one)
+    return {one for own in sharing.values() if len({s.label for s in own}) > 1 for one in own}
+
+
+def record_parts(store: StudyStore, twin: str, shard: Shard) -> None:
+    """Note in the index which series a twin now trains, validates and tests on."""
+    parts = {"train": shard.train, "validation": shard.validation, "test": shard.test}
+    # A sample names its series' folder, or a file in it.
+    keys = {
+        name: part
+        for part, samples in parts.items()
+        for sample in samples
+        for name in Path(sample.file).parts[-2:]
+    }
+    with store.transaction():
+        for key, part in store.query("SELECT key, part FROM series WHERE twin = ?", twin):
+            if keys.get(key, "") != part:
+                store.query("UPDATE series SET part = ? WHERE key = ?", keys.get(key, ""), key)
+
+
+def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:
+    if by_mask:
+        image, mask = f"studies/{twin}/{series.key}", f"masks/{series.label}.dcm"
+        return {"image": image, "mask": mask, "patient": series.patient}
+    return {"file": series.key, "patient": series.patient, **json.loads(series.label)}

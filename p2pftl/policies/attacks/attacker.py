@@ -1,0 +1,140 @@
+"""Carry out the attacks of a scenario, as hooks on a twin."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import Vector, gather_ranges
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.policies.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
+from p2pftl.policies.server.similarity import mask_kinds
+from p2pftl.twin.checkpoint import EMPTY_VECTOR
+from p2pftl.twin.merging import align_update
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.transport.messages import MessageHeader
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Behaviour
+
+ATTACKER_FIELDS = ("round_started_at", "start", "overheard", "training_ended_at")
+CHECKS_PER_DEADLINE = 64
+"""How often a rushing attacker looks whether the messages of its neighbours are there."""
+LARGEST_VALUE = float(np.finfo(np.float32).max)
+
+
+class Attacker(Behaviour):
+    """Byzantine behaviour: the twin trains and merges as usual, with altered data and messages.
+
+    Args:
+        attacks: all attacks of the run; those that name this twin are made in their order
+    """
+
+    def __init__(
+        self, twin: Twin, attacks: Sequence[ScriptedAttack], train: Any, classes: int
+    ) -> None:
+        self.twin, self.attacks, self.train, self.classes = twin, attacks, train, classes
+        self.attackers = list_attackers(attacks)
+        self.round_started_at = self.training_ended_at = -math.inf
+        self.start = EMPTY_VECTOR
+        self.overheard: dict[str, ReceivedUpdate] = {}
+        # One object for as long as it stays the same, because features are cached by identity.
+        self._poisoned: tuple[object, Any] = (None, None)
+
+    def save_state(self) -> Any:
+        return {name: getattr(self, name) for name in ATTACKER_FIELDS}
+
+    def load_state(self, saved: Any) -> None:
+        for name in ATTACKER_FIELDS:
+            setattr(self, name, saved[name])
+
+    def start_round(self, now: float) -> None:
+        self.round_started_at, self.training_ended_at = now, math.inf
+
+    def start_training(self, vector: Vector) -> None:
+        self.start = vector
+
+    def select_data(self, data: CurrentData) -> CurrentData:
+        attacks = self._list_active_attacks()
+        if not attacks:
+            return data
+        if self._poisoned[0] != (data.version, attacks):
+            cohort = data.cohorts.get("train", self.train)
+            generator = make_generator(self.twin.settings.seed, "poison", self.twin.name)
+            for attack in attacks:
+                cohort = attack.poison_data(cohort, self.classes, generator)
+            self._poisoned = (data.version, attacks), cohort
+        return replace(data, cohorts={**data.cohorts, "train": self._poisoned[1]})
+
+    def hold_until(self, now: float) -> float | None:
+        self._overhear()
+        self.training_ended_at = min(self.training_ended_at, now)
+        patience = self.twin.settings.pace.closing_time(0.0, all_received=False)
+        if now < self.training_ended_at + patience / 2 and self._awaits_honest_models():
+            return now + patience / CHECKS_PER_DEADLINE
+        return None
+
+    def present_model(self, vector: Vector) -> Vector:
+        """Return what the attacks make of `vector`, each from the result of the one before.
+
+        Raises:
+            ScenarioError: E160 if an attack returns something else than a vector of that length
+        """
+        own = vector
+        ranges, number = self.twin.shared_ranges, self.twin.get_round().number
+        honest = {
+            name: align_update(update, ranges, self.twin.vector)
+            for name, update in sorted(self.overheard.items())
+        }
+        statistics: Any = mask_kinds(self.twin.task.layout, "statistic")
+        is_statistic = gather_ranges(statistics, ranges).astype(bool)
+        generator = make_generator(self.twin.settings.seed, "attack", self.twin.name, number)
+        for attack in self._list_active_attacks():
+            view = AttackerView(own.copy(), self.start, honest, is_statistic, generator)
+            with np.errstate(over="ignore"):  # models that an attack has ruined grow without bound
+                forged = np.asarray(attack.forge_model(view))
+            if forged.shape != own.shape:
+                problem = f"{type(attack).__name__}.forge_model returned shape {forged.shape}"
+                raise ScenarioError(
+                    codes.ATTACK_SHAPE_MISMATCH,
+                    problem,
+                    fix=f"return shape {own.shape}, as view.own",
+                )
+            own = forged.clip(-LARGEST_VALUE, LARGEST_VALUE).astype(np.float32)
+        return own
+
+    def edit_header(self, header: MessageHeader) -> MessageHeader | None:
+        forged: MessageHeader | None = header
+        for attack in self._list_active_attacks():
+            forged = forged and attack.forge_header(forged)
+        return forged
+
+    def start_merge(self) -> None:
+        self._overhear()
+
+    def _list_active_attacks(self) -> list[Attack]:
+        return [
+            scripted.attack
+            for scripted in self.attacks
+            if self.twin.name in scripted.twins and scripted.is_active(self.round_started_at)
+        ]
+
+    def _awaits_honest_models(self) -> bool:
+        if not any(attack.rushes for attack in self._list_active_attacks()):
+            return False
+        number = self.twin.get_round().number
+        _, senders, _ = self.twin.find_partners(number)
+        received = {u.header.sender for u in self.twin.mailbox.waiting if u.header.round >= number}
+        return bool(set(senders) - self.attackers - received)
+
+    def _overhear(self) -> None:
+        for update in sorted(self.twin.mailbox.waiting, key=lambda update: update.sort_key):
+            # Under secure aggregation and other exchanges, an update holds no values.
+            if update.header.sender not in self.attackers and len(update.payload.values):
+                self.overheard[update.header.sender] = update

@@ -1,0 +1,78 @@
+"""Check and describe the scripted attacks of a scenario."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.data.sources.domains import Domains
+from p2pftl.learning.tasks.interfaces import join_names
+from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
+
+
+def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Conflict]:
+    """Yield what is wrong with the attacks of a scenario whose topology has `twins`."""
+    has_classes = "data.permuted_labels" not in scenario.task.unsupported and not isinstance(
+        scenario.data.source, Domains
+    )
+    for index, scripted in enumerate(scenario.attacks):
+        for place, name in enumerate(scripted.twins):
+            path = ("attacks", index, "twins", place)
+            if name not in twins:
+                problem = f"the topology has no twin {name}"
+                yield Conflict(path, problem, suggest_name(name, twins), codes.UNKNOWN_TWIN)
+            elif name in scripted.twins[:place]:
+                yield Conflict(path, f"{name} is there twice", "name it once", codes.UNKNOWN_TWIN)
+        if scripted.attack.needs_classes and not has_classes:
+            name = get_policy_name(scripted.attack)
+            problem = f"{name} needs images with a class, the same classes for all twins"
+            fix = "use an attack on the model, such as sign_flip"
+            yield Conflict(("attacks", index, "use"), problem, fix, codes.ATTACK_NEEDS_CLASSES)
+    if scenario.attacks and list_attackers(scenario.attacks) >= set(twins):
+        fix = "leave at least one twin honest"
+        yield Conflict("attacks", "all twins are attackers", fix, codes.NO_HONEST_TWIN)
+    if len(set(list_triggers(scenario.attacks))) > 1:
+        problem = "there are different backdoors, and a run measures the success of one"
+        fix = "give them the same settings, or make several runs"
+        yield Conflict("attacks", problem, fix, codes.MULTIPLE_BACKDOORS)
+
+
+def check_backdoor_target(scenario: Any, classes: Sequence[str]) -> None:
+    """Check that a backdoor aims at one of the `classes` of the data.
+
+    Raises:
+        ScenarioError: E161 if it does not
+    """
+    for trigger in list_triggers(scenario.attacks):
+        if (target := getattr(trigger, "target", 0)) >= len(classes):
+            allowed = ", ".join(f"{number} ({name})" for number, name in enumerate(classes))
+            problem = f"attacks: target = {target}: the data have no such class"
+            raise ScenarioError(codes.ATTACK_NEEDS_CLASSES, problem, fix=f"allowed: {allowed}")
+
+
+def describe_attacks(scenario: Any) -> dict[str, Any]:
+    """Return the facts of a plan about attacks, none if there are no attacks.
+
+    `attacks` has the names of each attacker's attacks, `attack_script` a sentence for each attack.
+    """
+    names: dict[str, dict[str, None]] = {
+        twin: {} for twin in sorted(list_attackers(scenario.attacks))
+    }
+    script = []
+    for scripted in scenario.attacks:
+        name = get_policy_name(scripted.attack)
+        for twin in scripted.twins:
+            names[twin][name] = None
+        settings = ", ".join(f"{key} {value}" for key, value in vars(scripted.attack).items())
+        script.append(
+            f"{join_names(scripted.twins)} attack{'s' * (len(scripted.twins) == 1)} with {name}"
+            + (f" ({settings})" if settings else "")
+            + (f" from {scripted.at:g} s" if scripted.at else "")
+            + (f" until {scripted.until:g} s" if scripted.until else "")
+        )
+    attacks = {twin: list(used) for twin, used in names.items()}
+    return {"attacks": attacks, "attack_script": script} if script else {}

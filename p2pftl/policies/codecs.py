@@ -1,0 +1,109 @@
+"""Compression of updates: float32, float16 and int8 quantisation."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Annotated, ClassVar
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Interval
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import Vector
+from p2pftl.twin.interfaces import Bytes, DecodedPayload
+
+_MAX_INT8_MAGNITUDE = np.float32(3.4e38)
+"""Largest magnitude for which 127 steps of 1/127 of it do not overflow float32."""
+
+
+@dataclass(frozen=True)
+class Dense:
+    """Send every element as little-endian float32: exact, 4 bytes each."""
+
+    exact: ClassVar[bool] = True
+
+    def encode(self, vector: Vector) -> Bytes:
+        return _encode_floats(vector, "<f4")
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        return DecodedPayload(_decode_floats(payload, size, "<f4").astype(np.float32, copy=False))
+
+
+@dataclass(frozen=True)
+class Half:
+    """Send every element as little-endian float16: 2 bytes each, relative error at most 2^-11.
+
+    Magnitudes above 65504, the largest float16, are sent as 65504.
+    """
+
+    def encode(self, vector: Vector) -> Bytes:
+        return _encode_floats(np.clip(vector, -65504.0, 65504.0), "<f2")
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        return DecodedPayload(_decode_floats(payload, size, "<f2").astype(np.float32))
+
+
+@dataclass(frozen=True)
+class Int8:
+    """Send each element as a signed byte, with a float32 scale per block: 1 + 4/block bytes each.
+
+    Block-wise quantization (Dettmers et al. 2022), rounded to the nearest step. The scale of a
+    block is its largest magnitude / 127, so no element is off by more than that magnitude / 254
+    (and rounding in float32). Blocks that hold nothing above 2^-119 are sent as zeros. A value that
+    is not finite makes the scale of its block not finite, and the receiver refuses the message
+    (E415).
+
+    Attributes:
+        block: number of elements that share a scale
+    """
+
+    block: Annotated[int, Interval(ge=1, le=1_000_000)] = 256
+
+    def encode(self, vector: Vector) -> Bytes:
+        blocks = self._split_blocks(vector)
+        peaks = np.maximum(blocks.max(axis=1), -blocks.min(axis=1))
+        np.minimum(peaks, _MAX_INT8_MAGNITUDE, out=peaks, where=peaks < np.inf)
+        scales = peaks / np.float32(127)
+        scales[scales < np.finfo(np.float32).tiny] = 0.0
+        with np.errstate(invalid="ignore"):  # the scale shows a value that is not finite
+            np.divide(blocks, np.where(scales > 0, scales, np.float32(1))[:, None], out=blocks)
+            levels = np.rint(blocks, out=blocks).clip(-127, 127, out=blocks).astype(np.int8)
+        return np.concatenate(
+            [_encode_floats(scales, "<f4"), levels.reshape(-1)[: len(vector)].view(np.uint8)]
+        )
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        blocks = math.ceil(size / self.block)
+        _check_size(payload, 4 * blocks + size)
+        scales = np.frombuffer(payload, "<f4", blocks).astype(np.float32)
+        if (scales < 0).any():
+            raise MessageError(codes.INVALID_PAYLOAD, "a scale below zero")
+        with np.errstate(invalid="ignore", over="ignore"):
+            values = self._split_blocks(np.frombuffer(payload, np.int8, size, 4 * blocks))
+            np.multiply(values, scales[:, None], out=values)
+        return DecodedPayload(values.reshape(-1)[:size])
+
+    def _split_blocks(self, vector: npt.NDArray[np.float32 | np.int8]) -> npt.NDArray[np.float32]:
+        """Return a float32 copy of shape [blocks, block]; the last block is padded with zeros."""
+        padded = np.zeros((math.ceil(len(vector) / self.block), self.block), np.float32)
+        padded.reshape(-1)[: len(vector)] = vector
+        return padded
+
+
+def _encode_floats(vector: npt.NDArray[np.float32], dtype: str) -> Bytes:
+    return np.ascontiguousarray(vector, dtype=dtype).view(np.uint8)
+
+
+def _decode_floats(payload: memoryview, size: int, dtype: str) -> npt.NDArray[np.floating]:
+    _check_size(payload, size * np.dtype(dtype).itemsize)
+    return np.frombuffer(payload, dtype)
+
+
+def _check_size(payload: memoryview, expected: int) -> None:
+    if payload.nbytes != expected:
+        raise MessageError(
+            codes.INVALID_PAYLOAD, f"payload of {payload.nbytes} bytes, expected {expected}"
+        )

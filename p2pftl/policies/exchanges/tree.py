@@ -1,0 +1,104 @@
+"""The exact weighted mean over a spanning tree.
+
+The tree is that of the echo algorithm with extinction (Chang 1982; Tel, Introduction to Distributed
+Algorithms, 2000, section 7.3.1). Partial means go up as in TAG (Madden et al. 2002), and the mean
+comes down. It is the mean of FedAvg (McMahan et al. 2017). `tree_sweep.py` has the protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import networkx as nx
+
+from p2pftl.core.errors import TopologyError
+from p2pftl.core.plugins.requirements import Requires
+from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.codecs import Dense
+from p2pftl.policies.exchanges.tree_parts import KINDS, TreeCodec, measure_depths
+from p2pftl.policies.exchanges.tree_sweep import TreeExchange
+from p2pftl.policies.mixing import Metropolis
+from p2pftl.policies.partners import AllNeighbours, NoPartners
+from p2pftl.topology.topology import Graph
+from p2pftl.twin.interfaces import Codec, ExchangeCost
+
+
+def _is_fixed_and_undirected(policy: Any) -> bool:
+    try:
+        topology = policy.build(0)
+    except TopologyError:  # reported where the graph is built with the seed of the run
+        return True
+    return bool(topology.static and not topology.directed)
+
+
+@dataclass(frozen=True)
+class SpanningTree:
+    """Give all twins that can reach each other the mean that a FedAvg server would compute.
+
+    The twins build a spanning tree in each round, around the most central one that is present.
+    """
+
+    requires: ClassVar[tuple[Requires, ...]] = (
+        Requires(
+            "pace",
+            lambda pace: pace.lockstep,
+            "a tree needs twins that answer in the same round, but this pace never waits",
+            "use pace: synchronous, or method: gossip with training.drift_correction: 0.5",
+        ),
+        Requires("cloud", None, "the tree computes the mean that the cloud would"),
+        Requires("secure_aggregation", None, "a tree shows the model of a leaf to its parent"),
+        Requires("aggregator", WeightedMean(), "a tree computes only the mean", "leave it out"),
+        Requires("mixing", Metropolis(), "a tree weights twins by their samples", "leave it out"),
+        Requires("codec", Dense(), "a tree would add a codec's error at each hop", "leave it out"),
+        Requires(
+            "partners",
+            lambda partners: isinstance(partners, AllNeighbours | NoPartners),
+            "a tree is built from all edges, and sends models over the fewest already",
+            "use partners: all",
+        ),
+        Requires(
+            "topology",
+            _is_fixed_and_undirected,
+            "a tree needs the same edges in every round, in both directions",
+            "use an undirected topology, such as ring or exponential",
+        ),
+        Requires(
+            "knowledge",
+            lambda knowledge: knowledge is None or has_extra_parameters(knowledge),
+            "distillation learns from each neighbour's model, but a tree carries means",
+            "use knowledge: null or lda",
+        ),
+        Requires(
+            "attacks",
+            lambda attacks: not any(scripted.attack.rushes for scripted in attacks),
+            "this attack reads its neighbours' models, but a tree carries means",
+            "use another attack, or method: gossip",
+        ),
+    )
+    is_exact_mean: ClassVar[bool] = True
+    filters_updates: ClassVar[bool] = False
+    under_attack: ClassVar[str] = (
+        "nothing protects a tree: no update filter acts, and a relay can forge the mean of all"
+        " twins behind it"
+    )
+
+    def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
+        return dict.fromkeys(("update", *KINDS), TreeCodec())
+
+    def build(self, twin: Any, round_trip: Callable[[str], float]) -> Any:
+        return TreeExchange(twin)
+
+    def predict_cost(self, graph: Graph, rounds: int, payload_bytes: int) -> ExchangeCost:
+        """Predict the messages; a wait of over a quarter of the deadline adds small ones."""
+        branches = len(graph) - nx.number_connected_components(graph)
+        depth = max(measure_depths(graph).values())
+        return ExchangeCost(
+            full_messages=2 * branches * rounds,
+            small_messages=(4 * graph.number_of_edges() - branches) * rounds,
+            hops=2 * depth * rounds,
+            small_hops=(depth + 2) * rounds,
+            description=f"the exact mean, up and down a spanning tree of depth {depth}",
+        )

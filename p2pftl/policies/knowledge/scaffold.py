@@ -1,0 +1,175 @@
+"""SCAFFOLD: control variates against client drift (Karimireddy et al. 2020, algorithm 1)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pftl.core.params import (
+    ParameterLayout,
+    TensorKind,
+    Vector,
+    count_elements,
+    gather_ranges,
+    scatter_ranges,
+)
+from p2pftl.core.plugins.requirements import Requires
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.distillation.interfaces import (
+    NoDistillation,
+)
+from p2pftl.learning.interfaces import (
+    Batch,
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    Teacher,
+)
+from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
+from p2pftl.learning.tasks.interfaces import TwinSetup
+from p2pftl.learning.transfer import (
+    Phase,
+    TrainingPlan,
+)
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from p2pftl.learning.networks.flat_module import FlatModule
+    from p2pftl.learning.tasks.classification.task import ClassificationTask
+
+OWN_PREFIX, MEAN_PREFIX = "control.own.", "control.mean."
+
+
+@dataclass(frozen=True)
+class Scaffold(ParameterExtension):
+    """SCAFFOLD: correct client drift in each local step with control variates.
+
+    Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last training and c
+    the mean of all c_i. After K steps from x to y: c_i <- c_i - c + (x - y) / (K lr) (option II;
+    with momentum, K counts how far a constant gradient would have moved the model). Twins send c_i
+    beside their model, so messages are twice as large. With a cloud c is the mean over the twins
+    that uploaded, without one that over the neighbourhood.
+    """
+
+    prefix = "control."
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        return (
+            Requires(
+                "training",
+                lambda recipe: recipe.optimizer == "sgd" and recipe.reset_optimizer,
+                "scaffold finds the mean gradient from how far SGD moved the model in a round",
+                "use optimizer: sgd and reset_optimizer: true",
+            ),
+            Requires(
+                "training",
+                lambda recipe: not (recipe.optimizer_args or recipe.max_gradient_norm),
+                "scaffold needs steps that are proportional to the gradient, as those of plain SGD",
+                "leave out optimizer_args and max_gradient_norm",
+            ),
+            Requires(
+                "cloud.every",
+                1,
+                "scaffold needs the cloud's answer before the next round",
+                "use every: 1",
+            ),
+            *super().requires,
+        )
+
+    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
+        kind: TensorKind = "sum"
+        return ParameterLayout(
+            tuple(prefix + name for prefix in (OWN_PREFIX, MEAN_PREFIX) for name in layout.names),
+            layout.shapes * 2,
+            (kind,) * (2 * len(layout.names)),
+            layout.groups * 2,
+            layout.channels_last,
+        )
+
+    def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
+        """Share the control variates of all parameters that are shared."""
+        return replace(plan, shared=(*plan.shared, *(MEAN_PREFIX + name for name in plan.shared)))
+
+    def equivalent_samples(self, seen: int, held: int) -> int:
+        return seen
+
+    def extend_task(
+        self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
+    ) -> ScaffoldTask:
+        return ScaffoldTask(task, self, layout)
+
+
+@dataclass(frozen=True)
+class ScaffoldTask(ExtendedParametersTask[Scaffold]):
+    """The vector is [model | c_i | c]; the last part is c_i when it is sent, c after a merge."""
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Train with corrected gradients, and renew c_i.
+
+        `teachers` are ignored.
+
+        Raises:
+            TrainingDiverged: E340
+        """
+        from p2pftl.learning.distillation.losses import train_with_distillation  # imports torch
+
+        task = self.task
+        start, controls = self.split_vector(vector)
+        own, mean = np.split(controls, 2)
+        student = task.make_student(start, round, data, task.model)
+        loss = LinearCorrection(student.model, student.vector, mean - own)
+        plan = task.training_plan(round)
+        result = train_with_distillation(student, loss, plan, task.transfer, optimizer_state)
+        trained = task.layout.ranges(set(result.trained) - task.model.statistics)
+        gradient = (start - result.vector) / np.float32(
+            sum_step_lengths(student.recipe, result.steps)
+        )
+        own = scatter_ranges(own, trained, gather_ranges(own - mean + gradient, trained))
+        return replace(
+            task.summarise_training(result),
+            vector=np.concatenate((result.vector, own, own)),
+            trained_fraction=count_elements(self.layout.ranges(result.trained)) / self.layout.size,
+        )
+
+
+class LinearCorrection(NoDistillation):
+    """Adds a constant to the gradient: the loss grows by its dot product with the parameters."""
+
+    def __init__(self, model: FlatModule, start: Vector, gradient: Vector) -> None:
+        """Prepare the loss for local training.
+
+        Args:
+            gradient: what is added to the gradient, as long as the model
+        """
+        import torch
+
+        super().__init__(start)
+        self.model = model
+        self.gradients = model.named_views(torch.from_numpy(gradient).to(model.device))
+
+    def begin_phase(self, phase: Phase) -> None:
+        self.trained = [name for name in phase.trained if name in self.model.parameters]
+
+    def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
+        for name in self.trained:
+            loss = loss + (self.gradients[name] * self.model.parameters[name]).sum()
+        return loss
+
+
+def sum_step_lengths(recipe: Recipe, steps: int) -> float:
+    """Return how far `steps` steps of SGD move along a constant gradient of length 1."""
+    beta: float = recipe.optimizer_arguments["momentum"]
+    return recipe.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))

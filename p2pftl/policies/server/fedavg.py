@@ -1,0 +1,55 @@
+"""FedAvg: mean of the uploads, weighted by training samples (McMahan 2017)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+
+from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
+from p2pftl.policies.server.similarity import mask_kinds
+from p2pftl.twin.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+
+
+@dataclass(frozen=True)
+class FedAvg:
+    """FedAvg: x <- sum_i w_i x_i / sum_i w_i over the twins that uploaded.
+
+    Each tensor is averaged over the twins that sent it.
+    """
+
+    is_mean: ClassVar[bool] = True  # see `Aggregator`
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        mean = average_uploads(uploads, layout)
+        models = {name: gather_ranges(mean, upload.ranges) for name, upload in uploads.items()}
+        return CoordinatorReply(models, memory)
+
+
+def average_uploads(
+    uploads: Mapping[str, Upload],
+    layout: ParameterLayout,
+    fallback: Vector | None = None,
+) -> Vector:
+    """Return the weighted mean of `uploads`; sums over images are averaged with equal weights.
+
+    Args:
+        fallback: values for elements that no twin sent, [size]; 0 if None
+    """
+    total = np.zeros(layout.size, np.float64)
+    weights = np.zeros(layout.size, np.float64)
+    is_sum = mask_kinds(layout, "sum")
+    for name in sorted(uploads):  # so that rounding does not depend on the order of arrival
+        upload, offset = uploads[name], 0
+        shares = np.where(is_sum, 1.0, upload.samples)
+        for start, stop in upload.ranges:
+            values = upload.values[offset : offset + stop - start].astype(np.float64)
+            total[start:stop] += shares[start:stop] * values
+            weights[start:stop] += shares[start:stop]
+            offset += stop - start
+    mean: Vector = np.divide(total, weights, out=total, where=weights > 0).astype(np.float32)
+    return mean if fallback is None else np.where(weights > 0, mean, fallback)

@@ -1,0 +1,58 @@
+"""Byzantine-robust aggregation on the server."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.registry import NestedPolicy
+from p2pftl.policies.robust import GeometricMedian, RobustAggregator
+from p2pftl.twin.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.twin.interfaces import Aggregator
+from p2pftl.twin.security.update_filter import discount_refused
+
+
+@dataclass(frozen=True)
+class RobustCloud:
+    """Aggregate uploads by a Byzantine-robust rule, ignoring the sample counts they claim.
+
+    Only the uploads with the most frequent set of layers are merged and answered. With fewer of
+    them than the rule needs there is no answer. The share of each is the figure `weight_TWIN`.
+
+    Attributes:
+        rule: median, trimmed_mean, krum, nnm or geometric_median, with its keys
+    """
+
+    rule: Annotated[Aggregator, NestedPolicy("aggregator")] = field(default_factory=GeometricMedian)
+
+    requires = RobustAggregator.requires
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.rule, RobustAggregator):
+            raise ScenarioError(
+                codes.CONFLICTING_SETTINGS,
+                "`rule` must be a robust rule",
+                fix="allowed: geometric_median, krum, median, nnm, trimmed_mean",
+            )
+
+    def discount_attackers(self, refused: int) -> RobustCloud:
+        """Return the coordinator for the uploads that passed the update filter."""
+        return RobustCloud(discount_refused(self.rule, refused))
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        rule = self.rule
+        assert isinstance(rule, RobustAggregator)
+        ranges, _ = Counter(uploads[name].ranges for name in sorted(uploads)).most_common(1)[0]
+        names = sorted(name for name, upload in uploads.items() if upload.ranges == ranges)
+        if len(names) <= rule.needed:
+            return CoordinatorReply({}, memory)
+        merged, shares = rule.combine([uploads[name].values for name in names])
+        figures = {f"weight_{name}": float(part) for name, part in zip(names, shares, strict=True)}
+        return CoordinatorReply(dict.fromkeys(names, merged), memory, metrics=figures)

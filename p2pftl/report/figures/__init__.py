@@ -1,9 +1,0 @@
-"""Draw the charts of a report: for its page, as PDF, SVG and PNG, and their data as CSV.
-
-May import the rest of `report` and the packages below it; matplotlib only when a figure is drawn.
-"""
-
-from p2pftl.report.figures.catalog import list_figures
-from p2pftl.report.figures.figure import Figure
-
-__all__ = ["Figure", "list_figures"]

@@ -1,0 +1,158 @@
+"""Catalogue of a run's figures by name, built from the data of its report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core.utils.terminal_text import escape_control_characters
+from p2pftl.reporting.report.figures.curves import CurveChart
+from p2pftl.reporting.report.figures.devices import list_scanner_charts
+from p2pftl.reporting.report.figures.evaluation import list_classifier_charts
+from p2pftl.reporting.report.figures.exchange import list_exchange_charts, list_timeline
+from p2pftl.reporting.report.figures.figure import Charts, Figure, collect_figures
+from p2pftl.reporting.report.figures.pairs import CONFUSION_LABELS, MatrixChart
+from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, ScoreChart
+from p2pftl.reporting.results.history import (
+    Curves,
+    RunHistory,
+    aggregate_by_bytes,
+    aggregate_by_round,
+    aggregate_by_time,
+)
+from p2pftl.reporting.results.run_record import RunRecord, load_run
+from p2pftl.reporting.results.sites import name_total
+
+MAX_MARKED_INCIDENTS = 12  # on a curve
+
+
+def list_figures(run: Path) -> dict[str, Figure]:
+    """Return the figures of a run by name; none is drawn before it is saved or shown.
+
+    The test curve of each metric has the key of the metric, such as "accuracy". Figures of one twin
+    are called like "ct-01/water".
+
+    Raises:
+        CheckpointError: E501 or E505 when its events cannot be read
+    """
+    record = load_run(run)
+    return list_run_figures(record) | _list_scanner_figures(record)
+
+
+def list_run_figures(run: RunRecord) -> dict[str, Figure]:
+    """Return the figures of `list_figures` that are not about scanners."""
+    note = ", ".join(_list_notes(run) + [f"site {run.site}"] * bool(run.site))
+    groups = [
+        _list_curves,
+        _list_final_results,
+        _list_labels,
+        list_exchange_charts,
+        list_timeline,
+    ]
+    charts = [list_charts(run) for list_charts in groups]
+    charts += [list_classifier_charts(run.classifier)] if run.classifier else []
+    return collect_figures((group, note) for group in charts)
+
+
+def _list_scanner_figures(run: RunRecord) -> dict[str, Figure]:
+    # in a run the scanners are simulated, even if the images are real
+    note = ", ".join(_list_notes(run, "simulated scanner"))
+    return collect_figures([(list_scanner_charts(run), note)])
+
+
+def _list_notes(run: RunRecord, *more: str) -> list[str]:
+    is_unfinished = run.summary["status"] not in ("done", "degraded")
+    return ["synthetic data"] * run.synthetic + [*more] + ["unfinished run"] * is_unfinished
+
+
+def _list_curves(run: RunRecord) -> Charts:
+    history, local, lead = run.history, run.local_baseline or RunHistory(), run.metrics.leading
+    curves = [
+        (key, f"Test {run.metrics[key].title}", scores, local.test_scores.get(key, {}))
+        for key, scores in history.test_scores.items()
+    ]
+    validation = history.scores["validation"], local.scores["validation"]
+    curves += [
+        (f"validation_{lead.key}", f"Validation {lead.title}", *validation),
+        ("training_loss", "Training loss", history.losses, local.losses),
+    ]
+    spans = run.incident_spans if len(run.incident_spans) <= MAX_MARKED_INCIDENTS else []
+    clock, marks = run.state.clock_name, [(span.start, span.number) for span in spans]
+    for name, title, own, baseline in curves:
+        if by_round := aggregate_by_round(own):
+            lines = _extract_lines(own, "round"), aggregate_by_round(baseline)
+            yield name, f"{title} by round", CurveChart(title, "round", by_round, *lines)
+            lines = _extract_lines(own, "t"), aggregate_by_time(baseline)
+            chart = CurveChart(title, f"{clock}, s", aggregate_by_time(own), *lines, marks)
+            yield f"{name}_by_time", f"{title} by {clock}", chart
+    split = "test" if history.scores["test"] else "validation"
+    bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
+    if bands and history.bytes_over_time:
+        # the local-only baseline sends nothing, so its last score is a horizontal line
+        last = aggregate_by_time(local.scores[split])[-1:]
+        level = [replace(band, x=x) for band in last for x in (bands[0].x, bands[-1].x)]
+        label = "MB sent by this site" if run.site else "MB sent by all together"
+        chart = CurveChart(f"{split.capitalize()} {lead.title}", label, bands, {}, level)
+        yield f"{lead.key}_by_bytes", f"Mean {split} {lead.title} against bytes sent", chart
+
+
+def _extract_lines(curves: Curves, axis: str) -> dict[str, list[tuple[float, float]]]:
+    """Return twin -> (x, value) with x from the field `axis`; a repeated round counts once."""
+    return {
+        twin: sorted({float(getattr(point, axis)): point.value for point in points}.items())
+        for twin, points in curves.items()
+        if points
+    }
+
+
+def _list_final_results(run: RunRecord) -> Charts:
+    lead = run.metrics.leading
+    scores = [(name, *run.get_final_scores(name)) for name in run.summary["twins"]]
+    if len(scores) <= MAX_ROWS and any(value is not None for *_, value in scores):
+        label = f"Test {lead.title}"
+        yield f"{lead.key}_by_twin", f"{label} of each twin", ScoreChart(scores, label)
+    for name, title, counts, classes in _list_confusions(run):
+        names = classes if len(classes) == len(counts) else range(len(counts))
+        names = [escape_control_characters(str(each)) for each in names]
+        yield name, title, MatrixChart(counts, names, names, CONFUSION_LABELS, "counts")
+
+
+def _list_confusions(run: RunRecord) -> Iterator[tuple[str, str, Any, Sequence[str]]]:
+    """Yield name, title, counts [true, predicted] and classes; a test image counts once in each."""
+    matrices = {
+        name: twin["test"]["confusion"]
+        for name, twin in run.summary["twins"].items()
+        if twin["test"].get("confusion") and name not in run.facts.attacks
+    }
+    is_mean = len(matrices) > 1 and not run.site
+    title = "Test images by true and predicted class" + ", mean over the twins" * is_mean
+    if run.classifier:
+        yield "confusion", title, run.classifier["confusion"], run.classes
+    elif len(set(map(len, matrices.values()))) == 1 and not run.facts.has_domains:
+        total = np.sum([*matrices.values()], axis=0) / (len(matrices) if is_mean else 1)
+        yield "confusion", title, total.tolist(), run.classes
+    if (sites := run.summary.get("sites", {}).get("total")) and "confusion" in sites["test"]:
+        title = f"Summed confusion matrix of {name_total(sites)}"
+        yield "confusion_of_sites", title, sites["test"]["confusion"], run.classes
+    for name, counts in matrices.items():
+        classes = run.facts.get_twin(name).classes or run.classes
+        yield f"{name}/confusion", f"Confusion matrix of {name}", counts, classes
+
+
+def _list_labels(run: RunRecord) -> Charts:
+    bars = {name: [*(run.facts.get_twin(name).labels or {}).values()] for name in run.listed_twins}
+    if not (bars := {twin: counts for twin, counts in bars.items() if any(counts)}):
+        return
+    count, label = max(map(len, bars.values())), "number of labels"
+    classes = [escape_control_characters(each) for each in run.classes]
+    if run.facts.has_domains:
+        classes, label = [], f"{label}\n(each twin has classes of its own)"
+    if len(run.listed_twins) < len(run.summary["twins"]):
+        label += f"\n(the {len(run.listed_twins)} weakest and strongest twins)"
+    classes = [*classes, *(f"class {index}" for index in range(len(classes), count))][:count]
+    bars = {twin: [*counts, *[0] * (count - len(counts))] for twin, counts in bars.items()}
+    yield "labels", "Labels of each twin", BarChart(bars, classes, label)

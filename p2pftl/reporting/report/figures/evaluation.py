@@ -1,0 +1,129 @@
+"""Charts of a classifier on the test set: ROC, precision and recall, and calibration."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from p2pftl.core.utils.terminal_text import escape_control_characters
+from p2pftl.reporting.report.figures.figure import (
+    BLUE,
+    COLUMN_WIDTH,
+    GREY,
+    PALETTE,
+    VERMILION,
+    Charts,
+)
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+LOCAL_BASELINE = "local training"
+MAX_NAME_LENGTH = 30  # of a class in a legend
+_CHANCE: dict[str, Any] = {"color": GREY, "linewidth": 0.9, "linestyle": ":"}
+
+
+@dataclass(frozen=True)
+class RateChart:
+    """Curves of one rate against another, both from 0 to 1.
+
+    Attributes:
+        curves: name -> (x values, y values)
+        chance: y at x = 0 and x = 1 of a model that guesses; None if that depends on the curve
+        point: (x, y) at the threshold
+    """
+
+    curves: Mapping[str, Sequence[Sequence[float]]]
+    labels: tuple[str, str]
+    chance: tuple[float, float] | None
+    point: tuple[float, float] | None
+    size = (COLUMN_WIDTH, 60.0)
+
+    def list_rows(self) -> Iterator[Sequence[object]]:
+        yield "series", *self.labels
+        for name, (xs, ys) in self.curves.items():
+            yield from ((name, x, y) for x, y in zip(xs, ys, strict=True))
+        if self.point:
+            yield "at the threshold", *self.point
+
+    def draw(self, axes: Axes) -> None:
+        for number, (name, curve) in enumerate(self.curves.items()):
+            style: dict[str, Any] = {"c": PALETTE[number], "lw": 1.6, "zorder": 3}
+            if name == LOCAL_BASELINE:
+                style = {"c": VERMILION, "lw": 1.1, "ls": "--"}
+            label = name if len(name) <= MAX_NAME_LENGTH else f"{name[:MAX_NAME_LENGTH]}…"
+            axes.plot(*curve, label=f" {label}", **style)  # an underscore would hide the label
+        if self.point:
+            axes.plot(
+                *self.point, "o", c=BLUE, mec="white", ms=7, zorder=4, label="at the threshold"
+            )
+        if self.chance:
+            axes.plot((0, 1), self.chance, label="guessing", **_CHANCE)
+        _label_unit_square(axes, *self.labels)
+
+
+@dataclass(frozen=True)
+class CalibrationChart:
+    """Observed share against stated probability.
+
+    Attributes:
+        bins: mean probability, images, observed share, and the limits of its interval or None
+    """
+
+    bins: Sequence[Sequence[Any]]
+    labels: tuple[str, str]
+    size = (COLUMN_WIDTH, 60.0)
+
+    def list_rows(self) -> Iterator[Sequence[object]]:
+        yield "probability", "images", "observed", "low", "high"
+        yield from self.bins
+
+    def draw(self, axes: Axes) -> None:
+        stated, images, observed, lows, highs = zip(*self.bins, strict=True)
+        axes.plot((0, 1), (0, 1), label="perfect calibration", **_CHANCE)
+        axes.plot(stated, observed, "o-", c=BLUE, lw=1, ms=4, label="observed, 95 % interval")
+        # the interval of a single patient is as wide as it can be
+        highs = tuple(1 if high is None else high for high in highs)
+        axes.vlines(stated, [low or 0 for low in lows], highs, BLUE, lw=1, alpha=0.6)
+        counts = axes.secondary_xaxis("top")
+        counts.set_ticks(stated, [f"{count:.0f}" if count >= 1 else "<1" for count in images])
+        counts.set_xlabel("images", color=GREY)
+        counts.spines["top"].set_visible(False)
+        counts.tick_params(length=0, labelcolor=GREY)
+        _label_unit_square(axes, *self.labels)
+
+
+def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:
+    """Yield the charts of the entry `evaluation.classifier` of a summary."""
+    positive, scores = classifier["positive_class"], classifier["by_image"]
+    name = escape_control_characters(positive or "")
+    entries = {escape_control_characters(k): one for k, one in classifier["classes"].items()}
+    roc_point = recall_point = chance = None
+    if positive is not None:
+        local = classifier.get("local_baseline", {}).get("classes", {}).get(positive)
+        entries = {"this run": entries[name], **({LOCAL_BASELINE: local} if local else {})}
+        chance = (entries["this run"]["images"] / scores["images"],) * 2
+    if positive is not None and scores["auroc"]:
+        roc_point = 1 - scores["specificity"][0], scores["sensitivity"][0]
+        recall_point = scores["ppv"] and (scores["sensitivity"][0], scores["ppv"][0])
+    whose = f"for {name}" if name else "of each class against the rest"
+    for key, title, labels, guess, point in (
+        ("roc", "ROC curve", ("1 − specificity", "sensitivity"), (0.0, 1.0), roc_point),
+        ("precision_recall", "Precision and recall", ("sensitivity (recall)", "PPV (precision)"),
+         chance, recall_point),
+    ):  # fmt: skip
+        if curves := {label: entry[key] for label, entry in entries.items() if key in entry}:
+            yield key, f"{title} {whose}", RateChart(curves, labels, guess, point)
+    labels = (f"stated probability of {name}", f"share that is {name}")
+    if not name:
+        labels = "stated probability of the predicted class", "share that is right"
+    yield "calibration", "Calibration", CalibrationChart(classifier["calibration"], labels)
+
+
+def _label_unit_square(axes: Axes, x_label: str, y_label: str) -> None:
+    axes.set_xlabel(textwrap.fill(x_label, 60, max_lines=2, placeholder="…"))
+    axes.set_ylabel(textwrap.fill(y_label, 30, max_lines=2, placeholder="…"))
+    axes.set(xlim=(-0.025, 1.025), ylim=(-0.035, 1.035))
+    axes.grid()

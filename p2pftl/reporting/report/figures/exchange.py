@@ -1,0 +1,120 @@
+"""The figures of a run's protocol: graph, traffic, merges and timeline."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+import numpy as np
+
+from p2pftl.reporting.report.figures.figure import Charts
+from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
+from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, Period, TimelineChart
+from p2pftl.reporting.results.history import RunHistory
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.run_state import CLOUD
+from p2pftl.scanner.simulator.faults import FAULT_KINDS, INSTANT_FAULTS
+
+MAX_SENDERS = MAX_TIMELINE_ROWS = MAX_NUMBERED_INCIDENTS = 40
+_LASTING = {"slow_link", "cut_link", "partition", "slow_scanner", *FAULT_KINDS} - {*INSTANT_FAULTS}
+_INCIDENT_KINDS = {
+    **dict.fromkeys(_LASTING, "other incident"),
+    "outage": "switched off",
+    "crash": "process dead",
+}
+
+
+def list_exchange_charts(run: RunRecord) -> Charts:
+    """Yield the graph, the bytes sent, and weights by receiver and sender."""
+    history, state = run.history, run.state
+    if state.rows and not run.site:  # a site knows only its own traffic and merges
+        planned = {(min(a, b), max(a, b)): 0 for a, b, *_ in run.facts.edges}
+        scores = {name: row.last_score(state.split) for name, row in state.rows.items()}
+        label = f"{state.split} {state.headline_metric.title}"
+        edges = planned | dict(history.edge_bytes)
+        network = NetworkChart(_place(run), edges, scores, label, state.attackers)
+        yield "topology", "Graph with traffic and last scores", network
+    if not run.is_live and (bars := _list_senders(history)):
+        label = "MB sent, header included"
+        if len(history.traffic) > MAX_SENDERS:
+            label += f"\n(the {len(bars)} who sent most, of {len(history.traffic):,})"
+        yield "traffic", "Bytes sent", BarChart(bars, ("delivered", "lost"), label, 1e6)
+    if len(state.rows) > MAX_ROWS:
+        return
+    senders, twins = [*state.rows, *[CLOUD] * bool(state.cloud)], [r.name for r in state.own_rows]
+    if history.influence:
+        weights = [[history.influence.get((a, b), 0.0) for b in senders] for a in twins]
+        labels = ("receiver", "sender", "weight over all merges")
+        chart = MatrixChart(weights, twins, senders, labels, "weights")
+        yield "merge_weights", "Weights in merges", chart
+
+
+def list_timeline(run: RunRecord) -> Charts:
+    """Yield the timeline, if anything happened."""
+    spans, total = run.incident_spans, len(run.state.rows)
+    periods = [period for name in _select_rows(run) for period in _list_periods(run, name)]
+    label = f"{run.state.clock_name}, s"
+    if total > MAX_TIMELINE_ROWS:
+        label += f" (the {MAX_TIMELINE_ROWS} most eventful of {total:,} twins)"
+    numbers = [(span.start, span.number) for span in spans if len(spans) <= MAX_NUMBERED_INCIDENTS]
+    if periods:
+        yield "timeline", "Training, rounds and incidents", TimelineChart(periods, label, numbers)
+
+
+def _place(run: RunRecord) -> dict[str, tuple[float, float]]:
+    """Return the positions of the plan, else a circle; the cloud lies above a corner."""
+    names, planned = list(run.state.rows), run.facts.positions
+    angles = np.linspace(0, 2 * math.pi, len(names), endpoint=False)
+    points = np.c_[np.sin(angles), -np.cos(angles)]
+    if planned.keys() >= set(names):
+        points = np.array([planned[name] for name in names], float)
+    points = (points - points.min(0)) / np.maximum(np.ptp(points, axis=0), 1e-9)
+    places = {name: (x, y) for name, (x, y) in zip(names, points.tolist(), strict=True)}
+    return places | ({CLOUD: (-0.03, -0.24)} if run.state.cloud else {})
+
+
+def _list_senders(history: RunHistory) -> dict[str, tuple[float, float]]:
+    """Return participant -> bytes (delivered, lost) of those who sent most."""
+    traffic = {name: one for name, one in history.traffic.items() if one.sent}
+    most = {*sorted(traffic, key=lambda name: (-traffic[name].bytes, name))[:MAX_SENDERS]}
+    return {
+        name: (traffic[name].bytes - traffic[name].bytes_lost, traffic[name].bytes_lost)
+        for name in [*history.last_state.rows, CLOUD]
+        if name in most
+    }
+
+
+def _select_rows(run: RunRecord) -> list[str]:
+    """Return all participants; of too many, those with incidents and with the lowest scores."""
+    names, state = run.history.list_working_twins(), run.state
+    affected = {name for span in run.incident_spans for name in span.twins}
+
+    def rank(name: str) -> tuple[bool, float]:
+        score = state.rows[name].last_score(state.split)
+        quality = math.inf if score is None else state.headline_metric.improvement(0.0, score)
+        return name not in affected, quality
+
+    chosen = {*sorted(names, key=rank)[:MAX_TIMELINE_ROWS]}
+    return [name for name in names if name in chosen] + [CLOUD] * bool(state.cloud)
+
+
+def _list_periods(run: RunRecord, name: str) -> Iterator[Period]:
+    history, trainings = run.history, run.history.training_times.get(name, [])
+    spans = [span for span in run.incident_spans if name in span.twins]
+    start = trainings[0][0] if trainings else history.join_times.get(name, 0.0)
+    end = history.end_times.get(name, history.end_time)
+    yield Period(name, "present", start, end)
+    stops = [span.start for span in spans if span.kind in ("outage", "crash")]
+    for began, planned_end in trainings:
+        ended = min([planned_end, *(stop for stop in stops if began <= stop < planned_end)])
+        if ended > began:
+            yield Period(name, "local training", began, min(ended, history.end_time))
+    for t in history.round_ends.get(name, ()):
+        yield Period(name, "end of a round", t, t)
+    for span in spans:
+        kind = "absent" if run.is_live else _INCIDENT_KINDS.get(span.kind, "one-time incident")
+        open_end = span.start if span.kind in ("join", "leave") else history.end_time
+        until = open_end if span.end is None else span.end
+        yield Period(name, kind, span.start, until, f"{span.number}: {span.text}")
+    if name in run.state.rows and run.state.rows[name].lost:
+        yield Period(name, "lost", end, end)

@@ -1,0 +1,241 @@
+"""Heat maps of classes or participants, and the network graph."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+
+from p2pftl.reporting.report.figures.figure import (
+    ALWAYS_WHITE,
+    BLUE,
+    COLUMN_WIDTH,
+    GREY,
+    MM_PER_INCH,
+    PAGE_WIDTH,
+    VERMILION,
+)
+from p2pftl.reporting.results.formatting import format_bytes
+from p2pftl.reporting.results.run_state import CLOUD
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.cm import ScalarMappable
+
+CONFUSION_LABELS = ("true class", "predicted class", "share of the true class")
+CHARACTER_WIDTH = 1.55  # mm, of a digit of 7 points
+MAX_LABEL_LENGTH = 18  # characters in a line
+MAX_COLUMN_MATRIX = 16  # a matrix with more lines of names is as wide as the page
+COLOUR_LEVELS = 33  # with 50 or more, matplotlib embeds a colour bar as a bitmap
+MAX_LABELLED_TWINS = 40  # with more participants, a graph has no names
+MAX_CLOUD_LINKS = 100  # and with more than these, no edges to the cloud
+MAX_DRAWN_EDGES = 3000
+
+
+@dataclass(frozen=True)
+class MatrixChart:
+    """Heat map, with numbers in the cells that are large enough.
+
+    Attributes:
+        cells: values [row, column], None where there is none
+        kind: "counts" are tinted by their share of the row; "weights" are shown as that share
+    """
+
+    cells: Sequence[Sequence[float | None]]
+    row_names: Sequence[str]
+    column_names: Sequence[str]
+    labels: tuple[str, str, str]
+    kind: Literal["counts", "weights"]
+
+    @property
+    def size(self) -> tuple[float, float]:
+        names = _wrap_names(self.row_names)
+        rows, longest = len(names), _measure_lines(names)
+        is_wide = rows * (2 if any("\n" in name for name in names) else 1) > MAX_COLUMN_MATRIX
+        if is_wide:
+            return PAGE_WIDTH, min(215.0, max(130.0, 22 + 3.0 * rows))
+        return COLUMN_WIDTH, (54.0 if rows <= 3 else 62.0) + longest * CHARACTER_WIDTH * (rows > 2)
+
+    def list_rows(self) -> Iterator[Sequence[object]]:
+        yield f"{self.labels[0]} / {self.labels[1]}", *self.column_names
+        shown = self._compute_tints().tolist() if self.kind == "weights" else self.cells
+        for name, row in zip(self.row_names, shown, strict=True):
+            yield name, *row
+
+    def draw(self, axes: Axes) -> None:
+        from matplotlib.colors import LinearSegmentedColormap, to_rgba_array
+
+        tints = self._compute_tints()
+        top = 1.0 if self.kind == "counts" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
+        # towards transparent, not white, so that it suits a dark page too
+        colours = [(BLUE, 0.06), (BLUE, 1.0)]
+        levels = LinearSegmentedColormap.from_list("", to_rgba_array(colours), COLOUR_LEVELS)
+        mesh = axes.pcolormesh(tints, cmap=levels, vmin=0.0, vmax=top, ec="white", lw=0.5)
+        _add_colour_bar(axes, mesh, self.labels[2])
+        characters = self._label_axes(axes)
+        texts = self._format_cells(tints)
+        if _measure_lines(list(texts.values())) <= characters + 0.5:
+            font: dict[str, Any] = {"size": 8 if characters > 8 else 6, "ha": "center"}
+            for (row, column), text in texts.items():
+                colour = ALWAYS_WHITE if abs(tints[row, column]) > 0.65 * top else "black"
+                axes.text(column + 0.5, row + 0.5, text, color=colour, va="center", **font)
+
+    def _label_axes(self, axes: Axes) -> float:
+        """Write the names of rows and columns, and return how many characters fit in a cell."""
+        row_names = _wrap_names(self.row_names)
+        room = axes.figure.bbox.width / axes.figure.dpi * MM_PER_INCH - 24  # beside the colour bar
+        characters = (room / CHARACTER_WIDTH - _measure_lines(row_names)) / len(self.column_names)
+        names = [
+            textwrap.fill(name, max(1, int(characters)), break_long_words=False)
+            for name in self.column_names
+        ]
+        upright = characters < 7 or _measure_lines(names) > characters
+        upright = upright and _measure_lines(self.column_names) > characters
+        if upright:
+            names = _wrap_names(self.column_names)
+        size = 7 if characters > 1.7 else 5
+        axes.set_xticks(np.arange(len(names)) + 0.5, names, rotation=90 * upright, size=size)
+        axes.set_yticks(np.arange(len(row_names)) + 0.5, row_names)
+        axes.set(ylabel=self.labels[0], xlabel=self.labels[1], ylim=(len(row_names), 0))
+        axes.tick_params(length=0)
+        axes.spines[:].set_visible(False)
+        return characters
+
+    def _compute_tints(self) -> np.ndarray[Any, Any]:
+        values = np.array(self.cells, dtype=float)
+        totals = values.sum(1, keepdims=True)
+        return np.asarray(values / np.where(totals, totals, 1.0))
+
+    def _format_cells(self, tints: np.ndarray[Any, Any]) -> dict[tuple[int, int], str]:
+        values = tints.tolist() if self.kind == "weights" else self.cells
+        pattern = ".0f" if self.kind == "counts" else ".2f"
+        if self.kind == "counts" and any(value % 1 for line in values for value in line if value):
+            pattern = ".1f"  # the mean over twins that disagree
+        return {
+            (row, column): format(value, pattern)
+            for row, line in enumerate(values)
+            for column, value in enumerate(line)
+            if value is not None and (value or self.kind != "weights")
+        }
+
+
+@dataclass(frozen=True)
+class NetworkChart:
+    """The graph: edges by the bytes that they carried, twins by their last score.
+
+    Attributes:
+        places: participant -> (x, y), y downwards
+        edges: the two participants of an edge -> bytes sent either way
+        scores: twin -> its last score
+        attackers: scripted ones, which get a ring
+    """
+
+    places: Mapping[str, tuple[float, float]]
+    edges: Mapping[tuple[str, str], int]
+    scores: Mapping[str, float | None]
+    score_label: str
+    attackers: Collection[str] = ()
+    size = (COLUMN_WIDTH, 64.0)
+
+    def list_rows(self) -> Iterator[Sequence[object]]:
+        yield "participant", "neighbour", "bytes", "score"
+        for name, score in self.scores.items():
+            yield name, None, None, score
+        for edge, count in sorted(self.edges.items()):
+            yield *edge, count, None
+
+    def draw(self, axes: Axes) -> None:
+        from matplotlib import colormaps
+
+        self._draw_edges(axes)
+        xs, ys = np.array([self.places[name] for name in self.scores]).T
+        scores = np.array(list(self.scores.values()), dtype=float)
+        area = min(70.0, 1200 / len(xs) + 3)  # square points
+        colours = colormaps["cividis"].resampled(COLOUR_LEVELS).with_extremes(bad="white")
+        dots = axes.scatter(
+            xs, ys, area, scores, cmap=colours, ec=GREY, lw=0.4, zorder=3, plotnonfinite=True
+        )
+        if rows := [row for row, name in enumerate(self.scores) if name in self.attackers]:
+            ring: dict[str, Any] = {"fc": "none", "ec": VERMILION, "lw": 1.5, "zorder": 4}
+            axes.scatter(xs[rows], ys[rows], 2 * area, label="scripted attacker", **ring)
+        known = np.unique(scores[~np.isnan(scores)])
+        if len(known) > 1:
+            _add_colour_bar(axes, dots, self.score_label)
+        elif len(known):  # matplotlib would invent a range around it, such as up to 1.1
+            axes.set_title(f"{self.score_label}: {known[0]:.3f} at all twins")
+        if len(self.places) <= MAX_LABELLED_TWINS:
+            for name, x, y in zip(self.scores, xs, ys, strict=True):
+                _write_name(axes, name, (x, y), math.atan2(ys.mean() - y, x - xs.mean()), area)
+        if CLOUD in self.places:
+            box = {"boxstyle": "round", "fc": "white", "ec": GREY, "lw": 0.6}
+            axes.text(*self.places[CLOUD], CLOUD, size=7, ha="center", va="center", bbox=box)
+            axes.update_datalim([self.places[CLOUD]])
+        axes.margins(0.2, 0.12)
+        axes.invert_yaxis()
+        axes.set_axis_off()
+
+    def _draw_edges(self, axes: Axes) -> None:
+        from matplotlib.collections import LineCollection
+
+        crowded = len(self.places) > MAX_CLOUD_LINKS
+        edges = sorted(
+            (count, edge)
+            for edge, count in self.edges.items()
+            if self.places.keys() >= set(edge) and not (crowded and CLOUD in edge)
+        )[-MAX_DRAWN_EDGES:]
+        most = max((count for count, _ in edges), default=0)
+        widest = 2.2 if len(edges) <= 40 else 0.8
+
+        def choose_style(count: int) -> dict[str, Any]:
+            if not count:
+                return {"color": GREY, "linewidth": 0.6, "linestyle": ":"}
+            return {"color": BLUE, "linewidth": widest * (0.1 + 0.9 * count / most), "alpha": 0.6}
+
+        for is_used in (False, True):
+            own = [(count, edge) for count, edge in edges if bool(count) == is_used]
+            widths = [choose_style(count)["linewidth"] for count, _ in own]
+            lines = [[self.places[a], self.places[b]] for _, (a, b) in own]
+            style = choose_style(most * is_used) | {"linewidth": widths or 1}
+            axes.add_collection(LineCollection(lines, **style))
+        carried = [count for count, _ in edges if count]
+        for count in sorted({*carried[:1], *carried[-1:], *(count for count, _ in edges[:1])}):
+            label = f"{format_bytes(count)} on the edge" if count else "nothing sent"
+            axes.plot([], [], label=label, **choose_style(count))
+
+
+def _write_name(
+    axes: Axes, name: str, place: tuple[float, float], angle: float, area: float
+) -> None:
+    """Write a name beside a dot of `area` square points, in the direction `angle`."""
+    dx, dy = math.cos(angle), math.sin(angle)
+    distance = math.sqrt(area) / 2 + 2
+    axes.annotate(
+        name,
+        place,
+        (distance * dx, distance * dy),
+        textcoords="offset points",
+        ha="left" if dx > 0.3 else "right" if dx < -0.3 else "center",
+        va="bottom" if dy > 0.3 else "top" if dy < -0.3 else "center",
+        size=7 if area >= 70 else 5,
+    )
+
+
+def _add_colour_bar(axes: Axes, colours: ScalarMappable, label: str) -> None:
+    bar = axes.figure.colorbar(
+        colours, ax=axes, label=textwrap.fill(label, 30), aspect=25, pad=0.03
+    )
+    bar.ax.spines[:].set_visible(False)
+
+
+def _wrap_names(names: Sequence[str]) -> list[str]:
+    """Break long names into two lines, and shorten what is longer still."""
+    return [textwrap.fill(name, MAX_LABEL_LENGTH, max_lines=2, placeholder="…") for name in names]
+
+
+def _measure_lines(texts: Sequence[str]) -> int:
+    """Return the number of characters of the longest line."""
+    return max((len(line) for text in texts for line in text.split("\n")), default=0)

@@ -1,0 +1,359 @@
+"""Describe a run in sentences: setup, results, incidents and their consequences."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pftl.core.metrics import Metric
+from p2pftl.learning.tasks.interfaces import join_names
+from p2pftl.reporting.results.formatting import (
+    format_bytes,
+    format_count,
+    format_metric,
+    format_percent,
+    format_seconds,
+    format_sentence,
+    format_times,
+)
+from p2pftl.reporting.results.history import IncidentSpan, RunHistory
+from p2pftl.reporting.results.run_state import CLOUD, RunState
+from p2pftl.reporting.results.sites import name_total
+from p2pftl.reporting.results.summary import SummaryDict, read_metrics
+
+
+def describe_setup(history: RunHistory) -> str:
+    """Describe the twins, the model, the data and the exchange."""
+    state = history.last_state
+    if state.plan is None:
+        return "The plan of this run was not recorded."
+    facts, count, model = state.facts, len(history.list_working_twins()), state.facts.model
+    kind = "synthetic " * state.plan.synthetic + _DATA_PHRASES.get(
+        facts.data.get("use", ""), "images"
+    )
+    size = f"{model['parameters']:,} parameters" if "parameters" in model else ""
+    details = ", ".join(filter(None, (model.get("backbone"), size)))
+    network = f"a network ({details})" if details else "a network"
+    verb = "fitted the last layer of" if state.records.last else "trained"
+    first = (
+        f"{format_count(count, 'twin')} of CT scanners {verb} {network} on {kind} {state.plan.goal}"
+    ).rstrip()
+    if count == 1 and not facts.cloud:
+        return f"{first}, on its own for {format_count(state.rounds, 'round')}."
+    return f"{first}, each on its own studies only. {_describe_exchange(state)}"
+
+
+def describe_attacks(state: RunState) -> str:
+    """Describe the scripted attacks, and which attackers were noticed."""
+    attackers, suspects = set(state.attackers), state.suspicion.suspects | state.records.suspects
+    noticed, unnoticed = (
+        join_names(sorted(s)) for s in (attackers & suspects, attackers - suspects)
+    )
+    outcome = f"Nobody suspected {unnoticed}"
+    if noticed:
+        outcome = f"The others suspected {noticed}" + (f", not {unnoticed}" if unnoticed else "")
+    script = "; ".join(state.facts.attack_script)
+    return f"As scripted, {script}. {outcome}. Means and curves are those of the honest twins."
+
+
+def describe_source_task(facts: Mapping[str, Any]) -> str:
+    """Describe the source task and what the twins took from it."""
+    kind = "synthetic images" if facts["synthetic"] else "images"
+    part = "body and head of" if facts["head"] else "the body of"
+    model = (
+        "the mean of the models" if facts["model"] == "mean" else f"the model of {facts['model']}"
+    )
+    first = (
+        f"All twins started from {part} {model} of {facts['name']}, a source task that was run"
+        " before"
+    )
+    setting = (
+        f"{format_count(facts['twins'], 'twin')}, {facts['images']} {kind} of"
+        f" {join_names(facts['classes'])}, {format_count(facts['rounds'], 'round')}"
+    )
+    value = facts.get("value")
+    end = (
+        f", at the end {format_metric(value)} {facts['metric']} on its own test set"
+        if value is not None
+        else ""
+    )
+    return f"{first}: {setting}{end}."
+
+
+def describe_rates(classifier: SummaryDict) -> str:
+    """Give sensitivity, specificity and AUROC of the entry `evaluation.classifier` in one line."""
+    rates = []
+    for title in ("sensitivity", "specificity", "AUROC"):
+        value, low, high = classifier["by_image"][title.lower()] or (None, None, None)
+        limits = f" ({low:.2f} to {high:.2f})" if low is not None else ""
+        rates.append(f"{title} {format_metric(value, 2)}{limits}")
+    positive = classifier["positive_class"]
+    whose = "mean over classes" if positive is None else f"for {positive}"
+    whose += " (a guess: set evaluate.positive_class)" * classifier["positive_assumed"]
+    return f"{whose}, on {classifier['by_image']['images']:,} test images: {', '.join(rates)}"
+
+
+def describe_site_scores(document: SummaryDict) -> list[str]:
+    """Describe the leading metric of each twin of this site, and of the sum with other sites."""
+    lead, sites, lines = read_metrics(document).leading, document["sites"], []
+    for name in document["twins"]:
+        twin = sites["twins"][name]
+        if (value := (twin["test"] or {}).get(lead.key)) is None:
+            lines.append(f"{name} has no test {lead.title}")
+            continue
+        lines.append(
+            f"test {lead.title} of {name} after round {twin['tested_after']}:"
+            f" {format_metric(value)} on {format_count(twin['test_images'] or 0, 'image')} of"
+            " this site"
+        )
+    total = sites["total"]
+    if total and not {*total["twins"]} <= {*document["twins"]}:
+        how = "mean weighted by images" if lead.key in total["weighted"] else "summed"
+        lines.append(
+            f"test {lead.title} of {name_total(total)}: {format_metric(total['test'][lead.key])} on"
+            f" {format_count(total['test_images'], 'image')} ({how}; each model at its own site)"
+        )
+    return lines if document["twins"] else ["this site has no twin", *lines]
+
+
+def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) -> str:
+    """Describe the score of the cloud's own model, and the failures that explain it; "" if none."""
+    cloud, lead = document.get("cloud"), read_metrics(document).leading
+    if not cloud:
+        return ""
+    if "sites" in document:  # it sees only the merges or misses that happen there
+        merged = f"The cloud here merged {format_times(cloud['merges'] or 0)}. "
+        missed = f"Twins here went on without the cloud's answer {format_times(cloud['missed'])}."
+        return (merged * bool(cloud["merges"]) + missed * bool(cloud["missed"])).strip()
+    merges = f"merged {format_times(cloud['merges'])}" if cloud["merges"] else "never merged"
+    failures = [
+        span.start
+        for span in spans
+        if span.kind in ("outage", "crash") and CLOUD in span.twins and span.end is None
+    ]
+    words = []
+    if failures:
+        words.append(
+            f"The cloud failed at {format_seconds(min(failures))} of"
+            f" {format_seconds(document['virtual_seconds'])} and did not come back; it had"
+            f" {merges}."
+        )
+    elif cloud["missed"]:
+        words.append(
+            f"The cloud {merges}; twins went on without its answer {format_times(cloud['missed'])}."
+        )
+    if (score := (cloud.get("test") or {}).get(lead.key)) is not None:
+        model = (
+            "Its own model, as last tested before that," if failures else "The cloud's own model"
+        )
+        words.append(f"{model} reaches {format_metric_value(lead, score)}.")
+    return " ".join(words)
+
+
+def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
+    """Describe an incident and its consequences in a few sentences."""
+    until = span.end if span.end is not None else history.end_time
+    start = format_sentence(span.text)
+    if history.last_state.site:  # what others did meanwhile is not seen
+        return f"{start} It {'had not come back' if span.end is None else 'was heard of again'}."
+    if span.kind == "outage" and CLOUD in span.twins:
+        return f"{start} {_describe_cloud_outage(history, span.start, until)}"
+    if span.kind == "crash":
+        return f"{start} {_describe_revival(history, span)}"
+    results = [_describe_twin_result(history, name) for name in span.twins[:3]]
+    if span.kind == "outage":
+        return " ".join([start, _describe_twin_outage(history, span, until), *results])
+    if span.kind == "join":
+        return " ".join([start, *results])
+    if span.kind == "partition":
+        return f"{start} {_describe_partition(history, span, until)}"
+    return start
+
+
+def describe_traffic(history: RunHistory) -> str:
+    """Describe how many messages were sent, lost and refused."""
+    run_state = history.last_state
+    sent, lost, refused = (
+        run_state.messages_sent,
+        run_state.messages_lost,
+        run_state.messages_refused,
+    )
+    if not sent:
+        return "This site sent no message." if run_state.site else "No message was sent."
+    words = f"{format_count(sent, 'message')} ({format_bytes(run_state.bytes)})"
+    words += " was sent" if sent == 1 else " were sent"
+    if run_state.is_live:
+        words += " by this site" * bool(run_state.site)
+        return (
+            f"{words}, of which {run_state.messages_queued:,} went to a partner that was absent"
+            " or done; such messages are queued. Of those received:"
+            f" {run_state.describe_refused_messages()}."
+        )
+    if lost:
+        verb = "was" if lost == 1 else "were"
+        words += f"; {lost:,} ({100 * lost / sent:.1f} %) {verb} lost on the way"
+    else:
+        words += "; none was lost"
+    words += f" and {run_state.describe_refused_messages()}." if refused else "."
+    if lost or refused:
+        words += " The receivers merged what they had and went on."
+    return words
+
+
+def format_incident_time(span: IncidentSpan) -> str:
+    """Return start and end of an incident, or "" if its text contains them already."""
+    if f"{span.start:.10g} s" in span.text:
+        return ""
+    return format_seconds(span.start) + (
+        f" to {format_seconds(span.end)}" if span.end is not None and span.end > span.start else ""
+    )
+
+
+def describe_run_status(document: SummaryDict) -> str:
+    """Describe how the run ended, "" if it ended normally."""
+    status, reasons = document["status"], document.get("reasons") or ()
+    why = f" {format_sentence('; '.join(reasons))}" if reasons else ""
+    if status == "interrupted" and "sites" in document:  # its node may still be running
+        return f"This is the state of a federation that may still go on.{why}"
+    if status == "interrupted":
+        return f"The run was interrupted: what follows is what was done until then.{why}"
+    if status == "failed":
+        return f"The run stopped before its end: what follows is what was done until then.{why}"
+    if document["degraded"]:
+        lost = [name for name, twin in document["twins"].items() if twin.get("state") == "lost"]
+        details = (
+            f" ({join_names(lost)} did not come back): its figures are those of the twins that"
+            " remain."
+            if lost
+            else "."
+        )
+        return f"The run finished, but its result is in doubt{details}{why}"
+    return ""
+
+
+def format_metric_value(metric: Metric, value: float) -> str:
+    """Format a value of `metric` for a sentence."""
+    return format_percent(value) if metric.is_share else format_metric(value)
+
+
+def _describe_exchange(state: RunState) -> str:
+    facts, rounds = state.facts, format_count(state.rounds, "round")
+    if not facts.exchange:
+        return f"Nothing was exchanged: every twin trained only locally for {rounds}."
+    topology = str(facts.topology.get("kind") or "given").replace("_", " ")
+    partners = _PARTNER_PHRASES.get(
+        str(facts.policies.get("partners")), "partners among the neighbours"
+    )
+    how = _EXCHANGE_PHRASES.get(
+        str(facts.policies.get("exchange")), f"training and merging with {partners}"
+    )
+    article, server = (
+        "an" if topology[:1] in "aeiou" else "a",
+        ", without a server," * (not facts.cloud),
+    )
+    words = (
+        f"They learnt from each other{server} over {article} {topology} topology: {rounds} of {how}"
+    )
+    if not facts.cloud:
+        return words + "."
+    every = facts.cloud.get("every") or 1
+    period = f"{every} rounds" if every > 1 else "round"
+    words += f", and a cloud ({facts.cloud.get('use')}) that averages all of them every {period}."
+    return words + _describe_cloud_groups(state.cloud_groups)
+
+
+def _describe_cloud_groups(groups: Sequence[Sequence[str]]) -> str:
+    """Describe the groups of a cloud that can keep several models, "" for any other cloud."""
+    if not groups:
+        return ""
+    if len(groups) == 1:
+        return " It never split the twins: all ended with one model, as with plain averaging."
+    return (
+        f" It ended with {len(groups)} models: {'; '.join(', '.join(group) for group in groups)}."
+    )
+
+
+def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> str:
+    wait = float((history.last_state.facts.cloud or {}).get("wait") or 0.0)
+    missed = [name for t, name in history.cloud_misses if start <= t <= until + wait]
+    next_merge = next((t for t in history.round_ends.get(CLOUD, []) if t >= until), None)
+    if missed:
+        words = (
+            f"{format_count(len(set(missed)), 'twin')} went on without its answer,"
+            f" {format_times(len(missed))} in all."
+        )
+    else:
+        words = "No twin had to go on without it."
+    if next_merge is not None:
+        words += f" It merged again at {format_seconds(next_merge)}."
+    return words
+
+
+def _describe_twin_outage(history: RunHistory, span: IncidentSpan, until: float) -> str:
+    """Describe how often the neighbours merged without the twins that were switched off."""
+    facts, absent = history.last_state.facts, set(span.twins)
+    neighbours = {peer for name in absent for peer in facts.get_twin(name).neighbours}
+    receivers = (neighbours or set(history.last_state.rows)) - absent
+    count = sum(
+        1
+        for t, name, senders in history.merges
+        if span.start <= t <= until and name in receivers and not absent & senders
+    )
+    if count:
+        return f"Its neighbours merged {format_times(count)} without it."
+    return "No neighbour had to merge without it."
+
+
+def _describe_partition(history: RunHistory, span: IncidentSpan, until: float) -> str:
+    count = sum(1 for t, _, _ in history.merges if span.start <= t <= until)
+    return f"Every part went on by itself, with {format_count(count, 'merge')} meanwhile."
+
+
+def _describe_revival(history: RunHistory, span: IncidentSpan) -> str:
+    words = []
+    for name in span.twins:
+        revival = next(
+            (event for event in history.revivals if event.twin == name and event.t >= span.start),
+            None,
+        )
+        loss = next((event for event in history.lost_twins if event.twin == name), None)
+        if revival is not None:
+            words.append(
+                f"{name} came back {format_seconds(revival.t - span.start)} later from its last"
+                f" saved state, after {format_count(revival.round, 'round')}, as incarnation"
+                f" {revival.incarnation}."
+            )
+            words.append(_describe_twin_result(history, name))
+        elif loss is not None:
+            words.append(f"{name} did not come back: {loss.reason}.")
+    return " ".join(words)
+
+
+def _describe_twin_result(history: RunHistory, name: str) -> str:
+    row = history.last_state.rows.get(name)
+    if row is None:
+        return ""
+    score = row.last_score("test")
+    words = f"{name} finished {row.round} of {format_count(history.last_state.rounds, 'round')}"
+    return words + (
+        f" with test {history.last_state.headline_metric.title} {format_metric(score)}."
+        if score is not None
+        else "."
+    )
+
+
+_DATA_PHRASES = {
+    "synthetic_ct": "CT of the thorax",
+    "synthetic_boxes": "CT of the thorax",
+    "dicom": "CT series in DICOM",
+    "medmnist": "images of MedMNIST",
+}
+_EXCHANGE_PHRASES = {
+    "records": "passing on each twin's class statistics",
+    "tree": "training, and averaging all models along a spanning tree",
+}
+_PARTNER_PHRASES = {
+    "all": "all neighbours",
+    "random": "neighbours drawn anew each round",
+    "none": "nobody",
+}

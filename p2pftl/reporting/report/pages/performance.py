@@ -1,0 +1,182 @@
+"""Tables of the results on the test set: of a classifier, by subgroup, and by structure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from statistics import fmean
+from typing import Any
+
+from p2pftl.core.metrics import Metric
+from p2pftl.reporting.report.pages.verdict import AUROC, format_limits, format_value
+from p2pftl.reporting.results.formatting import format_count, format_metric
+from p2pftl.reporting.results.own_prior import summarize_own_prior
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.table import Cell, Table
+
+SEPARATOR = "_by_"
+"""In the key of a score: METRIC_by_PART, such as dice_by_structure."""
+MAX_TWINS = 40
+CLASS_METRICS = (
+    Metric("sensitivity"), Metric("specificity"), Metric("ppv", "PPV"), Metric("npv", "NPV"), AUROC,
+)  # fmt: skip
+METRICS = (*CLASS_METRICS, Metric("accuracy"), Metric("brier", "Brier score", is_share=False))
+_SUBGROUP_METRICS = (*CLASS_METRICS[:2], AUROC)
+_PRIOR_ROWS = {
+    "without": "the model",
+    "with": "the model with the site's prior",
+    "most_frequent": "always the site's most frequent class",
+}
+_PRIOR_COLUMNS = {
+    "accuracy": ">accuracy, mean over twins",
+    "accuracy_over_images": ">accuracy over images",
+    "rare_sensitivity": ">sensitivity for rarer classes",
+    "loss": ">cross-entropy",
+}
+_LEFT_OUT = re.compile(r"(?:(\S+:) )?E\d+ (.* left out\b.*)")
+
+
+def tabulate_performance(run: RunRecord) -> Table:
+    """Return a row for each metric, and a column for each way of counting or comparing."""
+    classifier = run.classifier
+    local = classifier.get("local_baseline", {})
+    columns = {
+        "by image": classifier["by_image"],
+        "by patient": classifier["by_patient"],
+        "by image, at 0.5": classifier["at_half"],
+        "local training": local.get("by_image"),
+        "difference": local.get("difference"),
+    }
+    columns = {title: scores for title, scores in columns.items() if scores}
+    rows: list[list[object]] = [["cases", *(one.get("images", "") for one in columns.values())]]
+    for metric in METRICS:
+        cells = [
+            _make_cell(scores[metric.key], metric, "+" * (title == "difference"))
+            for title, scores in columns.items()
+        ]
+        rows.append([metric.title, *cells])
+    return Table(["", *(f">{title}" for title in columns)], rows)
+
+
+def tabulate_classes(run: RunRecord) -> Table:
+    """Return the scores of each class against the rest; no rows for a binary classifier."""
+    entries = {} if run.classifier["positive_class"] else run.classifier["classes"]
+    rows = [
+        [
+            name,
+            entry["images"],
+            *(_make_cell(entry[metric.key], metric) for metric in CLASS_METRICS),
+            entry.get("average_precision"),
+        ]
+        for name, entry in entries.items()
+    ]
+    titles = ["images", *(metric.title for metric in CLASS_METRICS), "average precision"]
+    return Table(["class", *(f">{title}" for title in titles)], rows)
+
+
+def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
+    """Yield a table for each kind of subgroup, without rows if it is not known."""
+    counted = [f">{run.facts.group}s"] * (run.facts.group != "image")
+    for kind in ("site", "scanner", "vendor", "kernel"):
+        groups = run.classifier["subgroups"].get(kind, {})
+        headings = [kind, *counted, f">images: {' / '.join(run.classes)}"]
+        headings += [f">{metric.title}" for metric in _SUBGROUP_METRICS]
+        rows = [
+            [
+                name,
+                *[scores["patients"]] * len(counted),
+                " / ".join(map(str, scores["labels"])),
+                *(_make_cell(scores[metric.key], metric) for metric in _SUBGROUP_METRICS),
+            ]
+            for name, scores in groups.items()
+        ]
+        yield Table(headings, rows)
+
+
+def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, Any]]]:
+    """Return rule -> the thresholds of the twins that it chose."""
+    groups: dict[str, list[Mapping[str, Any]]] = {}
+    for threshold in run.classifier["thresholds"].values():
+        groups.setdefault(threshold["rule"], []).append(threshold)
+    return groups
+
+
+def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
+    """Return what the reader of the data left out, and (text, code) of its other notes."""
+    left_out, others = [], []
+    for note in run.summary.get("data_notes", ()):
+        if match := _LEFT_OUT.fullmatch(note):
+            left_out.append(" ".join(filter(None, match.groups())))
+        else:  # at a site, the name of a twin comes first
+            code, _, text = re.sub(r"^(\S+:) (\S+)", r"\2 \1", note).partition(" ")
+            others.append((text, code))
+    return left_out, others
+
+
+def tabulate_own_prior(run: RunRecord) -> Table:
+    """Return the results at each twin's own site without and with its class prior."""
+    summary = summarize_own_prior(run.state.own_prior.values())
+    if not summary:
+        return Table([], [])
+    scores = {title: summary[key] for key, title in _PRIOR_ROWS.items()}
+    if run.local_baseline and (local := run.local_baseline.last_state.own_prior):
+        with_prior = summarize_own_prior(local.values())["with"]
+        scores["local-only baseline with the site's prior"] = with_prior
+    rare = format_count(int(summary["with"]["rare_images"] or 0), "test image")
+    return Table(
+        ["", *_PRIOR_COLUMNS.values()],
+        [[title, *(row[key] for key in _PRIOR_COLUMNS)] for title, row in scores.items()],
+        f"On the test images of each twin's own site; {rare} are of a class that is rarer there.",
+    )
+
+
+def tabulate_parts(run: RunRecord) -> Iterator[tuple[Metric, str, Table]]:
+    """Yield (metric, kind of part, table) for each score that twins report by part."""
+    test: Mapping[str, Any] = next(
+        (twin["test"] for twin in run.summary["twins"].values() if twin["test"]), {}
+    )
+    order = {part: place for place, part in enumerate(run.classes)}
+    for metric in run.metrics:
+        for key, parts in test.items():
+            is_by_part = key.startswith(metric.key + SEPARATOR) and isinstance(parts, Mapping)
+            if is_by_part and all(isinstance(one, int | float | None) for one in parts.values()):
+                names = sorted(parts, key=lambda part: order.get(part, len(order)))
+                kind = key.partition(SEPARATOR)[2].replace("_", " ")
+                yield metric, kind, _tabulate_part(run, metric, key, names)
+
+
+def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -> Table:
+    def format_score(value: float | None) -> str:
+        is_small = value is not None and 0 < value < 1  # so that 0.04 is not shown as 0.0
+        return format_metric(value, 2 if metric.is_share or is_small else 1)
+
+    baseline = run.local_baseline.last_state.rows if run.local_baseline else {}
+    rows, known_pairs, has_unknown = [], [], False
+    for twin in run.state.honest_rows:
+        values, own = (twin.metrics.get(split, {}).get(key, {}) for split in ("test", "validation"))
+        local = baseline[twin.name].metrics.get("test", {}).get(key, {}) if baseline else {}
+        cells = []
+        for part in parts:
+            pair, is_known = (
+                (values.get(part), local.get(part)),
+                not own or own.get(part) is not None,
+            )
+            detail = f"({format_score(pair[1])})" if baseline else ""
+            cells.append(Cell(format_score(pair[0]) + "*" * (not is_known), detail))
+            has_unknown |= not is_known
+            known_pairs += [pair] * (is_known and None not in pair)
+        rows.append([twin.name, *cells])
+    caption = "*: not in the twin's own data." * has_unknown
+    if has_unknown and known_pairs:
+        value, local_value = (format_score(fmean(side)) for side in zip(*known_pairs, strict=True))
+        caption += (
+            f" Without these, the mean {metric.title} is {value} with exchange and {local_value} in"
+            " the local-only baseline."
+        )
+    return Table(["twin", *(f">{part}" for part in parts)], rows[:MAX_TWINS], caption)
+
+
+def _make_cell(interval: Any, metric: Metric, sign: str = "") -> Cell | None:
+    if not interval:
+        return None
+    return Cell(format_value(interval[0], metric, sign), format_limits(interval, metric, sign))

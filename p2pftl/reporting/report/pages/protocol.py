@@ -1,0 +1,199 @@
+"""Tables on the protocol of a run: privacy, graph, messages, refusals and settings."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.reporting.results import privacy
+from p2pftl.reporting.results.formatting import (
+    format_bytes,
+    format_metric,
+    format_percent,
+    format_seconds,
+    format_sentence,
+    format_setting,
+    format_wall_time,
+)
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.secure_aggregation import list_secure_aggregation_facts
+from p2pftl.reporting.results.suspicion import abbreviate_names
+from p2pftl.reporting.results.table import Cell, Table
+
+# facts on the data that are told elsewhere, or are lists with an entry for each test image
+_UNLISTED_DATA_FACTS = ("classes", "group", "tests", "test_labels", "test_patients", "test_sites")
+
+
+@dataclass(frozen=True)
+class Audit:
+    """The result of `p2pftl audit` in sentences.
+
+    Attributes:
+        verdict: what it found, without figures
+        breaks_claim: whether it found a larger epsilon than the run claims
+    """
+
+    description: str
+    table: Table
+    judgement: str
+    notes: Sequence[str]
+    verdict: str
+    breaks_claim: bool
+
+
+MAX_REFUSALS = 24
+
+
+def load_audit(run: RunRecord) -> Audit | None:
+    """Return the audit of a run; None if it is missing, damaged or of an earlier state."""
+    try:
+        audit = json.loads((run.folder / privacy.AUDIT_FILE).read_text(encoding="utf-8"))
+        first, *numbers = privacy.ATTACK_HEADINGS
+        found = Audit(
+            privacy.describe_audit(audit),
+            Table([first, *(f">{title}" for title in numbers)], privacy.list_attack_rows(audit)),
+            privacy.judge_audit(audit),
+            [str(note) for note in audit["notes"]],
+            f"audit by membership inference: {privacy.state_verdict(audit)}",
+            privacy.breaks_claim(audit),
+        )
+        return found if audit["digest"] == run.summary["digest"] else None
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return None
+
+
+def tabulate_privacy(spent: Mapping[str, Any]) -> Table:
+    """Return what each twin has spent, from the entry `privacy` of a summary."""
+    rows = [
+        (
+            name + " (budget spent)" * twin["exhausted"],
+            twin["units"],
+            format_percent(twin["sampling_rate"]),
+            f"{twin['noise']:.4g}",
+            twin["steps"],
+            f"{twin['epsilon']:#.4g}",
+        )
+        for name, twin in spent["twins"].items()
+    ]
+    return Table(["twin", f">{spent['unit']}s", ">in a step", ">noise", ">steps", ">epsilon"], rows)
+
+
+def tabulate_secure_aggregation(run: RunRecord) -> Table:
+    """Return what secure aggregation promises, and how many of its sums were completed."""
+    sums = run.state.secure_sums
+    rows = list_secure_aggregation_facts({"secure_aggregation": run.facts.secure_aggregation})
+    rows.insert(1, ("in this run", sums.describe()))
+    if sums.completed:
+        rows.insert(2, ("a sum held", f"{sums.members / sums.completed:.1f} models on average"))
+    return Table(["", ""], rows)
+
+
+def tabulate_graph(run: RunRecord) -> Table:
+    """Return the key figures of the topology."""
+    graph = run.facts.topology
+    degrees = [
+        f"{graph[key]:g}" for key in ("degree_min", "degree_mean", "degree_max") if key in graph
+    ]
+    changes = "" if graph.get("static", True) else ", changes each round"
+    rows: list[tuple[str, object]] = [
+        ("kind", graph.get("kind", "").replace("_", " ") + changes),
+        ("twins", graph.get("twins")),
+        ("edges", graph.get("edges")),
+        ("diameter", graph.get("diameter")),
+        ("degree: lowest, mean, highest", ", ".join(degrees)),
+        ("mixing", graph.get("mixing")),
+        ("spectral gap", format_metric(graph.get("spectral_gap"), 4)),
+    ]
+    if (distance := run.summary.get("consensus_distance")) is not None:
+        rows.append(("consensus distance at the end", f"{distance:.3g}"))
+    return Table(["planned graph" if run.site else "graph", ">"], rows)
+
+
+def tabulate_message(run: RunRecord) -> Table:
+    """Return the content and the size of a message, compared with plain float32."""
+    state, facts = run.state, run.facts
+    if not state.messages_sent or not (shared := facts.model.get("shared")):
+        return Table([], [])
+    header, message = facts.predicted.get("header_bytes"), facts.predicted.get("message_bytes")
+    mean = state.bytes / state.messages_sent
+    rows = [
+        ("codec", format_setting(facts.policies.get("codec"))),
+        ("elements that travel in round 1", f"{shared:,}"),
+        ("as plain float32", format_bytes(4 * shared)),
+        ("a message, on average", f"{format_bytes(mean)}, {mean / (4 * shared):.3f} of plain"),
+    ]
+    if facts.secure_aggregation and message:  # its many small messages would flatter the mean
+        rows[-1] = ("a message with padded values", format_bytes(message))
+    if header and message:
+        share = 100 * header / (message - header)
+        rows.append(("its header", f"{format_bytes(header)}, {share:.2f} % of the payload"))
+    return Table(["message", ""], rows)
+
+
+def tabulate_outcomes(run: RunRecord) -> Table:
+    """Return how many messages were sent, delivered, lost and refused, with reasons."""
+    state, history, sent = run.state, run.history, run.state.messages_sent
+    counts = [("sent", "", sent), ("delivered", "", sent - state.messages_lost)]
+    if state.is_live:
+        counts[1] = ("queued", "receiver absent or done", state.messages_queued)
+    counts += [("lost", reason, count) for reason, count in history.lost_messages.most_common()]
+    counts += [("refused", " ".join(why), n) for why, n in history.refused_messages.most_common()]
+    rows = [
+        # a site refuses what others have sent
+        (*row, format_percent(row[2] / sent) if not (run.site and row[0] == "refused") else None)
+        for row in counts
+        if sent
+    ]
+    return Table(["messages", "reason", ">count", ">of sent"], rows)
+
+
+def tabulate_refusals(run: RunRecord) -> Table:
+    """Return who was refused, why, by whom and when; suspects come first."""
+    entries = sorted(
+        run.state.suspicion.to_list(), key=lambda e: (not e["suspected"], -e["messages"])
+    )
+    rows = [
+        (
+            entry["sender"] + " (suspected)" * entry["suspected"],
+            format_sentence(entry["reason"]),
+            entry["messages"],
+            abbreviate_names(set(entry["by"])),
+            f"{format_seconds(entry['first'])} to {format_seconds(entry['last'])}",
+        )
+        for entry in entries[:MAX_REFUSALS]
+    ]
+    more = len(entries) - MAX_REFUSALS
+    caption = f"{more:,} more rows are in summary.json." * (more > 0)
+    return Table(["sender", "why", ">messages", "refused by", "when"], rows, caption)
+
+
+def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
+    """Return what identifies the run, and what it was made of."""
+    summary, facts = run.summary, run.facts
+    identity = ("fingerprint", run.state.fingerprint) if run.site else ("digest", summary["digest"])
+    left = [
+        ("seed", str(summary["seed"])),
+        (identity[0], Cell(identity[1], style="code")),
+        ("executor", summary["executor"]),
+        (run.state.clock_name, format_seconds(summary["virtual_seconds"])),
+        ("wall time", format_wall_time(summary["wall_seconds"])),
+        *((f"version of {name}", one) for name, one in sorted(summary.get("versions", {}).items())),
+        *(
+            (f"source {key}", str(value) if key == "seed" else format_setting(value))
+            for key, value in facts.source.items()
+        ),
+    ]
+    data = {
+        f"data {rename_patients(key, facts.group)}": value
+        for key, value in facts.data.items()
+        if key not in _UNLISTED_DATA_FACTS
+        and (key, facts.group) != ("patients", "image")
+        and not (run.site and (key == "split" or not summary["twins"]))
+    }
+    model = {f"model {key}": value for key, value in facts.model.items()}
+    settings = dict(sorted(facts.policies.items())) | model | data
+    right = [(key, format_setting(value)) for key, value in settings.items()]
+    return Table(["run", ""], left), Table(["made of", ""], right)

@@ -1,0 +1,96 @@
+"""Write the self-contained HTML report of a run, and one page per scanner."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.reporting.report import narrative
+from p2pftl.reporting.report.figures.catalog import list_run_figures
+from p2pftl.reporting.report.figures.curves import CurveChart
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.page import render_page
+from p2pftl.reporting.report.pages import performance, protocol, twins
+from p2pftl.reporting.report.pages.verdict import judge_run
+from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
+from p2pftl.reporting.results import privacy
+from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
+from p2pftl.reporting.results.formatting import format_test_sets
+from p2pftl.reporting.results.run_record import RunRecord, load_run
+from p2pftl.reporting.results.suspicion import ROUNDS_FOR_SUSPICION
+
+REPORT_FILE = "report.html"
+SOURCE_FOLDER = "source"  # folder of the run of a source task
+MAX_CHART_ROWS = 24  # of more twins, only tables have a row for each
+
+
+def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
+    """Write report.html of a run folder, and twins/<twin>.html for twins that have a device.
+
+    Reads what `load_run` does and, if they exist, audit.json and the pictures in `previews`.
+
+    Args:
+        full_scanners: scanners whose pages get all their charts, or "all"
+
+    Returns:
+        The path of report.html.
+
+    Raises:
+        CheckpointError: E501 or E505 when the events cannot be read, E510 when the report cannot be
+            written
+    """
+    run, target = load_run(folder), folder / REPORT_FILE
+    write_scanner_pages(run, full_scanners)
+    try:
+        write_atomically(target, render_run_report(run), mode=0o600)
+    except OSError as error:
+        raise CheckpointError(
+            codes.OUTPUT_NOT_WRITABLE,
+            "the report cannot be written",
+            where=str(target),
+            fix="is the folder yours and the disk not full?",
+        ) from error
+    return target
+
+
+def render_run_report(run: RunRecord) -> str:
+    """Return the report of a run."""
+    figures = {
+        name: figure
+        for name, figure in list_run_figures(run).items()
+        if not isinstance(figure.chart, CurveChart) or len(figure.chart.bands) > 1
+    }
+
+    def take_figure(*names: str) -> Figure | None:
+        """Return the first of these figures that the run has and the page has not shown yet."""
+        return next((figures.pop(name) for name in names if name in figures), None)
+
+    lead, audit = run.metrics.leading.key, protocol.load_audit(run)
+    has_few_twins = len(run.state.rows) <= MAX_CHART_ROWS
+    by_twin = [f"{lead}_by_twin"] * has_few_twins
+    first = [*by_twin, lead] if run.local_baseline else [lead, *by_twin]
+    federation = f", federation {run.state.fingerprint}" * bool(run.site)
+    return render_page(
+        "run/report.html",
+        f"{run.title}: p2pftl report{federation}",
+        run=run,
+        verdict=judge_run(run, audit),
+        audit=audit,
+        has_few_twins=has_few_twins,
+        has_models=any(run.folder.glob("models/*.safetensors")),
+        scanners=build_scanner_sections(run),
+        take_figure=take_figure,
+        first_charts=["roc", *first],
+        cloud_result=narrative.describe_cloud_result(run.summary, run.incident_spans),
+        test_sets=format_test_sets(run.facts.data),
+        max_subgroups=MAX_SUBGROUPS,
+        rounds_for_suspicion=ROUNDS_FOR_SUSPICION,
+        narrative=narrative,
+        performance=performance,
+        privacy=privacy,
+        protocol=protocol,
+        twins=twins,
+    )

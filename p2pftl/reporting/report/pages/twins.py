@@ -1,0 +1,174 @@
+"""Tables with a row for each twin: its results, its data, and those of other sites."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core.metrics import Metric
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.reporting.results.formatting import (
+    format_bytes,
+    format_difference,
+    format_metric,
+    format_scanner,
+)
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.run_state import VACANT
+from p2pftl.reporting.results.sites import name_total
+from p2pftl.reporting.results.table import Cell, Table
+
+MAX_SLICES, MAX_SLICE_BYTES = 24, 900_000
+_SCANNER_COLUMNS = {
+    "vendor": "vendor", "kernel": "kernel", "kvp": ">kVp", "dose": ">dose",
+    "slice_mm": ">slice, mm", "hu_offset": ">offset, HU", "seen": "scanners", "speed": ">speed",
+}  # fmt: skip
+
+
+def tabulate_results(run: RunRecord) -> Table:
+    """Return the last scores of each listed twin."""
+    lead, names, attackers = run.metrics.leading, run.listed_twins, run.facts.attacks
+    twins = [run.summary["twins"][name] for name in names]
+    columns: dict[str, Sequence[object]] = {
+        "twin": [name + " (attacker)" * (name in attackers) for name in names]
+    }
+    for metric in _list_metrics(run):
+        columns[f">{metric.title}"] = _mark_extremes(run, metric)
+    columns[f">val. {lead.title}"] = [twin["validation"].get(lead.key) for twin in twins]
+    if "privacy" not in run.summary:
+        columns[">best model"] = [_format_best_model(twin.get("best")) for twin in twins]
+    if run.local_baseline:
+        columns[">gain"] = [_format_gain(run, name) for name in names]
+    if thresholds := run.classifier.get("thresholds"):
+        columns[">threshold"] = [thresholds.get(name, {}).get("value") for name in names]
+    columns[">rounds"] = [twin["rounds"] for twin in twins]
+    columns[">sent"] = [format_bytes(twin["bytes_sent"]) for twin in twins]
+    columns["state"] = [
+        twin.get("state", "") + f" #{twin['incarnation']}" * (twin["incarnation"] > 1)
+        for twin in twins
+    ]
+    return _join_columns(columns)
+
+
+def tabulate_data(run: RunRecord) -> Table:
+    """Return the scanner, the numbers of images and the neighbours of each listed twin."""
+    names = run.listed_twins
+    twins = [run.facts.get_twin(name) for name in names]
+    columns: dict[str, Sequence[object]] = {
+        "twin": names,
+        "domain": [twin.domain + " (left out)" * twin.left_out for twin in twins],
+    }
+    # A live run simulates no speed, and a site's plan names no real scanner.
+    for key in ["seen"] if run.site else list(_SCANNER_COLUMNS)[: -1 if run.is_live else None]:
+        values = [twin.scanner.get(key) for twin in twins]
+        columns[_SCANNER_COLUMNS[key]] = [f"{v:g}" if isinstance(v, float) else v for v in values]
+    columns[f">{run.facts.group}s"] = [run.facts.group != "image" and one.patients for one in twins]
+    columns[">train"] = [twin.train for twin in twins]
+    columns[">val."] = [twin.validation for twin in twins]
+    columns[">test"] = [twin.test for twin in twins]
+    if run.facts.has_domains:
+        pairs = (zip(one.classes, (one.labels or {}).values(), strict=False) for one in twins)
+        columns["classes"] = [" / ".join(f"{k} {count}" for k, count in own) for own in pairs]
+    else:
+        counts = (" / ".join(map(str, (twin.labels or {}).values())) for twin in twins)
+        columns[f">{' / '.join(run.classes)} "] = list(counts)
+    columns["neighbours"] = [join_names(twin.neighbours) for twin in twins]
+    return _join_columns({title: cells for title, cells in columns.items() if any(cells)})
+
+
+def tabulate_sites(run: RunRecord) -> Table:
+    """Return a row for each twin of a live federation, and their sum."""
+    twins, total = run.summary["sites"]["twins"], run.summary["sites"]["total"]
+    positive, keys = run.classifier.get("positive_class"), [one.key for one in _list_metrics(run)]
+
+    def list_results(entry: Mapping[str, Any], note: str) -> list[object]:
+        scores, weighted = entry["test"] or {}, entry.get("weighted", ())
+        rates = _compute_rates(scores, run.classes.index(positive)) if positive else []
+        values = [format_metric(scores.get(key)) + "*" * (key in weighted) for key in keys]
+        return [entry["train_images"] or None, entry["test_images"] or None, note, *rates, *values]
+
+    rows = [
+        [
+            name,
+            twin["site"] + " (here)" * (twin["site"] == run.site) or None,
+            twin["state"],
+            twin["rounds"],
+            *list_results(twin, _describe_scores(run, twin)),
+        ]
+        for name, twin in twins.items()
+    ]
+    if total:
+        rows.append([Cell("sum", style="strong"), name_total(total), "", ""])
+        rows[-1] += list_results(total, "final")
+    headings = ["twin", "site", "state", ">rounds", ">training images", ">test images"]
+    headings += ["test scores", *([">sensitivity", ">specificity"] if positive else [])]
+    return Table([*headings, *(f">{metric.title}" for metric in _list_metrics(run))], rows)
+
+
+def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
+    """Return (twin, scanner, picture): of results for each twin, else of each kind of scanner."""
+    pictures: dict[str, tuple[str, str, Path]] = {}
+    bytes_left = MAX_SLICE_BYTES
+    for name in run.state.rows:
+        scanner, file = run.facts.get_twin(name).scanner, run.folder / f"previews/{name}-found.png"
+        key = name
+        if not file.is_file():
+            key, file = repr(scanner or name), run.folder / f"previews/{name}.png"
+        if key not in pictures and file.is_file() and (size := file.stat().st_size) <= bytes_left:
+            thickness = f", {scanner['slice_mm']:g}\u00a0mm" if "slice_mm" in scanner else ""
+            pictures[key] = name, format_scanner(scanner) + thickness, file
+            bytes_left -= size
+    return list(pictures.values())[:MAX_SLICES]
+
+
+def _list_metrics(run: RunRecord) -> list[Metric]:
+    # These means over the classes would be taken for the rates of the positive one.
+    hidden = ("precision", "recall") if run.classifier.get("positive_class") else ()
+    return [metric for metric in run.metrics if metric.key not in hidden]
+
+
+def _join_columns(columns: Mapping[str, Sequence[object]]) -> Table:
+    return Table(list(columns), list(zip(*columns.values(), strict=True)))
+
+
+def _mark_extremes(run: RunRecord, metric: Metric) -> list[object]:
+    """Return each listed twin's score; the best and the worst are marked unless many share them."""
+    scores = {name: twin["test"].get(metric.key) for name, twin in run.summary["twins"].items()}
+    honest = [v for name, v in scores.items() if v is not None and name not in run.facts.attacks]
+    cells: dict[str, object] = dict(scores)
+    for choose, mark, style in ((metric.best, "▲", "good"), (metric.worst, "▼", "bad")):
+        extreme = choose(honest) if len(honest) > 1 else None
+        names = [n for n, v in scores.items() if v == extreme and n not in run.facts.attacks]
+        if extreme is not None and len(names) <= max(1, len(honest) // 4):
+            cells |= dict.fromkeys(names, Cell(f"{mark} {format_metric(extreme)}", style=style))
+    return [cells[name] for name in run.listed_twins]
+
+
+def _format_gain(run: RunRecord, name: str) -> str | None:
+    local, score = run.get_final_scores(name)
+    if local is None or score is None:
+        return None
+    return format_difference(run.metrics.leading.improvement(local, score))
+
+
+def _format_best_model(best: Mapping[str, Any] | None) -> str | None:
+    if not best:
+        return None
+    return f"{format_metric(best['validation'])} / {format_metric(best['test'])} ({best['round']})"
+
+
+def _compute_rates(scores: Mapping[str, Any], positive: int) -> list[float | None]:
+    """Return sensitivity and specificity from the confusion matrix among a twin's scores."""
+    matrix = scores.get("confusion") or [[0, 0], [0, 0]]
+    return [
+        matrix[k][k] / sum(matrix[k]) if sum(matrix[k]) else None for k in (positive, 1 - positive)
+    ]
+
+
+def _describe_scores(run: RunRecord, twin: Mapping[str, Any]) -> str:
+    if after := twin["tested_after"]:
+        return "final" if after == run.summary["rounds"] else f"after round {after}"
+    if twin["site"] == run.site or twin["state"] == VACANT:
+        return "none"
+    return "not shared" if twin["state"] == "done" else "none received"

@@ -1,0 +1,236 @@
+"""The first screen of a run's report: how good the model is, what exchange gained, and doubts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from p2pftl.core.metrics import Metric
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.reporting.report.narrative import describe_run_status, describe_site_scores
+from p2pftl.reporting.report.pages.protocol import Audit
+from p2pftl.reporting.results.formatting import (
+    NO_VALUE,
+    format_count,
+    format_percent,
+    format_sentence,
+)
+from p2pftl.reporting.results.privacy import describe_promise
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.secure_aggregation import describe_exposure
+from p2pftl.reporting.results.suspicion import abbreviate_names
+
+FEW_TEST_PATIENTS = 30
+Interval = Sequence[Any] | None
+"""[value, low, high] of summary.json; the limits may be None."""
+
+AUROC = Metric("auroc", "AUROC", is_share=False)
+_SHARE = Metric("share")
+
+
+class KeyFigure(NamedTuple):
+    name: str
+    value: str
+    detail: str = ""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What a reader sees first.
+
+    Attributes:
+        sentences: how good the models are, and how they compare with local training
+        figures: at most four
+        faults: why the run cannot be relied on
+        limits: what its figures do not show
+    """
+
+    sentences: tuple[str, str]
+    figures: Sequence[KeyFigure]
+    faults: Sequence[str]
+    limits: Sequence[str]
+
+
+def judge_run(run: RunRecord, audit: Audit | None = None) -> Verdict:
+    """Return the verdict on a run."""
+    judge = _judge_classifier if run.classifier else _judge_leading_metric
+    quality, comparison, figures = judge(run)
+    faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
+    if audit:
+        (faults if audit.breaks_claim else limits).append(format_sentence(audit.verdict))
+    return Verdict((quality, comparison), figures[:4], [*map(format_sentence, faults)], limits)
+
+
+def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -> str:
+    """Format a share in percent or, with the `sign` "+", in points; else as a plain number."""
+    if value is None:
+        return NO_VALUE
+    if not metric.is_share or metric.tested_key == AUROC.key:
+        return f"{value:{sign}.{3 if abs(value) < 10 else 1}f}".replace("-", "−")
+    return f"{100 * value:+.1f}\u00a0points".replace("-", "−") if sign else format_percent(value)
+
+
+def format_limits(interval: Interval, metric: Metric = _SHARE, sign: str = "") -> str:
+    """Format the limits of an interval without their unit, "" if there are none."""
+    if not interval or interval[1] is None:
+        return ""
+    return " to ".join(format_value(end, metric, sign).split()[0] for end in interval[1:])
+
+
+def _make_figure(name: str, interval: Interval, metric: Metric, sign: str = "") -> KeyFigure:
+    limits = format_limits(interval, metric, sign)
+    value = format_value(interval[0] if interval else None, metric, sign)
+    return KeyFigure(name, value, limits and f"95 % CI {limits}")
+
+
+def _judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+    classifier = run.classifier
+    scores, positive = classifier["by_image"], classifier["positive_class"]
+    mean = "" if positive is not None else "mean "
+    figures = [
+        _make_figure(f"{mean}sensitivity", scores["sensitivity"], _SHARE),
+        _make_figure(f"{mean}specificity", scores["specificity"], _SHARE),
+        _make_figure(f"{mean}AUROC", scores["auroc"], AUROC),
+    ]
+    difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
+    if difference:
+        figures.append(_make_figure("AUROC gain over local", difference, AUROC, "+"))
+    else:
+        figures.append(_make_figure("accuracy", scores["accuracy"], _SHARE))
+    return _describe_classifier(run), _describe_margin(run, AUROC, difference), figures
+
+
+def _describe_classifier(run: RunRecord) -> str:
+    classifier = run.classifier
+    scores, positive = classifier["by_image"], classifier["positive_class"]
+    kind = "synthetic " * run.synthetic + "internal " * any(
+        m.test == "left_out" for m in run.metrics
+    )
+    tested = format_count(scores["images"], f"{kind}test image")
+    if run.facts.group == "patient":
+        tested += f" of {format_count(scores['patients'], 'patient')}"
+    tested += " of this site" * bool(run.site)
+    models = {row.model for row in run.state.honest_rows}
+    who = "the model" if len(models) == 1 else "a twin's model, on average,"
+    if positive is None or not scores["auroc"]:
+        weakest, entry = min(
+            classifier["classes"].items(), key=lambda item: (item[1]["sensitivity"] or [1])[0]
+        )
+        if not scores["auroc"]:
+            right = format_value(scores["accuracy"][0])
+            return f"On {tested}, all of one class, {who} is right for {right}."
+        return (
+            f"On {tested}, {who} is right for {format_value(scores['accuracy'][0])}; it does worst"
+            f" for “{weakest}”, of which it finds {format_value(entry['sensitivity'][0])}."
+        )
+    row = run.classes.index(positive)
+    cases, others = (classifier["confusion"][label] for label in (row, 1 - row))
+    total, found = round(sum(cases)), round(cases[row])
+    return (
+        f"On {tested}, {who} finds {found:,} of the {total:,} with “{positive}” and misses"
+        f" {total - found:,}; it raises a false alarm for {round(others[row]):,} of the"
+        f" {round(sum(others)):,} without."
+    )
+
+
+def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+    summary, (lead, *others) = run.summary, run.metrics.headline
+    estimated = summary.get("evaluation", {}).get("leading", {})
+    value, local = summary["mean"].get(lead.key), summary.get("local_baseline")
+    figures = [_make_figure(f"test {lead.title}", estimated.get("value") or [value, None], lead)]
+    figures += [
+        _make_figure(metric.title, [summary["mean"].get(metric.key), None], metric)
+        for metric in others
+    ]
+    margin = estimated.get("margin")
+    if local and run.facts.has_partners and local["margin"].get(lead.key) is not None:
+        margin = margin or [local["margin"][lead.key], None, None]
+        figures.append(_make_figure(f"{lead.title} against local", margin, lead, "+"))
+    return _describe_mean(run), _describe_margin(run, lead, margin), figures * (value is not None)
+
+
+def _describe_mean(run: RunRecord) -> str:
+    summary, lead = run.summary, run.metrics.leading
+    if "sites" in summary:
+        return format_sentence("; ".join(describe_site_scores(summary)))
+    if (value := summary["mean"].get(lead.key)) is None:
+        return "No twin was scored on the test set."
+    twins, worst = "honest twins" if summary.get("attackers") else "twins", summary.get("worst")
+    text = f"The mean test {lead.title} of the {twins} is {format_value(value, lead)}"
+    if worst and abs((weakest := summary["twins"][worst]["test"][lead.key]) - value) > 1e-6:
+        text += f", and that of the weakest, {worst}, is {format_value(weakest, lead)}"
+    return f"{text}."
+
+
+def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
+    """Say whether learning together beat local training by `metric`."""
+    if run.is_live or not run.facts.has_partners:
+        return "This run has no comparison with local training."
+    if not margin:
+        advice = " (local_baseline: true does that)" * (run.summary["status"] == "done")
+        return f"It was not compared with local training{advice}."
+    value, low, high = margin
+    if not value:
+        return f"Local training reached the same {metric.title}."
+    better = "better" if metric.improvement(0.0, value) > 0 else "worse"
+    change = f"{metric.title}\u00a0{format_value(value, metric, '+')}"
+    if low is None:
+        local = run.summary["local_baseline"]
+        return (
+            f"On average that is {better} than local training ({change}); {local['better']} of"
+            f" {format_count(local['pairs'], 'twin')} gained."
+        )
+    if low <= 0 <= high:
+        return f"This test does not show that it differs from local training ({change})."
+    return f"On average that is {better} than a site training alone ({change})."
+
+
+def _list_faults(run: RunRecord) -> Iterator[str]:
+    state = run.state
+    yield describe_run_status(run.summary)
+    if suspects := abbreviate_names(state.suspicion.suspects):
+        yield f"suspected attackers: {suspects}"
+    yield from state.records.list_findings()
+    yield from state.list_warnings()
+    if (sums := run.facts.secure_aggregation).get("exposed"):
+        yield f"from the sums of secure aggregation {describe_exposure(sums)}"
+
+
+def _list_limits(run: RunRecord) -> Iterator[str]:
+    test, group = run.summary.get("evaluation", {}).get("flow", {}).get("test"), run.facts.group
+    for metric in run.metrics.leading_on_all_tests:
+        is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
+        if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
+            yield f"{metric.heading}: {format_value(value, metric)}."
+    if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
+        yield "The test does not show that the model is better than guessing."
+    if run.classifier.get("positive_assumed"):
+        yield "Which class is the positive one is a guess: set evaluate.positive_class."
+    counts = run.classifier.get("by_image", {}).get("labels", ())
+    if missing := [name for name, count in zip(run.classes, counts, strict=False) if not count]:
+        yield f"No test image is of {join_names(missing)}."
+    state, honest = run.state, run.state.honest_rows
+    if state.status and (early := sum(row.round < state.rounds for row in honest)):
+        yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."
+    if run.facts.has_partners and state.status and not run.history.has_merged:
+        yield "No twin merged the model of another."
+    if run.synthetic:
+        yield "The images are synthetic, so the figures say nothing about patients."
+    elif group != "patient":
+        unit = "blocks of neighbouring files" if group == "block" else "single images"
+        yield (
+            f"The data name no patients, so {unit} were split: one patient may be in both"
+            " training and test, and the figures may be too good."
+        )
+    if test and 0 < test["patients"] < FEW_TEST_PATIENTS:
+        yield f"With {format_count(test['patients'], f'test {group}')} the figures are uncertain."
+    if run.summary.get("attackers"):
+        yield "The run was attacked, as scripted; the figures are those of the honest twins."
+    if (sums := run.facts.secure_aggregation) and not sums["exposed"]:
+        yield f"From the sums of secure aggregation {describe_exposure(sums)}."
+    if spent := run.summary.get("privacy"):
+        yield format_sentence(describe_promise(spent, bool(run.site)))
+    if not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):
+        yield "The test is internal: it does not show how the model does at another hospital."
+    yield "One run with one seed; others will differ."

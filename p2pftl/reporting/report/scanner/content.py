@@ -1,0 +1,67 @@
+"""What runs and watches share: the page of one scanner, and the overview of several."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.page import render_page
+from p2pftl.reporting.report.scanner import tables
+from p2pftl.reporting.results.scanners.device_history import Phantom
+from p2pftl.reporting.results.scanners.record import ScannerRecord
+from p2pftl.reporting.results.table import Table
+from p2pftl.scanner.qa.verdicts import QaPolicy
+
+
+@dataclass(frozen=True)
+class Overview:
+    """The states of several scanners over time, and a row of last values for each."""
+
+    timelines: Sequence[Figure]
+    table: Table
+
+
+@dataclass(frozen=True)
+class ProtocolSection:
+    """The phantoms of one protocol: those that are shown of `total`, and the present limits."""
+
+    name: str
+    scans: Sequence[Phantom]
+    total: int
+    policy: QaPolicy
+    table: Table
+
+
+def render_scanner_page(
+    scanner: ScannerRecord, title: str, figures: Mapping[tuple[str, str], Figure], **context: Any
+) -> str:
+    """Render the page of a scanner.
+
+    Args:
+        figures: those of `list_page_figures` that are to be drawn
+        context: `watch` and `policy`; or `run`, `learning` and the number of `undrawn` figures
+    """
+    sections: dict[str, list[Figure]] = {}
+    for (section, _), figure in figures.items():
+        sections.setdefault(section, []).append(figure)
+    protocols = []
+    for name, all_scans in scanner.protocols.items():
+        scans = scanner.list_shown_phantoms(name)
+        policy, table = (
+            scans[-1].read_policy(scanner.policy),
+            tables.build_phantom_table(scanner, scans),
+        )
+        protocols.append(ProtocolSection(name, scans, len(all_scans), policy, table))
+    return render_page(
+        "scanner/page.html",
+        title,
+        scanner=scanner,
+        figures=sections,
+        protocols=protocols,
+        protocol_table=tables.build_protocol_table(scanner),
+        doses=tables.build_dose_table(scanner),
+        events=tables.build_event_table(scanner),
+        **{"watch": None, "run": None, "undrawn": 0} | context,
+    )

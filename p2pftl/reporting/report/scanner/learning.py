@@ -1,0 +1,128 @@
+"""What the learning of a run made of a scanner, for the page of that scanner."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pftl.core.events import UpdateWithheld
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.reporting.results.history import MergeWeight
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.run_state import CLOUD
+from p2pftl.reporting.results.scanners.device_history import QuarantineWindow
+from p2pftl.reporting.results.scanners.fleet import ScannerState
+from p2pftl.reporting.results.table import Table
+from p2pftl.scanner.simulator.faults import FAULT_KINDS
+
+MAX_PICTURE_BYTES = 300_000  # all pictures of a page together
+MAX_REASONS = 4
+
+
+@dataclass(frozen=True)
+class Learning:
+    """The twin of a scanner in a run.
+
+    Attributes:
+        images: number of training images at the end
+        withheld: rounds in which it sent no update, and why; "" if none
+        unrecalled: neighbours that merged its updates while its scanner was in doubt
+        pictures: (caption, file) of its sample slices
+    """
+
+    state: ScannerState
+    images: int | None
+    withheld: str
+    unrecalled: Table
+    pictures: Sequence[tuple[str, Path]]
+
+
+def build_learning(run: RunRecord, name: str) -> Learning:
+    """Collect what the twin `name` did about its scanner."""
+    device, shard = run.history.devices[name], run.history.shards.get(name)
+    state = run.state.fleet.find_scanner(name) or ScannerState()
+    merges = run.history.merge_weights.get(name, ())
+    rows = []
+    for window in device.quarantines.values():
+        days = f"{device.day(window.since):.0f} to {device.day(window.detected_at):.0f}"
+        for neighbour, rounds in find_unrecalled_updates(window, merges).items():
+            rows.append((days, neighbour, format_rounds(rounds), window.reason))
+    return Learning(
+        state,
+        shard.train if shard and state.training_images is None else state.training_images,
+        _describe_rounds(run, device.withheld_updates),
+        Table(("days", "neighbour", "its rounds", "found later"), rows),
+        _list_pictures(run, name),
+    )
+
+
+def find_unrecalled_updates(
+    window: QuarantineWindow, merge_weights: Sequence[MergeWeight]
+) -> dict[str, list[int]]:
+    """Find the merges that used an update of this twin during a quarantine window.
+
+    The window starts at the last passing phantom, before the fault was detected. Updates that were
+    already on their way when it was detected are included.
+
+    Args:
+        merge_weights: weights that others gave to this twin's updates
+
+    Returns:
+        Neighbour -> its rounds, in order.
+    """
+    until = float("inf") if window.until is None else window.until
+    rounds: dict[str, set[int]] = {}
+    for merge in merge_weights:
+        if window.since <= merge.t < until and merge.weight > 0 and merge.neighbour != CLOUD:
+            rounds.setdefault(merge.neighbour, set()).add(merge.round)
+    return {name: sorted(rounds[name]) for name in sorted(rounds)}
+
+
+def format_rounds(numbers: Sequence[int]) -> str:
+    """Format round numbers: "round 4", "rounds 4 to 6 and 9"."""
+    rounds = sorted(set(numbers))
+    ranges: list[list[int]] = []  # [first, last]
+    for number in rounds:
+        if ranges and number == ranges[-1][1] + 1:
+            ranges[-1][1] = number
+        else:
+            ranges.append([number, number])
+    text = join_names(
+        str(a) if a == b else f"{a} to {b}" if b > a + 1 else f"{a}, {b}" for a, b in ranges
+    )
+    return f"round {text}" if len(rounds) == 1 else f"rounds {text}"
+
+
+def _describe_rounds(run: RunRecord, events: Sequence[UpdateWithheld]) -> str:
+    """Return the rounds of the events and their reasons: "rounds 4 to 6 (noise too high)"."""
+    if not events:
+        return ""
+    reasons = list(dict.fromkeys(event.reason for event in events))
+    reasons[MAX_REASONS:] = ["and others"] * (len(reasons) > MAX_REASONS)
+    rounds = format_rounds([run.state.round_number(event.round) for event in events])
+    return f"{rounds} ({'; '.join(reasons)})"
+
+
+def _list_pictures(run: RunRecord, name: str) -> list[tuple[str, Path]]:
+    """Return (caption, file) of a twin's sample slices: at the start, at incidents, at the end."""
+    previews = run.folder / "previews"
+    files = [("at the start, one slice of each class", previews / f"{name}.png")]
+    pattern = re.compile(rf"{re.escape(name)}-({'|'.join(sorted(FAULT_KINDS))})(-\d+)?\.png")
+    for file in sorted(previews.glob(f"{name}-*.png")):
+        match = pattern.fullmatch(file.name)
+        # a file of this form can also belong to a twin whose name begins with this one's
+        if match and file.stem not in run.state.rows:
+            incident = f"{match[1].replace('_', ' ')}{match[2] or ''}"
+            files.append((f"{incident}: before and after, and what changed", file))
+    results = "what its model makes of test images"
+    if run.has_detections:
+        results = "findings in green, as many surest detections in orange"
+    files.append((f"at the end: {results}", previews / f"{name}-found.png"))
+    pictures, bytes_left = [], MAX_PICTURE_BYTES
+    for caption, file in files:
+        if file.is_file() and (size := file.stat().st_size) <= bytes_left:
+            pictures.append((caption, file))
+            bytes_left -= size
+    return pictures

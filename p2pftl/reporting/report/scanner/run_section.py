@@ -1,0 +1,141 @@
+"""The scanners of a run: their sections of its report, and their pages in its folder `twins`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError, suggest_name
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.reporting.report.figures import devices
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.figures.scanner_charts import ControlChart
+from p2pftl.reporting.report.scanner.content import Overview, render_scanner_page
+from p2pftl.reporting.report.scanner.learning import build_learning
+from p2pftl.reporting.report.scanner.tables import build_overview_table, tabulate
+from p2pftl.reporting.results.formatting import format_metric
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.scanners.device_logs import TWINS_FOLDER
+from p2pftl.reporting.results.scanners.fleet import ScannerState
+from p2pftl.reporting.results.scanners.record import ScannerRecord
+from p2pftl.reporting.results.table import Cell, Table
+
+ALL_SCANNERS = "all"
+MAX_SCANNERS = 100  # the most eventful ones are listed and have a page
+MAX_CHARTS = 6  # on all pages together, unless more are asked for: each takes about 0.15 s
+PAGES_PER_CHART = 20  # so many pages take as long as a chart, and replace one
+FIRST_CHARTS = ("water", "noise", "life", "cusum", "merge_weights", "training_images")
+PageFigures = Mapping[tuple[str, str], Figure]
+
+
+@dataclass(frozen=True)
+class ScannerSections:
+    """The content of the template scanner/run_sections.html.
+
+    Attributes:
+        models: each scanner beside the scores of its twin's model
+    """
+
+    overview: Overview
+    models: Table
+    quarantined: Sequence[str]
+    images_left_out: int
+    updates_withheld: int
+
+
+def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
+    """Return the sections on the scanners of a run; None if no twin has a device."""
+    if not record.scanners:
+        return None
+    listed = sorted(record.scanners[:MAX_SCANNERS], key=lambda scanner: scanner.name)
+    # bars that are all alike say no more than the table
+    states = {tuple(scanner.history.lifecycle_changes) for scanner in listed}
+    is_eventful = len(states) > 1 or listed[0].history.quarantines
+    timelines = [devices.build_states_figure(record.scanners)] if is_eventful else []
+    totals = record.state.fleet.scanners.values()
+    return ScannerSections(
+        Overview(timelines, build_overview_table(listed, _get_link)),
+        tabulate([_describe_model(record, scanner) for scanner in listed]),
+        sorted(scanner.name for scanner in record.scanners if scanner.history.quarantines),
+        sum(state.images_left_out for state in totals),
+        sum(state.updates_withheld for state in totals),
+    )
+
+
+def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> None:
+    """Write twins/NAME.html for the scanners of a run, with up to MAX_CHARTS charts among them.
+
+    Args:
+        in_full: names of scanners whose pages get all their charts, or "all"
+
+    Raises:
+        UsageError: E613 if `in_full` names no scanner of the run
+        CheckpointError: E510 if a page cannot be written
+    """
+    names = [scanner.name for scanner in record.scanners]
+    for name in in_full:
+        if name not in (*names, ALL_SCANNERS):
+            fix = suggest_name(name, sorted(names)) if names else "no twin of it has a `device`"
+            raise UsageError(codes.INVALID_OPTIONS, f"the run has no scanner {name}", fix=fix)
+    asked = names if ALL_SCANNERS in in_full else in_full
+    scanners = [s for n, s in enumerate(record.scanners) if n < MAX_SCANNERS or s.name in asked]
+    figures = {each.name: devices.list_page_figures(each, record.history) for each in scanners}
+    chosen = _choose_charts([each for each in scanners if each.name not in asked], figures)
+    folder = record.folder / TWINS_FOLDER
+    for scanner in scanners:
+        name, own = scanner.name, figures[scanner.name]
+        drawn = {key: own[key] for key in own if name in asked or (name, key) in chosen}
+        page = render_scanner_page(
+            scanner,
+            f"{name}, {record.title}: p2pftl report",
+            drawn,
+            run=record,
+            learning=build_learning(record, name),
+            undrawn=len(own) - len(drawn),
+        )
+        try:
+            make_private_folder(folder)
+            write_atomically(folder / f"{name}.html", page)
+        except OSError as error:
+            raise CheckpointError(
+                codes.OUTPUT_NOT_WRITABLE,
+                "the page of a scanner cannot be written",
+                where=str(folder),
+                fix="is the folder yours and the disk not full?",
+            ) from error
+
+
+def _choose_charts(
+    scanners: Sequence[ScannerRecord], figures: Mapping[str, PageFigures]
+) -> list[tuple[str, tuple[str, str]]]:
+    """Return (scanner, key) of charts with alarms, then of troubled scanners, then of all."""
+    ranks = {}
+    for scanner in scanners:
+        calm = not scanner.history.incidents, not scanner.history.quarantines
+        for key, figure in figures[scanner.name].items():
+            has_alarm = isinstance(figure.chart, ControlChart) and figure.chart.alarms
+            place = (*FIRST_CHARTS, key[1]).index(key[1])
+            ranks[scanner.name, key] = not has_alarm, *calm, place
+    return sorted(ranks, key=lambda chart: ranks[chart])[
+        : MAX_CHARTS - min(len(scanners), MAX_SCANNERS) // PAGES_PER_CHART
+    ]
+
+
+def _get_link(name: str) -> str:
+    return f"{TWINS_FOLDER}/{name}.html"
+
+
+def _describe_model(record: RunRecord, scanner: ScannerRecord) -> dict[str, object]:
+    name = scanner.name
+    state = record.state.fleet.find_scanner(name) or ScannerState()
+    test = record.summary["twins"].get(name, {}).get("test", {})
+    return {
+        "twin": Cell(name, link=_get_link(name)),
+        "configuration at the start": scanner.model or None,
+        ">quality": format_metric(state.quality, 1),
+        ">images": state.training_images,
+        ">left out": state.images_left_out,
+        ">withheld": state.updates_withheld,
+        **{f">{each.title}": format_metric(test.get(each.key)) for each in record.metrics.headline},
+    }

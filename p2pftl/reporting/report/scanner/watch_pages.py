@@ -1,0 +1,212 @@
+"""Write the pages and CSV tables of a folder of twins, once or periodically during a watch.
+
+They are plain files that need no server. A browser loads them again by itself, and says so when
+nobody has written them for too long: an old page without alarms must not look like good news.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from urllib.parse import quote
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.reporting.report.figures.devices import build_states_figure, list_page_figures
+from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.reporting.report.page import CONTENT_SECURITY_POLICY, render_page
+from p2pftl.reporting.report.scanner.content import Overview, render_scanner_page
+from p2pftl.reporting.report.scanner.csv_tables import CSV_TABLES, format_csv_table
+from p2pftl.reporting.report.scanner.tables import build_overview_table
+from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.scanners.record import ScannerRecord
+from p2pftl.scanner.state.log import DeviceLog
+
+PAGES_FOLDER = "pages"
+OVERVIEW_FILE = "index.html"
+TONES = ("bad", "warn", "none", "good")  # the most urgent first
+RELOAD_S = 30
+MIN_PAUSE_S, MAX_PAUSE_S = 5.0, 300.0  # between two writes of a watch
+MAX_WRITING_SHARE = 0.05  # of a watch's time, however long its logs are
+# age at which a page calls itself old: that of a running watch, and one that a daily job may renew
+WATCH_LIFETIME_S, DAILY_LIFETIME_S = 900.0, 26 * 3600.0
+PAGE_SCRIPT = (
+    'const old = document.getElementById("old"); old.hidden = Date.now() < +old.dataset.after;'
+    f" setTimeout(() => location.reload(), {1000 * RELOAD_S});"
+)
+
+
+@dataclass(frozen=True)
+class Watch:
+    """When pages are written, as text, and when they become old: POSIX seconds, None for never."""
+
+    updated: str
+    old_after: float | None
+    reload_s = RELOAD_S
+    script = PAGE_SCRIPT
+    tables = tuple(CSV_TABLES)
+
+    @property
+    def policy(self) -> str:
+        """The content security policy, which allows this one script."""
+        digest = base64.b64encode(hashlib.sha256(PAGE_SCRIPT.encode()).digest()).decode()
+        return f"{CONTENT_SECURITY_POLICY}; script-src 'sha256-{digest}'"
+
+
+class _KeptFigure(Figure):
+    """A figure that is drawn only once."""
+
+    @cached_property
+    def _html(self) -> str:
+        return super().to_html()
+
+    def to_html(self) -> str:
+        return self._html
+
+
+def keep_figure(drawn: dict[object, Figure], key: object, figure: Figure) -> Figure:
+    """Return `figure` in a form that is drawn anew only if it differs from `drawn[key]`."""
+    new = _KeptFigure(figure.title, figure.chart)
+    if drawn.get(key) != new:
+        drawn[key] = new
+    return drawn[key]
+
+
+def format_local_time(t: float) -> str:
+    """Format POSIX seconds by this machine's clock: "2025-03-01 14:05 CET"."""
+    return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(t))
+
+
+def write_watch_pages(
+    folder: Path,
+    scanners: Sequence[ScannerRecord],
+    now: float,
+    lifetime: float = DAILY_LIFETIME_S,
+    drawn: dict[object, Figure] | None = None,
+) -> Path:
+    """Write the overview, a page for each scanner and the CSV tables; return the overview's path.
+
+    Args:
+        now: present time, POSIX seconds
+        lifetime: seconds after which the pages of real scanners say that they are old
+        drawn: keeps the figures from call to call; only those whose numbers changed are drawn anew
+
+    Raises:
+        UsageError: E510 if a file cannot be written; all others are written first
+    """
+    files = _render_pages(scanners, now, lifetime, {} if drawn is None else drawn)
+    files |= {name: format_csv_table(name, scanners) for name in CSV_TABLES}
+    problems = []
+    for name, text in files.items():
+        try:
+            make_private_folder(folder)
+            write_atomically(folder / name, text)
+        except OSError as failure:  # such as a table that a spreadsheet holds open on a share
+            problems.append(f"{name} cannot be written (errno {failure.errno})")
+    if problems:
+        fix = "is the folder yours and the disk not full?"
+        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problems[0], where=folder.name, fix=fix)
+    return folder / OVERVIEW_FILE
+
+
+def _render_pages(
+    scanners: Sequence[ScannerRecord], now: float, lifetime: float, drawn: dict[object, Figure]
+) -> dict[str, str]:
+    """Return the name of each file -> its page."""
+    keep = partial(keep_figure, drawn)
+    scanners = sorted(scanners, key=lambda scanner: TONES.index(scanner.tone))
+    real = [scanner for scanner in scanners if scanner.history.dated]
+    simulated = [scanner for scanner in scanners if not scanner.history.dated]
+    watch = Watch(format_local_time(now), None if simulated and not real else now + lifetime)
+    pages = {}
+    for scanner in scanners:
+        name, title = scanner.name, _format_title(scanner.name, [scanner])
+        figures = {key: keep((name, key), new) for key, new in list_page_figures(scanner).items()}
+        page = render_scanner_page(scanner, title, figures, watch=watch, policy=watch.policy)
+        pages[_get_page_file(name)] = page
+    groups = enumerate((real, simulated))  # each has a calendar of its own
+    timelines = [keep(index, build_states_figure(group)) for index, group in groups if group]
+    pages[OVERVIEW_FILE] = render_page(
+        "scanner/index.html",
+        _format_title("CT scanners", scanners),
+        scanners=scanners,
+        overview=Overview(timelines, build_overview_table(scanners, get_page_link)),
+        link=get_page_link,
+        watch=watch,
+        policy=watch.policy,
+    )
+    return pages
+
+
+def _get_page_file(name: str) -> str:
+    return f"scanner-{name}.html"
+
+
+def get_page_link(name: str) -> str:
+    """Return the address of a scanner's page, relative to the folder of the pages."""
+    return quote(_get_page_file(name))
+
+
+def _format_title(name: str, scanners: Sequence[ScannerRecord]) -> str:
+    """Return the text for the tab of the browser, which begins with the number of open alarms."""
+    count = sum(len(scanner.alarms) for scanner in scanners)
+    return f"({format_count(count, 'alarm')}) {name}" if count else name
+
+
+class PageUpdater:
+    """Update the pages of a watch. A failure is reported once and never ends the watch.
+
+    Attributes:
+        problem: why the last write failed, "" if it did not
+    """
+
+    def __init__(
+        self, folder: Path, say: Callable[[str], None] = print, *, once: bool = False
+    ) -> None:
+        self._folder, self._say = folder, say
+        self._lifetime = DAILY_LIFETIME_S if once else WATCH_LIFETIME_S
+        self._heads: list[str] = []
+        self._unwritten: Mapping[str, DeviceLog] | None = None
+        self._written, self._pause = float("-inf"), MIN_PAUSE_S
+        self._last_line = self.problem = ""
+        self._drawn: dict[object, Figure] = {}
+
+    def update(self, logs: Mapping[str, DeviceLog], *, urgent: bool = False) -> None:
+        """Write the pages if the logs have changed or the pages are ageing; at once if `urgent`."""
+        heads, start = [log.head_hash for log in logs.values()], time.monotonic()
+        pause = MAX_PAUSE_S if heads == self._heads else self._pause
+        self._unwritten = None if heads == self._heads else logs
+        if urgent or start - self._written >= pause:
+            self._write(logs)
+            self._heads, self._written = heads, time.monotonic()
+            pause = (self._written - start) / MAX_WRITING_SHARE
+            self._pause = min(MAX_PAUSE_S, max(MIN_PAUSE_S, pause))
+
+    def flush(self) -> None:
+        """Write the changes that still wait for the end of a pause."""
+        if self._unwritten is not None:
+            self._write(self._unwritten)
+
+    def _write(self, logs: Mapping[str, DeviceLog]) -> None:
+        self._unwritten = None
+        now, lifetime = time.time(), self._lifetime
+        try:
+            scanners = [ScannerRecord.from_log(name, logs[name], now) for name in sorted(logs)]
+            write_watch_pages(self._folder, scanners, now, lifetime, self._drawn)
+            self.problem = ""
+        except UsageError as problem:
+            self.problem = f"pages not updated: {problem}"
+        except Exception as failure:  # alarms matter more than pages
+            self.problem = (
+                f"pages not updated: {type(failure).__name__}; p2pftl twin page says more"
+            )
+        line = self.problem or f"page: {self._folder / OVERVIEW_FILE}"
+        if line != self._last_line:
+            self._last_line = line
+            self._say(line)

@@ -1,0 +1,267 @@
+"""Log the progress of a run as plain ASCII lines: one per round and one per incident."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Protocol, TextIO
+
+from p2pftl.core import events
+from p2pftl.core.events import Event
+from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.reporting.results.formatting import (
+    format_bytes,
+    format_count,
+    format_metric,
+    format_seconds,
+    format_wall_time,
+)
+from p2pftl.reporting.results.privacy import list_noise_warnings
+from p2pftl.reporting.results.run_state import RunState, TickerNote
+from p2pftl.reporting.results.suspicion import abbreviate_names
+
+ABNORMAL_LIFECYCLES = {  # counted in the line of each round
+    "warn": "in doubt",
+    "quarantined": "quarantined",
+    "maintenance": "in maintenance",
+    "verifying": "being verified",
+    "offline": "offline",
+}
+TONE_MARKS = {"bad": "!!", "warn": "! ", "good": "+ ", "info": "  "}
+
+
+class RunDisplay(Protocol):
+    """Event sink that shows a run to a person.
+
+    `LiveDisplay`, `PlainDisplay` and `QuietDisplay` implement it.
+    """
+
+    def __call__(self, event: Event) -> None: ...
+
+    def replay(self, event: Event) -> None:
+        """Take in an event from before the run was stopped, which was shown then."""
+        ...
+
+    def show_status(self, text: str) -> None:
+        """Show what the run waits for, before its first event or between two runs."""
+        ...
+
+    def show_progress(self, task: str, done: int, total_count: int) -> None:
+        """Show the progress of a side task, such as reading images, until done == total_count."""
+        ...
+
+    def show_dashboard_url(self, url: str) -> None:
+        """Show the address of the Ray dashboard."""
+        ...
+
+    def __enter__(self) -> RunDisplay: ...
+
+    def __exit__(self, *_: object) -> None: ...
+
+
+class PlainDisplay:
+    """Display that prints lines to `stream` (standard output)."""
+
+    def __init__(
+        self, stream: TextIO | None = None, now: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.run_state = RunState()
+        self._stream = stream or sys.stdout
+        self._now = now
+        self._start = now()
+        self._last_round = 0
+        self._notes_seen = 0
+        self._pending_note: TickerNote | None = None
+        self._status = ""
+        self._progress_quarters: dict[str, int] = {}
+
+    def __call__(self, event: Event) -> None:
+        run_state = self.run_state
+        run_state.feed(event)
+        if isinstance(event, events.RunPlanned):
+            self._print_line(describe_run_start(run_state))
+            for sentence in run_state.facts.attack_script:
+                self._print_line(f"{TONE_MARKS['warn']} {sentence}, as scripted")
+            of_noise = list_noise_warnings(event.facts)
+            for warning in (*run_state.list_warnings(), *of_noise):
+                self._print_line(f"{TONE_MARKS['warn']} {warning}")
+            self._notes_seen = run_state.note_count
+            return
+        if run_state.note_count != self._notes_seen:
+            self._print_pending_note()
+            self._notes_seen, self._pending_note = run_state.note_count, run_state.notes[-1]
+            if not self._pending_note.kind:
+                self._print_pending_note()
+        elif self._pending_note is not None and run_state.notes:
+            self._pending_note = run_state.notes[-1]
+        if isinstance(event, events.RoundDone | events.TwinDone | events.TwinLost):
+            self._print_round()
+        elif isinstance(event, events.RunFinished):
+            self._print_pending_note()
+            self._print_line(describe_run_end(run_state))
+
+    def replay(self, event: Event) -> None:
+        if isinstance(event, events.RunPlanned):
+            self(event)
+            return
+        self.run_state.feed(event)
+        self._last_round, self._notes_seen = self.run_state.mean_round, self.run_state.note_count
+
+    def show_status(self, text: str) -> None:
+        if text != self._status:
+            self._status = text
+            self._print_line(text)
+
+    def show_progress(self, task: str, done: int, total_count: int) -> None:
+        quarter = 4 * done // total_count if total_count else 4
+        if quarter > self._progress_quarters.get(task, 0):
+            self._progress_quarters[task] = quarter
+            self._print_line(f"{task} {done}/{total_count}")
+
+    def show_dashboard_url(self, url: str) -> None:
+        self._print_line(f"dashboard {url}")
+
+    def __enter__(self) -> PlainDisplay:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._print_pending_note()
+
+    def _print_round(self) -> None:
+        current_round = self.run_state.mean_round
+        if current_round > self._last_round:
+            self._last_round = current_round
+            self._print_pending_note()
+            self._print_line(
+                f"[{format_seconds(self.run_state.now):>9}] {describe_run_progress(self.run_state)}"
+                f" (wall {format_wall_time(self._now() - self._start)})"
+            )
+
+    def _print_pending_note(self) -> None:
+        """Print the last note, which is held back to count how often it is repeated."""
+        note, self._pending_note = self._pending_note, None
+        if note is not None:
+            self._print_line(
+                f"[{format_seconds(note.t):>9}] {TONE_MARKS[note.tone]}{format_note(note)}"
+            )
+
+    def _print_line(self, text: str) -> None:
+        print_text(text.replace("\n", " "), self._stream)
+
+
+class QuietDisplay:
+    """Display that prints only unscripted losses, to `stream` (standard error)."""
+
+    def __init__(self, stream: TextIO | None = None) -> None:
+        self.run_state = RunState()
+        self._stream = stream or sys.stderr
+
+    def __call__(self, event: Event) -> None:
+        self.run_state.feed(event)
+        if isinstance(event, events.TwinLost) or (
+            isinstance(event, events.Crashed) and not event.scripted
+        ):
+            print_text(self.run_state.notes[-1].text, self._stream)
+
+    def replay(self, event: Event) -> None:
+        self.run_state.feed(event)
+
+    def show_status(self, text: str) -> None:
+        """Do nothing."""
+
+    def show_progress(self, task: str, done: int, total_count: int) -> None:
+        """Do nothing."""
+
+    def show_dashboard_url(self, url: str) -> None:
+        """Do nothing."""
+
+    def __enter__(self) -> QuietDisplay:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Do nothing."""
+
+
+def describe_run_start(run_state: RunState) -> str:
+    """Describe the planned run in one line."""
+    plan = run_state.plan
+    if plan is None:
+        return "a run whose plan is not known"
+    kind = run_state.facts.topology.get("kind", "")
+    words = [
+        f"{plan.name}: {format_count(len(run_state.rows), 'twin')}"
+        + (f" on {kind}" if kind else ""),
+        format_count(plan.rounds, "round")
+        + " for each batch of new studies" * run_state.is_endless,
+        *(["with a cloud"] if run_state.cloud is not None else []),
+        *(["with secure aggregation"] if run_state.facts.secure_aggregation else []),
+        *(["with DP-SGD"] if run_state.facts.dp_sgd else []),
+        *(["local-only baseline"] if not run_state.facts.exchange else []),
+        f"seed {plan.seed}",
+        *([describe_live_mode(run_state)] if run_state.is_live else []),
+        *(["synthetic data"] if plan.synthetic else []),
+    ]
+    return ", ".join(words)
+
+
+def describe_live_mode(run_state: RunState) -> str:
+    """Say where a live run is."""
+    return f"live at site {run_state.site}" if run_state.site else "live rehearsal"
+
+
+def describe_run_progress(run_state: RunState) -> str:
+    """Describe the progress in one line.
+
+    For example "round 3/12: accuracy 0.61 (0.48 to 0.70, test), loss 0.91, 3.2 MB sent".
+    """
+    words = []
+    scores = run_state.score_range(run_state.split)
+    if scores is not None:
+        mean, low, high = scores
+        whose = ", this site" if run_state.site else ", honest twins" * bool(run_state.attackers)
+        spread = (
+            "" if run_state.has_one_own_twin else f"{format_metric(low)} to {format_metric(high)}, "
+        )
+        title = run_state.headline_metric.title
+        words.append(f"{title} {format_metric(mean)} ({spread}{run_state.split}{whose})")
+    loss = run_state.mean_loss()
+    if loss is not None:
+        words.append(f"loss {format_metric(loss)}")
+    if run_state.privacy_spent:
+        words.append(f"epsilon {run_state.epsilon:.3g}")
+    words.append(f"{format_bytes(run_state.bytes)} sent")
+    if run_state.messages_lost:
+        words.append(f"{run_state.messages_lost} lost")
+    if run_state.messages_queued:
+        words.append(run_state.describe_undelivered_messages())
+    if run_state.messages_refused:
+        words.append(run_state.describe_refused_messages())
+    if run_state.suspicion.suspects:
+        words.append(f"{abbreviate_names(run_state.suspicion.suspects)} suspected")
+    if run_state.fleet.images_arrived:
+        words.append(f"{run_state.fleet.images_arrived:,} new images")
+    words += _count_abnormal_scanners(run_state)
+    return f"round {run_state.mean_round}/{run_state.rounds}: " + ", ".join(words)
+
+
+def _count_abnormal_scanners(run_state: RunState) -> list[str]:
+    """Return phrases such as "2 quarantined" for scanners that are not in normal operation."""
+    counts = Counter(scanner.lifecycle for scanner in run_state.fleet.scanners.values())
+    return [
+        f"{counts[lifecycle]} {phrase}"
+        for lifecycle, phrase in ABNORMAL_LIFECYCLES.items()
+        if counts[lifecycle]
+    ]
+
+
+def describe_run_end(run_state: RunState) -> str:
+    """Describe the end of the run in one line."""
+    at = format_seconds(run_state.now) + " virtual" * (not run_state.is_live)
+    return f"{run_state.status} at {at}: {describe_run_progress(run_state)}"
+
+
+def format_note(note: TickerNote) -> str:
+    """Return the text of a note, and how often it came if more than once."""
+    return note.text if note.count == 1 else f"{note.text} ({note.count} times)"

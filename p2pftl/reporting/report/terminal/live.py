@@ -1,0 +1,267 @@
+"""The live view in a terminal."""
+
+from __future__ import annotations
+
+import textwrap
+import threading
+import time
+from collections.abc import Callable
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live as Screen
+from rich.text import Text
+
+from p2pftl.core.events import Event, RunPlanned
+from p2pftl.reporting.report.terminal.console import TerminalConsole
+from p2pftl.reporting.report.terminal.console_log import (
+    PlainDisplay,
+    QuietDisplay,
+    RunDisplay,
+    describe_live_mode,
+    format_note,
+)
+from p2pftl.reporting.report.terminal.twin_table import TROUBLE_ORDER, TwinTable, make_dim_line
+from p2pftl.reporting.results.formatting import (
+    format_bytes,
+    format_count,
+    format_metric,
+    format_seconds,
+    format_wall_time,
+)
+from p2pftl.reporting.results.run_state import RunState
+
+SPINNER_FRAMES = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
+MAX_TICKER_NOTES = 5
+REFRESH_PER_SECOND = 4
+TONE_STYLES = {
+    "bad": ("✖", "red"),
+    "warn": ("▲", "yellow"),
+    "good": ("✔", "green"),
+    "info": ("·", "dim"),
+}
+TROUBLE_ORDER |= {"disk full": 1, "absent": 2, "not heard": 2, "alone": 2}
+
+
+class LiveDisplay:
+    """Event sink that shows the run on a terminal screen.
+
+    A call only updates the state. The screen is drawn by a thread of rich, REFRESH_PER_SECOND times
+    a second.
+    """
+
+    def __init__(
+        self, console: Console | None = None, now: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.run_state = RunState()
+        self.console = console or TerminalConsole()
+        self._now = now
+        self._started_at = now()
+        self._first_event_at: float | None = None
+        self._first_progress = 0.0  # progress at that time, above 0 in a run that was resumed
+        self._ended_at: float | None = None
+        self._status = "planning"
+        self._side_task: tuple[str, int, int] | None = None
+        self._dashboard_url = ""
+        self._lock = threading.Lock()
+        self._screen = Screen(
+            console=self.console,
+            get_renderable=self._render_screen,
+            refresh_per_second=REFRESH_PER_SECOND,
+            transient=False,
+            vertical_overflow="crop",
+        )
+
+    def __call__(self, event: Event) -> None:
+        with self._lock:
+            # the actors start after the plan: keep the status that says so
+            if not isinstance(event, RunPlanned):
+                if self._first_event_at is None:
+                    self._first_event_at = self._now()
+                    self._first_progress = self.run_state.progress
+                self._status = ""
+            self.run_state.feed(event)
+            if self.run_state.status:
+                self._ended_at = self._now()
+
+    def replay(self, event: Event) -> None:
+        with self._lock:
+            self.run_state.feed(event)
+
+    def show_status(self, text: str) -> None:
+        with self._lock:
+            self._status = text
+
+    def show_progress(self, task: str, done: int, total_count: int) -> None:
+        with self._lock:
+            self._side_task = (task, done, total_count) if done < total_count else None
+
+    def show_dashboard_url(self, url: str) -> None:
+        with self._lock:
+            self._dashboard_url = url
+
+    def __enter__(self) -> LiveDisplay:
+        self._screen.start(refresh=True)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._status = "" if self.run_state.rows else self._status
+        self._screen.stop()
+
+    def _render_screen(self) -> RenderableType:
+        with self._lock:
+            return self.draw(self.console.width, self.console.height)
+
+    def draw(self, width: int, height: int) -> RenderableType:
+        """Return the whole screen, at most `height` - 1 lines of `width` characters."""
+        run_state = self.run_state
+        head: list[RenderableType] = [self._render_title(width), self._render_status_line(width)]
+        if not run_state.rows:
+            return Group(*head)
+        participant_count = len(run_state.rows) + (run_state.cloud is not None)
+        lines_left = height - 6 - bool(self._dashboard_url) - participant_count
+        ticker = self._render_ticker(width, max(2, lines_left))
+        foot: list[RenderableType] = [Text(""), *ticker] if ticker else []
+        if self._dashboard_url:
+            foot.append(make_dim_line(f" dashboard {self._dashboard_url}"))
+        max_rows = height - 1 - len(head) - len(foot) - 2 - (run_state.cloud is not None)
+        table = TwinTable(run_state, width, max(1, max_rows))
+        return Group(*head, Text(""), table.build_table(), *table.summarize_hidden_rows(), *foot)
+
+    def _measure_wall_time(self) -> float:
+        return (self._ended_at if self._ended_at is not None else self._now()) - self._started_at
+
+    def _render_title(self, width: int) -> RenderableType:
+        run_state, plan = self.run_state, self.run_state.plan
+        left = Text(" p2pftl", style="bold cyan")
+        right = Text.assemble(("  wall ", "dim"), format_wall_time(self._measure_wall_time()))
+        if run_state.rows and not run_state.is_live:
+            right = Text.assemble(
+                ("virtual ", "dim"), (format_seconds(run_state.now), "bold"), right
+            )
+        if not run_state.status and run_state.rows:
+            right.append("  ETA ", style="dim")
+            right.append(format_wall_time(self._estimate_time_left()))
+        if plan is not None:
+            left.append(f"  {plan.name}  ", style="bold default")
+            kind = run_state.facts.topology.get("kind", "")
+            words = [
+                format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
+                f"seed {plan.seed}",
+                *(["local-only baseline"] if not run_state.facts.exchange else []),
+                *(["secure_aggregation"] if run_state.facts.secure_aggregation else []),
+                *([f"epsilon {run_state.epsilon:.3g}"] if run_state.facts.dp_sgd else []),
+            ]
+            if run_state.attackers:
+                words.append(format_count(len(run_state.attackers), "scripted attacker"))
+            if plan.synthetic:
+                words.append("synthetic data")
+            if run_state.is_live:
+                words.append(describe_live_mode(run_state))
+            # the first words are those that a reader needs least
+            while words[1:] and len(" · ".join(words)) > width - left.cell_len - right.cell_len - 2:
+                del words[0]
+            left.append(" · ".join(words), style="not bold dim")
+        return _justify_line(left, right, width)
+
+    def _render_status_line(self, width: int) -> RenderableType:
+        run_state = self.run_state
+        if self._status:
+            return self._render_waiting_line(width)
+        right = Text()
+        scores = run_state.score_range(run_state.split)
+        if scores is not None:
+            mean, low, high = scores
+            right.append(" honest" if run_state.attackers else "", style="dim")
+            right.append(" own" if run_state.site else "", style="dim")
+            right.append(f" {run_state.split} {run_state.headline_metric.title} ", style="dim")
+            right.append(format_metric(mean), style="bold")
+            if width >= 90 and not run_state.has_one_own_twin:
+                right.append(f" ({format_metric(low, 2)}–{format_metric(high, 2)})", style="dim")
+        right.append(f"  {format_bytes(run_state.bytes)} sent", style="default")
+        if width >= 90 and run_state.is_live:
+            right.append(f", {run_state.describe_refused_messages()}", style="dim")
+        elif width >= 90:
+            right.append(
+                f", {run_state.describe_undelivered_messages()},"
+                f" {run_state.describe_refused_messages()}",
+                style="dim",
+            )
+        if run_state.fleet.images_arrived and width >= 100:
+            right.append(f"  {run_state.fleet.images_arrived:,} new images", style="default")
+        ending = f" {run_state.status}" if run_state.status else ""
+        left = Text(f" round {run_state.mean_round}/{run_state.rounds}{ending} ")
+        bar_width = max(8, width - left.cell_len - right.cell_len - 2)
+        left.append_text(_draw_progress_bar(run_state.progress, bar_width))
+        return _justify_line(left, right, width)
+
+    def _render_waiting_line(self, width: int) -> Text:
+        """Render what the run waits for, and the progress of the side task if there is one."""
+        message = SPINNER_FRAMES[int(self._now() * 8) % len(SPINNER_FRAMES)]
+        text = Text.assemble((f" {message} ", "cyan"), self._status)
+        if self._side_task is None:
+            return text
+        task, done, total_count = self._side_task
+        text.append_text(Text.assemble(f"  {task} ", (f"{done}/{total_count} ", "bold")))
+        bar = _draw_progress_bar(done / total_count, max(8, width - text.cell_len - 2))
+        return _justify_line(text, bar, width)
+
+    def _estimate_time_left(self) -> float | None:
+        """Return the wall time to the end of the run, seconds; None before the first round."""
+        progress = self.run_state.progress
+        done = progress - self._first_progress
+        if self._first_event_at is None or done <= 0:
+            return None
+        return (self._now() - self._first_event_at) * (1 - progress) / done
+
+    def _render_ticker(self, width: int, max_lines: int) -> list[RenderableType]:
+        """Render the last notes; spare lines let long ones go on, the newest first."""
+        notes = list(self.run_state.notes)[-min(MAX_TICKER_NOTES, max_lines) :]
+        lines: list[RenderableType] = []
+        spare_lines = max_lines - len(notes)
+        for note in reversed(notes):
+            mark, style = TONE_STYLES[note.tone]
+            start = Text.assemble((f" {format_seconds(note.t):>9} ", "dim"), (f"{mark} ", style))
+            first, *rest = textwrap.wrap(
+                format_note(note),
+                max(8, width - start.cell_len),
+                max_lines=1 + spare_lines,
+                placeholder=" …",
+                break_on_hyphens=False,
+            ) or [""]
+            spare_lines -= len(rest)
+            parts = [start + first, *(Text(" " * start.cell_len + part) for part in rest)]
+            lines[:0] = [Text.assemble(part, no_wrap=True, overflow="ellipsis") for part in parts]
+        return lines
+
+
+def choose_display(quiet: bool = False, console: Console | None = None) -> RunDisplay:
+    """Choose the display: quiet if asked for, live if the terminal can show it, else plain.
+
+    The live display needs a terminal with UTF-8 and at least 60 columns.
+    """
+    if quiet:
+        return QuietDisplay()
+    console = console or TerminalConsole()
+    fits = (
+        console.is_terminal
+        and not console.is_dumb_terminal
+        and console.encoding.startswith("utf")
+        and console.width >= 60
+    )
+    return LiveDisplay(console) if fits else PlainDisplay()
+
+
+def _draw_progress_bar(share: float, width: int) -> Text:
+    full = int(share * width)
+    return Text.assemble(("━" * full, "cyan"), ("━" * (width - full), "bright_black"))
+
+
+def _justify_line(left: Text, right: Text, width: int) -> Text:
+    """Place two texts at the ends of one line; `left` is cut if they do not fit."""
+    left = left.copy()
+    left.truncate(max(0, width - right.cell_len - 2), overflow="ellipsis")
+    gap = max(1, width - left.cell_len - right.cell_len - 1)
+    line = Text.assemble(left, " " * gap, right)
+    line.no_wrap, line.overflow = True, "ellipsis"
+    return line

@@ -1,0 +1,230 @@
+"""Print the plan of a run: graph, data, model, predicted cost and incidents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rich.console import Console
+from rich.panel import Panel
+from rich.text import Text
+
+from p2pftl.core.events import RunPlanned
+from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
+from p2pftl.reporting.results.formatting import (
+    format_bytes,
+    format_count,
+    format_seconds,
+    format_test_sets,
+    format_twin_data,
+)
+from p2pftl.reporting.results.plan_facts import PlanFacts
+from p2pftl.reporting.results.privacy import describe_planned_privacy, list_noise_warnings
+from p2pftl.reporting.results.secure_aggregation import list_secure_aggregation_facts
+from p2pftl.reporting.results.table import Cell, Table
+
+MAX_PLAN_TWINS = 40
+
+
+def print_plan(
+    plan: RunPlanned,
+    console: Console | None = None,
+    *,
+    method: str = "",
+    packing: str = "",
+    security: str = "",
+) -> None:
+    """Print graph, twins and their data, predicted cost and incidents of a planned run.
+
+    Args:
+        console: where to print, standard output if None
+        packing: how the twins would be packed into Ray actors on this machine
+        security: how messages are signed, encrypted and filtered
+    """
+    screen = console or TerminalConsole()
+    facts = PlanFacts.read(plan.facts)
+    if source := facts.source:
+        screen.print(Text("first ", "bold").append(_describe_source_run(source), "not bold"))
+    lines = _list_overview(plan, facts, method, packing, security)
+    overview = [(Cell(title, style="dim"), text) for title, text in lines]
+    screen.print(
+        Panel(
+            make_rich_table(Table(("", ""), overview)),
+            title=Text(plan.name, "bold"),
+            title_align="left",
+            border_style="cyan",
+        )
+    )
+    screen.print(make_rich_table(_build_twin_table(facts)))
+    screen.print("incidents" if facts.incidents else "no incidents", style="italic")
+    if incidents := [(f"{each['at']:g} s", each["text"]) for each in facts.incidents]:
+        screen.print(make_rich_table(Table((">", ""), incidents)))
+    for note in (
+        *facts.topology.get("notes", ()),
+        *facts.model.get("notes", ()),
+        *facts.predicted.get("notes", ()),
+        *plan.data_notes,
+    ):
+        screen.print(Text("note ", "yellow").append(note, "default"))
+    warnings = list(facts.robustness.get("warnings", ()))
+    if facts.secure_aggregation.get("exposed"):
+        warnings.append("secure aggregation does not hide every twin: see the rank audit above")
+    for warning in (*warnings, *list_noise_warnings(plan.facts)):
+        screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
+
+
+def _describe_source_run(source: Mapping[str, Any]) -> str:
+    """Describe the source task that is run first, and its cost."""
+    kind = "synthetic, " if source["synthetic"] else ""
+    model = (
+        "the mean of its models" if source["model"] == "mean" else f"the model of {source['model']}"
+    )
+    cost = (
+        f"{format_count(source['rounds'], 'round')},"
+        f" {format_seconds(source['virtual_seconds'])} virtual, {format_bytes(source['bytes'])}"
+    )
+    data = f"{kind}{source['images']} images of {', '.join(source['classes'])}"
+    part = "body and head" if source["head"] else "the body"
+    return (
+        f"the source task {source['name']} ({format_count(source['twins'], 'twin')}, {data},"
+        f" {cost}); all twins start from {part} of {model}"
+    )
+
+
+def _list_overview(
+    plan: RunPlanned, facts: PlanFacts, method: str, packing: str, security: str
+) -> Iterator[tuple[str, str]]:
+    """Yield title and text of each line of the overview."""
+    if method:
+        yield "method", method
+    graph = facts.topology
+    yield "graph", _describe_graph(graph)
+    yield (
+        "mixing",
+        f"{graph['mixing']}, spectral gap {graph['spectral_gap']:.3f} (of {graph['gap_of']})",
+    )
+    yield "data", _describe_data(facts)
+    if tests := format_test_sets(facts.data):
+        yield "tests", tests
+    yield "model", _describe_model(facts)
+    policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
+    yield "policies", policies
+    if privacy := facts.privacy:
+        rest = "" if privacy["complete"] else "; what they learn from private models comes on top"
+        yield (
+            "proxies",
+            f"learn by DP-SGD: their own steps spend epsilon {privacy['epsilon']:.3g}"
+            f" ({privacy['twin']}) per training image, delta n^-1.1{rest}",
+        )
+    if facts.dp_sgd:
+        yield "privacy", describe_planned_privacy(facts.dp_sgd)
+    yield from list_secure_aggregation_facts(plan.facts)
+    cloud = facts.cloud
+    if cloud is None:
+        yield "cloud", "none"
+    else:
+        every = "round" if cloud["every"] == 1 else f"{cloud['every']} rounds"
+        yield "cloud", f"{cloud['use']}, every {every}, twins wait {cloud['wait']:g} s"
+    if security:
+        yield "security", security
+    if facts.attacks:
+        lines = (*facts.attack_script, "mean scores are those of the other twins")
+        yield "attacks", "\n".join(lines)
+    if tolerated := facts.robustness.get("tolerates"):
+        yield "robust", "\n".join(tolerated)
+    predicted = facts.predicted
+    if "exchange" in predicted:
+        yield "exchange", predicted["exchange"]
+    size = "of up to" if facts.secure_aggregation or "exchange" in predicted else "of"
+    yield (
+        "predicted",
+        f"{format_count(plan.rounds, 'round')}, {format_seconds(predicted['virtual_seconds'])}"
+        f" virtual, {format_count(predicted['messages'], 'message')} {size}"
+        f" {format_bytes(predicted['message_bytes'])} ="
+        f" {format_bytes(predicted['bytes'])}; incidents and losses aside",
+    )
+    if packing:
+        yield "on Ray", packing
+    device = next((twin.device for twin in facts.twins.values() if twin.device), None)
+    if device:
+        yield (
+            "devices",
+            f"one behind every twin, a day is {format_seconds(device['day_s'])} virtual,"
+            f" {format_count(device['history'], 'day')} lived before the start",
+        )
+    yield "seed", str(plan.seed)
+
+
+def _describe_graph(graph: Mapping[str, Any]) -> str:
+    kind = graph["kind"].replace("_", " ") + ("" if graph["static"] else ", new every round")
+    return (
+        f"{kind}: {format_count(graph['twins'], 'twin')}, {format_count(graph['edges'], 'edge')},"
+        f" diameter {graph['diameter']},"
+        f" degree {graph['degree_min']}..{graph['degree_max']}, mean {graph['degree_mean']:.1f}"
+    )
+
+
+def _describe_data(facts: PlanFacts) -> str:
+    data = facts.data
+    synthetic = "synthetic, " if data["synthetic"] else ""
+    split = (
+        f"a domain each, {data['test']} test images in all"
+        if facts.has_domains
+        else f"split {data['split']}, common test set {data['test']}"
+    )
+    groups = "" if facts.group == "image" else f"{data['patients']} {facts.group}s, "
+    return f"{data['use']} ({synthetic}{groups}{data['images']} images), {split}"
+
+
+def _describe_model(facts: PlanFacts) -> str:
+    model = facts.model
+    if model.get("behind"):  # a knowledge policy sends other numbers than the model
+        shared = f"{model['shared']:,} numbers travel"
+    elif model["shared"] == model["parameters"]:
+        shared = "all shared"
+    else:
+        shared = f"{model['shared']:,} shared"
+    default_weights = "of the source task" if facts.source else "drawn from the seed"
+    words = [
+        model["backbone"],
+        f"{model['parameters']:,} parameters ({shared})",
+        f"weights {model['weights'] or default_weights}",
+    ]
+    if model.get("embedding") == "all":
+        words.append("a head on several depths")
+    words.append(model.get("precision", "fp32"))
+    return ", ".join(words)
+
+
+def _build_twin_table(facts: PlanFacts) -> Table:
+    rows: list[list[object]] = []
+    for name, twin in list(facts.twins.items())[:MAX_PLAN_TWINS]:
+        counts = " / ".join(map(str, (twin.labels or {}).values()))
+        rows.append(
+            [
+                name,
+                _format_plan_scanner(twin.scanner),
+                f"{twin.scanner['speed']:g}x",
+                str(twin.patients),
+                f"{twin.train}+{twin.validation}",
+                format_twin_data(name, vars(twin)) if facts.has_domains else counts,
+            ]
+        )
+    if (more := len(facts.twins) - MAX_PLAN_TWINS) > 0:
+        rows.append(["...", f"and {more} more", "", "", "", ""])
+    classes = " / ".join(next(iter(facts.twins.values())).labels or ())
+    last = "domain and classes" if facts.has_domains else classes
+    return Table(("twin", "scanner", ">speed", f">{facts.group}s", ">train+val", last), rows)
+
+
+def _format_plan_scanner(scanner: Mapping[str, Any]) -> str:
+    """Describe the configuration of a scanner, without values that are unknown or the default."""
+    if "vendor" not in scanner:
+        return str(scanner.get("seen") or "-")
+    parts = [scanner["vendor"], scanner["kernel"], f"{scanner['slice_mm']:g} mm"]
+    if scanner["dose"] != 1:
+        parts.append(f"{scanner['dose']:g}x")
+    parts += [f"{key} {scanner[key]:g}" for key in ("pitch", "modulation") if key in scanner]
+    if scanner["hu_offset"]:
+        parts.append(f"{scanner['hu_offset']:+g} HU")
+    return " ".join(parts)

@@ -1,0 +1,194 @@
+"""Score the answers of classifiers for a test set, in which every image counts once.
+
+Where several twins answer for one image, each has an equal part of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import numpy as np
+
+from p2pftl.reporting.results.evaluation.intervals import (
+    DIGITS,
+    Bools,
+    Estimate,
+    Floats,
+    Integers,
+    average_estimates,
+    estimate_auroc,
+    estimate_mean,
+    estimate_share,
+)
+
+CURVE_POINTS = 200
+MANY_IMAGES = 500  # then the calibration plot has 10 bins, else 5
+
+Estimates = dict[str, Estimate | None]
+Curve = tuple[list[float], list[float]]
+
+
+@dataclass(frozen=True)
+class Answers:
+    """Class probabilities of M models for N images.
+
+    Attributes:
+        probabilities: [M, N, classes]
+        labels: true class, [N]
+        patients: a number for each patient, [N]
+        positive: of two classes the positive one; None for more classes, where the most probable
+            one is predicted
+        thresholds: the positive class is predicted above this probability, [M, N]
+    """
+
+    probabilities: Floats
+    labels: Integers
+    patients: Integers
+    positive: int | None
+    thresholds: Floats
+
+    @cached_property
+    def predicted(self) -> Floats:
+        """The share of the models that predict each class, [N, classes]."""
+        classes = self.probabilities.argmax(2)
+        if self.positive is not None:
+            is_above = self.probabilities[..., self.positive] > self.thresholds
+            classes = np.where(is_above, self.positive, 1 - self.positive)
+        numbers = np.arange(self.probabilities.shape[2])
+        return np.asarray((classes[..., None] == numbers).mean(0))
+
+    @cached_property
+    def truth(self) -> Floats:
+        """One-hot labels, [N, classes]."""
+        return np.eye(self.probabilities.shape[2])[self.labels]
+
+    @property
+    def judged_classes(self) -> list[int]:
+        """The positive class, or else all that occur."""
+        return np.unique(self.labels).tolist() if self.positive is None else [self.positive]
+
+    def select(self, rows: Bools) -> Answers:
+        """Return the answers for some images."""
+        return Answers(
+            self.probabilities[:, rows],
+            self.labels[rows],
+            np.unique(self.patients[rows], return_inverse=True)[1],
+            self.positive,
+            self.thresholds[:, rows],
+        )
+
+    def pool_patients(self) -> Answers:
+        """Return one answer for each patient: the mean probability of the patient's images.
+
+        Patients with images of several classes are left out.
+        """
+        order = np.argsort(self.patients, kind="stable")
+        _, starts, counts = np.unique(self.patients[order], return_index=True, return_counts=True)
+        means = np.add.reduceat(self.probabilities[:, order], starts, 1) / counts[:, None]
+        lowest = np.minimum.reduceat(self.labels[order], starts)
+        pooled = Answers(
+            means, lowest, np.arange(len(starts)), self.positive, self.thresholds[:, order[starts]]
+        )
+        return pooled.select(lowest == np.maximum.reduceat(self.labels[order], starts))
+
+    def at_threshold(self, threshold: float) -> Answers:
+        return replace(self, thresholds=np.full(self.thresholds.shape, threshold))
+
+    def count_confusion(self) -> Floats:
+        """Return the images by true and predicted class, [classes, classes]; they sum to N."""
+        return self.truth.T @ self.predicted
+
+    def score_class(self, label: int) -> Estimates:
+        """Return sensitivity, specificity, PPV, NPV and AUROC of one class against the rest."""
+        true, predicted, patients = self.truth[:, label], self.predicted[:, label], self.patients
+        found, cleared = true * predicted, (1 - true) * (1 - predicted)
+        return {
+            "sensitivity": estimate_share(found, true, patients),
+            "specificity": estimate_share(cleared, 1 - true, patients),
+            "ppv": estimate_share(found, predicted, patients),
+            "npv": estimate_share(cleared, 1 - predicted, patients),
+            "auroc": estimate_auroc(self.probabilities[..., label], true > 0, patients),
+        }
+
+    def score(self) -> Estimates:
+        """Return the mean of `score_class` over `judged_classes`, accuracy and Brier score.
+
+        The Brier score is from 0 to 1 for two classes and from 0 to 2 for more, as in scikit-learn.
+        """
+        by_class = [self.score_class(label) for label in self.judged_classes]
+        scores = {key: average_estimates([one[key] for one in by_class]) for key in by_class[0]}
+        for key in ("ppv", "npv"):  # leaving out a class that is never predicted would flatter
+            scores[key] = scores[key] if all(one[key] for one in by_class) else None
+        ones = np.ones(len(self.labels))
+        errors = ((self.probabilities - self.truth) ** 2).sum(2).mean(0)
+        errors /= 1 if self.positive is None else 2
+        return scores | {
+            "accuracy": estimate_share((self.truth * self.predicted).sum(1), ones, self.patients),
+            "brier": estimate_mean(errors, self.patients, ones > 0),
+        }
+
+    def compute_roc(self, label: int) -> Curve:
+        """Return false and true positive rates; of several models the mean at each false one.
+
+        The area under it is the mean AUROC (vertical averaging, Fawcett 2006). Both classes must
+        occur.
+        """
+        negatives = int((self.labels != label).sum())
+        grid = np.unique(np.linspace(0, negatives, CURVE_POINTS).round())
+        sides = (grid[:, None] + (-1e-9, 1e-9)).ravel()  # the foot and the top of each step
+        rates = [
+            np.interp(sides, np.r_[0, false], np.r_[0, true / true[-1]])
+            for true, false in self._count_above(label)
+        ]
+        return _simplify_curve(sides.round() / negatives, np.mean(rates, axis=0))
+
+    def compute_precisions(self, label: int) -> Floats:
+        """Return the mean precision when 1, 2, ... positives are found; its mean is the AP."""
+        found = np.arange(1, (self.labels == label).sum() + 1)
+        curves = [
+            (true / (true + false))[np.searchsorted(true, found)]
+            for true, false in self._count_above(label)
+        ]
+        return np.asarray(np.mean(curves, axis=0))
+
+    def compute_precision_recall(self, label: int) -> Curve:
+        """Return recall and precision as a line of steps. The class must occur."""
+        precisions = self.compute_precisions(label)
+        steps = np.unique(np.linspace(0, len(precisions), CURVE_POINTS).round().astype(int))
+        recalls = np.repeat(steps, 2)[1:-1] / len(precisions)
+        return _simplify_curve(recalls, np.repeat(precisions[steps[1:] - 1], 2))
+
+    def compute_calibration(self) -> Iterator[tuple[float, float, Estimate]]:
+        """Yield mean probability, images and observed share of each bin that is not empty.
+
+        With more than two classes, of the predicted class.
+        """
+        if self.positive is None:
+            stated, is_true = self.probabilities.max(2), self.probabilities.argmax(2) == self.labels
+        else:
+            stated, is_true = self.probabilities[..., self.positive], self.labels == self.positive
+        count = 10 if len(self.labels) >= MANY_IMAGES else 5
+        bins = np.searchsorted(np.linspace(0, 1, count + 1)[1:-1], stated)
+        for is_in in (bins == number for number in range(count)):
+            images = is_in.mean(0)
+            if observed := estimate_share((is_in & is_true).mean(0), images, self.patients):
+                yield float(stated[is_in].mean()), float(images.sum()), observed
+
+    def _count_above(self, label: int) -> Iterator[tuple[Integers, Integers]]:
+        """Yield for each model the true and false positives at each of its scores, descending."""
+        for scores in self.probabilities[..., label]:
+            order = np.argsort(-scores, kind="stable")
+            ends = np.r_[np.flatnonzero(np.diff(scores[order])), len(order) - 1]
+            true = np.cumsum(self.labels[order] == label)[ends]
+            yield true, ends + 1 - true
+
+
+def _simplify_curve(x: Floats, y: Floats) -> Curve:
+    """Round a curve, and drop the points that lie within a horizontal or vertical stretch."""
+    points = np.stack([x, y], 1).round(DIGITS)
+    points = points[np.r_[True, np.diff(points, axis=0).any(1)]]
+    is_kept = np.ones(len(points), bool)
+    is_kept[1:-1] = (points[2:] != points[:-2]).all(1)
+    return points[is_kept, 0].tolist(), points[is_kept, 1].tolist()

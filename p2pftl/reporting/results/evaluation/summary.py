@@ -1,0 +1,204 @@
+"""Build the entry `evaluation` of summary.json (docs/reference/run-folder.md#evaluation).
+
+The answers for single images stay in memory; only counts, rates and curves are written.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+import numpy as np
+
+from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
+from p2pftl.reporting.results.evaluation.answers import Answers, Estimates
+from p2pftl.reporting.results.evaluation.intervals import (
+    DIGITS,
+    Estimate,
+    Floats,
+    Integers,
+    average_estimates,
+    estimate_mean,
+)
+from p2pftl.reporting.results.evaluation.partial_scores import average_twins
+from p2pftl.reporting.results.run_state import RunState
+
+MAX_SUBGROUPS = 24  # of one kind: the largest ones
+MAX_CURVES = 7  # with more classes no curves are kept
+
+
+@dataclass(frozen=True)
+class HeldOutSet:
+    """What is known of the N test images of a run, in their order.
+
+    Attributes:
+        flow: the entry `flow`
+        patients: a number for each patient, [N]
+        subgroups: kind ("site", "vendor", "kernel") -> the subgroup of each image, "" for none
+        positive: the positive one of two classes
+        is_assumed: whether neither the scenario nor the names of the classes tell the positive one
+        owners: at a site the twin that tests each image, [N]; empty if every twin tests all
+        has_patients: False if `patients` are only blocks of files, or single images
+    """
+
+    flow: Mapping[str, Any]
+    patients: Integers
+    subgroups: Mapping[str, Sequence[str]]
+    positive: int | None = None
+    is_assumed: bool = False
+    owners: Sequence[str] = ()
+    has_patients: bool = True
+
+
+@dataclass(frozen=True)
+class TwinAnswers:
+    """The last model of a twin on its test images.
+
+    Attributes:
+        probabilities: [images, classes], without the site's class prior
+        labels: [images]
+    """
+
+    probabilities: Floats
+    labels: Integers
+    threshold: Threshold | None
+
+
+@dataclass
+class RunAnswers:
+    """The test set of a run, and the answers of its honest twins if they are classifiers."""
+
+    test: HeldOutSet
+    twins: dict[str, TwinAnswers] = field(default_factory=dict)
+
+    def join(self) -> Answers | None:
+        """Return the answers of all twins; None if there are none, or some images have none."""
+        names = list(dict.fromkeys(self.test.owners)) or list(self.twins)
+        if not names or not self.twins.keys() >= set(names):
+            return None
+        twins = [self.twins[name] for name in names]
+        thresholds = [
+            np.full(len(twin.labels), twin.threshold.value if twin.threshold else DEFAULT_THRESHOLD)
+            for twin in twins
+        ]
+        parts = [twin.probabilities for twin in twins], thresholds
+        if self.test.owners:
+            probabilities, limits = (np.concatenate(part)[None] for part in parts)
+            labels = np.concatenate([twin.labels for twin in twins])
+        else:
+            (probabilities, limits), labels = map(np.stack, parts), twins[0].labels
+        return Answers(probabilities, labels, self.test.patients, self.test.positive, limits)
+
+
+def summarize_evaluation(
+    run: RunAnswers, state: RunState, baseline: tuple[RunAnswers, RunState] | None
+) -> dict[str, Any]:
+    """Return the entry `evaluation`.
+
+    Args:
+        baseline: the same of the local-only baseline, if there was one
+    """
+    summary: dict[str, Any] = {"flow": run.test.flow}
+    if answers := run.join():
+        classes = state.plan.classes if state.plan else ()
+        summary["classifier"] = _summarize_classifier(run, answers, classes)
+        if local := baseline and baseline[0].join():
+            summary["classifier"]["local_baseline"] = _compare_classifiers(answers, local, classes)
+    elif leading := _estimate_leading_metric(run.test, state):
+        local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
+        margin = (leading - local_value).interval if local_value else None
+        summary["leading"] = {"value": leading.interval, "margin": margin}
+    return summary
+
+
+def _summarize_classifier(
+    run: RunAnswers, answers: Answers, classes: Sequence[str]
+) -> dict[str, Any]:
+    positive, patients = answers.positive, answers.pool_patients()
+    thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
+    # A block is of one class by construction, so its mean would make use of the labels.
+    has_patients = run.test.has_patients and len(patients.labels) > 0
+    has_patients &= answers.patients.max() + 1 < len(answers.labels)
+    is_moved = bool((answers.thresholds != DEFAULT_THRESHOLD).any())
+    return {
+        "positive_class": None if positive is None else classes[positive],
+        "positive_assumed": run.test.is_assumed,
+        "twins": len(run.twins),
+        "thresholds": {name: asdict(threshold) for name, threshold in thresholds.items()},
+        "by_image": _describe(answers),
+        "by_patient": _describe(patients) if has_patients else None,
+        "at_half": _describe(answers.at_threshold(DEFAULT_THRESHOLD)) if is_moved else None,
+        "confusion": answers.count_confusion().round(DIGITS).tolist(),
+        "classes": _describe_classes(answers, classes),
+        "calibration": [
+            [round(stated, DIGITS), round(images, DIGITS), *observed.interval]
+            for stated, images, observed in answers.compute_calibration()
+        ],
+        "subgroups": {
+            kind: _describe_subgroups(answers, names) for kind, names in run.test.subgroups.items()
+        },
+    }
+
+
+def _compare_classifiers(
+    answers: Answers, local: Answers, classes: Sequence[str]
+) -> dict[str, Any]:
+    scores, local_scores = answers.score(), local.score()
+    differences = {
+        key: score - other if score and (other := local_scores[key]) else None
+        for key, score in scores.items()
+    }
+    return {
+        "by_image": _describe(local),
+        "difference": _list_intervals(differences),
+        "classes": _describe_classes(local, classes),
+    }
+
+
+def _describe(answers: Answers) -> dict[str, Any]:
+    return {
+        "images": len(answers.labels),
+        "patients": len(np.unique(answers.patients)),
+        "labels": answers.truth.sum(0).astype(int).tolist(),
+        **_list_intervals(answers.score()),
+    }
+
+
+def _describe_classes(answers: Answers, classes: Sequence[str]) -> dict[str, Any]:
+    """Return the scores and curves of each judged class against the rest."""
+    described: dict[str, Any] = {}
+    for label in answers.judged_classes:
+        entry = described[classes[label]] = _list_intervals(answers.score_class(label))
+        entry["images"] = int(answers.truth[:, label].sum())
+        if entry["auroc"]:
+            precision = float(answers.compute_precisions(label).mean())
+            entry["average_precision"] = round(precision, DIGITS)
+        if entry["auroc"] and len(classes) <= MAX_CURVES:
+            entry["roc"] = answers.compute_roc(label)
+            entry["precision_recall"] = answers.compute_precision_recall(label)
+    return described
+
+
+def _describe_subgroups(answers: Answers, names: Sequence[str]) -> dict[str, Any]:
+    largest = Counter(filter(None, names)).most_common(MAX_SUBGROUPS)
+    of_image = np.array(names)
+    return {name: _describe(answers.select(of_image == name)) for name, _ in sorted(largest)}
+
+
+def _list_intervals(estimates: Estimates) -> dict[str, Any]:
+    return {key: estimate and estimate.interval for key, estimate in estimates.items()}
+
+
+def _estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
+    """Return the mean over parts and images, if the task reports it for each, as it does Dice."""
+    scores = {row.name: row.metrics["test"] for row in state.honest_rows if "test" in row.metrics}
+    if len(set(test.owners)) > 1:  # their test sets differ
+        return None
+    by_part = average_twins(scores).get(state.headline_metric.key)
+    if by_part is None or by_part.values.shape[1] != len(test.patients):
+        return None
+    return average_estimates(
+        [estimate_mean(values, test.patients, ~np.isnan(values)) for values in by_part.values]
+    )

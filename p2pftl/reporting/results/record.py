@@ -1,0 +1,273 @@
+"""The event file of a run, `events.msgpack`, and the digest of its events.
+
+The file is a stream of msgpack arrays [wall seconds, kind, fields]. The digest leaves out the wall
+seconds.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import time
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgpack
+
+from p2pftl.core import codes, events
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.events import Event
+
+EVENTS_FILE = "events.msgpack"
+MAX_EVENT_BYTES = 1 << 28  # the plan of 10,000 twins takes a tenth of it
+DIGEST_BYTES = 16
+
+
+class EventDigest:
+    """BLAKE2b hash of the canonical bytes of all events, in order."""
+
+    def __init__(self) -> None:
+        self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
+
+    def feed(self, packed: bytes) -> None:
+        """Add the canonical bytes of the next event."""
+        self._hash.update(packed)
+
+    def preview(self, packed: bytes) -> str:
+        """Return what `hex` would be after one more event."""
+        copy = self._hash.copy()
+        copy.update(packed)
+        return copy.hexdigest()
+
+    @property
+    def hex(self) -> str:
+        return self._hash.hexdigest()
+
+
+class EventRecorder:
+    """Event sink that writes every event immediately, so that a killed run loses none.
+
+    Args:
+        path: the file; an existing one is replaced, when `resumed` only by `replace_file`
+        clock: returns wall seconds; the file counts them from the creation of this object
+        resumed: whether the events of a run that continues are recorded first, see `copy_event`
+
+    Attributes:
+        size: their size in the file, bytes, without the first one: the plan of a run that continues
+            may have more rounds
+        checksum: CRC-32 of these bytes
+
+    Raises:
+        CheckpointError: E509 if the file cannot be written, E510 if it cannot be created
+    """
+
+    def __init__(
+        self, path: Path, clock: Callable[[], float] = time.monotonic, *, resumed: bool = False
+    ) -> None:
+        self.path = path
+        self.event_count = self.size = self.checksum = 0
+        self._written_path = path.with_name(f".{path.name}.part") if resumed else path
+        self._clock = clock
+        self._start = clock()
+        self._digest = EventDigest()
+        self._failed = False
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._file: BinaryIO = self._written_path.open("wb")
+        except OSError as error:
+            raise CheckpointError(
+                codes.OUTPUT_NOT_WRITABLE,
+                f"cannot be written ({_describe_os_error(error)})",
+                where=str(path),
+                fix="choose another --out",
+            ) from error
+
+    def __call__(self, event: Event) -> None:
+        self._write(event, self._clock() - self._start)
+
+    def copy_event(self, event: Event, wall: float) -> None:
+        """Record an event that was recorded before, at `wall` seconds of the run."""
+        self._write(event, wall)
+        self._start = self._clock() - wall
+
+    def replace_file(self) -> None:
+        """Replace the events of the run that continues; call it after the last `copy_event`.
+
+        Raises:
+            CheckpointError: E509 if the file cannot be replaced
+        """
+        try:
+            self._written_path.replace(self.path)
+        except OSError as error:
+            raise self._make_write_error(error) from error
+        self._written_path = self.path
+
+    def flush_to_disk(self) -> None:
+        """Wait until all events are on the disk.
+
+        Raises:
+            CheckpointError: E509 if they cannot be written
+        """
+        try:
+            os.fsync(self._file.fileno())
+        except OSError as error:
+            raise self._make_write_error(error) from error
+
+    def _write(self, event: Event, wall: float) -> None:
+        packed = events.pack_event(event)
+        line = add_wall_time(packed, wall)
+        try:
+            self._file.write(line)
+            self._file.flush()
+        except OSError as error:
+            self._failed = True
+            raise self._make_write_error(error) from error
+        self._digest.feed(events.select_digest_bytes(event, packed))
+        if self.event_count:
+            self.size += len(line)
+            self.checksum = zlib.crc32(line, self.checksum)
+        self.event_count += 1
+
+    @property
+    def digest(self) -> str:
+        """Digest of the events so far, 32 hexadecimal characters.
+
+        It does not depend on when and where the events were recorded.
+        """
+        return self._digest.hex
+
+    def preview_digest(self, event: Event) -> str:
+        """Return what `digest` will be once `event` is recorded."""
+        return self._digest.preview(events.select_digest_bytes(event, events.pack_event(event)))
+
+    def close(self) -> None:
+        """Close the file; it may be closed twice.
+
+        Raises:
+            CheckpointError: E509 if the file cannot be written, unless this was reported before
+        """
+        try:
+            self._file.close()
+        except OSError as error:
+            if not self._failed:
+                raise self._make_write_error(error) from error
+        finally:
+            if self._written_path != self.path:  # the run did not continue
+                self._written_path.unlink(missing_ok=True)
+
+    def _make_write_error(self, error: OSError) -> CheckpointError:
+        problem = f"events cannot be written ({_describe_os_error(error)})"
+        return CheckpointError(
+            codes.DISK_FULL, problem, where=str(self.path), fix="free some space"
+        )
+
+    def __enter__(self) -> EventRecorder:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def add_wall_time(packed: bytes, wall: float) -> bytes:
+    """Return the entry of the event file for the result of `pack_event`."""
+    # pack_event returns the msgpack array [kind, fields], whose first byte 0x92 means "array of
+    # 2 items". 0x93 makes it an array of 3.
+    line: bytes = b"\x93" + msgpack.packb(round(wall, 4)) + packed[1:]
+    return line
+
+
+def has_recorded(path: Path, size: int, checksum: int) -> bool:
+    """Return whether the first event is followed by `size` bytes that have this CRC-32."""
+    found = 0
+    try:
+        with path.open("rb") as file:
+            unpacker = msgpack.Unpacker(file, max_buffer_size=MAX_EVENT_BYTES)
+            unpacker.skip()
+            file.seek(unpacker.tell())
+            while size and (piece := file.read(min(size, 1 << 20))):
+                found = zlib.crc32(piece, found)
+                size -= len(piece)
+    except (OSError, ValueError, msgpack.UnpackException):
+        return False
+    return not size and found == checksum
+
+
+def read_events(path: Path) -> Iterator[tuple[float, Event]]:
+    """Yield (wall seconds, event) in order.
+
+    An incomplete last event, as a killed run leaves it, is skipped.
+
+    Raises:
+        CheckpointError: E501 if the file cannot be opened, E505 if an event cannot be read or its
+            kind is unknown
+    """
+    try:
+        if path.exists() and not path.is_file() and not path.is_dir():
+            raise OSError(errno.EINVAL, "a pipe or device")  # opening it could block
+        file = path.open("rb")
+    except OSError as error:
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND,
+            f"no events here ({_describe_os_error(error)})",
+            where=str(path),
+            fix="give the folder of a run",
+        ) from error
+    with file:
+        unpacker = msgpack.Unpacker(
+            file, use_list=False, raw=False, max_buffer_size=MAX_EVENT_BYTES, read_size=1 << 16
+        )
+        count = 0
+        while True:
+            try:
+                item = unpacker.unpack()
+            except msgpack.OutOfData:
+                return
+            except (
+                ValueError,
+                TypeError,
+                RecursionError,
+                msgpack.exceptions.UnpackException,
+            ) as error:
+                raise _make_read_error(path, count + 1) from error
+            count += 1
+            yield _decode_event(item, path, count)
+
+
+def compute_event_digest(stream: Iterable[Event]) -> str:
+    """Compute the digest of events, as `EventRecorder.digest`."""
+    digest = EventDigest()
+    for event in stream:
+        digest.feed(events.select_digest_bytes(event, events.pack_event(event)))
+    return digest.hex
+
+
+def _decode_event(item: Any, path: Path, count: int) -> tuple[float, Event]:
+    try:
+        wall, kind, fields = item
+        return float(wall), events.EVENT_TYPES[kind](**fields)
+    except (KeyError, TypeError, ValueError) as error:
+        raise _make_read_error(path, count) from error
+
+
+def _make_read_error(path: Path, count: int) -> CheckpointError:
+    return CheckpointError(
+        codes.INCOMPATIBLE_VERSION,
+        f"event {count} cannot be read",
+        where=str(path),
+        fix="was it written by a newer p2pftl?",
+    )
+
+
+def _describe_os_error(error: OSError) -> str:
+    return {
+        13: "no permission",
+        2: "no such file",
+        28: "the disk is full",
+        30: "read-only",
+        21: "is a folder",
+        22: "not a regular file",
+        20: "not a folder",
+    }.get(error.errno or 0, f"errno {error.errno}")

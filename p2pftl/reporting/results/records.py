@@ -1,0 +1,93 @@
+"""Track which records of class statistics each twin's head was computed from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Set
+from typing import Any
+
+from p2pftl.core.events import RecordsMerged
+from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.suspicion import abbreviate_names
+
+
+class RecordTracker:
+    """The last merge of records of each twin.
+
+    Attributes:
+        last: by twin; empty if the run exchanges no records
+    """
+
+    def __init__(self) -> None:
+        self.last: dict[str, RecordsMerged] = {}
+
+    def add(self, event: RecordsMerged) -> list[str]:
+        """Take note of a merge, and return the findings that no twin had before."""
+        known = set(self.list_findings()) if event.excluded or event.suspects else None
+        self.last[event.twin] = event
+        return [] if known is None else [one for one in _describe(event) if one not in known]
+
+    def list_findings(self) -> list[str]:
+        """Name the twins that are excluded or suspected."""
+        return sorted({one for event in self.last.values() for one in _describe(event)})
+
+    def describe(self) -> str:
+        """Say in one line whether all twins have one head, and what it lacks."""
+        events = self.last.values()
+        heads, used = len({event.head for event in events}), sorted({e.used for e in events})
+        who = format_count(len(events), "twin")
+        records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
+        # The hash lets the sites of a live run compare their heads.
+        head = f"one head ({next(iter(events)).head[:8]})" if heads == 1 else f"{heads} heads"
+        parts = [f"{who} with {head}, from {records}"]
+        if silent := {name for event in events for name in event.silent}:
+            parts.append(f"{abbreviate_names(silent)} published nothing")
+        return "; ".join([*parts, *filter(None, [self.describe_gaps()])])
+
+    def describe_gaps(self) -> str:
+        """Say who lacks whose records, "" if nobody does."""
+        lacking = sorted(name for name, event in self.last.items() if event.missing)
+        if not lacking:
+            return ""
+        missing = abbreviate_names({*self.last[lacking[0]].missing})
+        others = f", and records are missing at {format_count(len(lacking) - 1, 'more twin')}"
+        return f"{lacking[0]} has no record of {missing}" + others * (len(lacking) > 1)
+
+    @property
+    def suspects(self) -> set[str]:
+        """The twins that some twin excludes or suspects."""
+        return {name for e in self.last.values() for name in (*e.excluded, *e.suspects)}
+
+    def list_flaws(self, models: Set[str], *, has_faults: bool) -> list[str]:
+        """Return why the heads are not what was asked for; scripted faults excuse gaps.
+
+        Args:
+            models: hashes of the final models of the twins that exchange records, at all sites
+        """
+        if not self.last:
+            return []
+        if not any(event.used for event in self.last.values()):
+            return ["no record was published, so there is no head; lower min_patients"]
+        problem = self.describe_gaps()
+        if not problem and len(models) > 1 and not any(e.dropped for e in self.last.values()):
+            problem = "the twins ended with different heads, as a record came after a last round"
+        fix = "try more rounds, live.round_seconds or a longer pace.deadline"
+        return [f"{problem}; {fix}"] if problem and not has_faults else []
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the entry `records` of summary.json."""
+        keys = ("head", "temperature", "used", "missing", "silent", "excluded", "suspects")
+        return {
+            name: {key: getattr(event, key) for key in (*keys, "dropped")}
+            for name, event in sorted(self.last.items())
+        }
+
+
+def _describe(event: RecordsMerged) -> Iterator[str]:
+    for origin, reason in event.excluded.items():
+        yield f"the record of {origin} is excluded: {reason}"
+    for origin in event.suspects:
+        fate = "it is left out" if event.dropped else "exchange.suspects: drop leaves it out"
+        yield (
+            f"{origin} is a suspect: the other sites predict each other better without its record,"
+            f" by chance, wrong labels, an unlike scanner or an attack; {fate}"
+        )

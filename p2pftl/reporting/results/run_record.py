@@ -1,0 +1,154 @@
+"""Load the results of a run from its folder, in one pass over its events."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from p2pftl.core.metrics import MetricSet
+from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
+from p2pftl.reporting.results.plan_facts import PlanFacts
+from p2pftl.reporting.results.record import EVENTS_FILE, compute_event_digest, read_events
+from p2pftl.reporting.results.run_state import RunState
+from p2pftl.reporting.results.scanners.record import ScannerRecord
+from p2pftl.reporting.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
+
+LOCAL_BASELINE_FOLDER = "local_baseline"
+MAX_LISTED_TWINS = 100
+REQUIRED_SUMMARY_KEYS = frozenset({
+    "name", "seed", "digest", "executor", "rounds", "virtual_seconds", "wall_seconds",
+    "bytes_sent", "messages", "degraded", "status", "twins", "mean", "metrics",
+})  # fmt: skip
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """The results of a run, from which pages, figures and tables are made.
+
+    Attributes:
+        local_baseline: history of the local-only baseline, if it ran to its end
+    """
+
+    folder: Path
+    summary: SummaryDict
+    history: RunHistory
+    local_baseline: RunHistory | None = None
+
+    @property
+    def state(self) -> RunState:
+        """The state after the last event."""
+        return self.history.last_state
+
+    @property
+    def facts(self) -> PlanFacts:
+        return self.state.facts
+
+    @cached_property
+    def metrics(self) -> MetricSet:
+        return read_metrics(self.summary)
+
+    @cached_property
+    def incident_spans(self) -> list[IncidentSpan]:
+        """The incidents, numbered in order of their start."""
+        return self.history.number_incidents()
+
+    @cached_property
+    def scanners(self) -> list[ScannerRecord]:
+        """The simulated scanners, those with most incidents and quarantines first."""
+        scanners = [
+            ScannerRecord.from_run(name, device, self.facts.get_twin(name))
+            for name, device in sorted(self.history.devices.items())
+            # the name becomes that of a page, so it must be safe in a path
+            if device.lifecycle_changes and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", name)
+        ]
+        return sorted(
+            scanners,
+            key=lambda each: (-len(each.history.incidents), -len(each.history.quarantines)),
+        )
+
+    @property
+    def classifier(self) -> SummaryDict:
+        """The entry `evaluation.classifier` of the summary; empty if it has none."""
+        entry: SummaryDict = self.summary.get("evaluation", {}).get("classifier", {})
+        return entry
+
+    @cached_property
+    def listed_twins(self) -> list[str]:
+        """All twins of the summary, or the weakest and the strongest if there are too many."""
+        twins, lead, half = self.summary["twins"], self.metrics.leading, MAX_LISTED_TWINS // 2
+        scores = {name: twin["test"].get(lead.key) or 0.0 for name, twin in twins.items()}
+        order = sorted(twins, key=lambda name: (lead.improvement(0.0, scores[name]), name))
+        chosen = {*order[:half], *order[-half:]}
+        return [name for name in twins if name in chosen]
+
+    def get_final_scores(self, twin: str) -> tuple[float | None, float | None]:
+        """Return a twin's leading test metric in the local-only baseline, and in the run."""
+        key = self.metrics.leading.key
+        row = self.local_baseline and self.local_baseline.last_state.rows.get(twin)
+        local = row.metrics.get("test", {}).get(key) if row else None
+        return local, self.summary["twins"][twin]["test"].get(key)
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        return self.state.plan.classes if self.state.plan else ()
+
+    @property
+    def synthetic(self) -> bool:
+        return bool(self.state.plan and self.state.plan.synthetic)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the run went by the real clock: at a site, or in a rehearsal."""
+        return self.state.is_live
+
+    @property
+    def site(self) -> str:
+        """Name of the site whose run this is; "" in the simulator and in a rehearsal."""
+        return self.state.site
+
+    @property
+    def title(self) -> str:
+        return f"{self.summary['name'] or 'run'}{self.site and f' at site {self.site}'}"
+
+    @property
+    def test_set(self) -> str:
+        return f"this site's test {self.facts.group}s" if self.site else "the common test set"
+
+    @property
+    def has_detections(self) -> bool:
+        """Whether its pictures of results show boxes; those of other tasks explain themselves."""
+        return "map_50" in self.metrics
+
+
+def load_run(folder: Path) -> RunRecord:
+    """Read the events and the summary of a run, and the events of its local-only baseline.
+
+    Raises:
+        CheckpointError: E501 or E505 when the events cannot be read
+    """
+    history = build_history(read_events(folder / EVENTS_FILE))
+    file = folder / LOCAL_BASELINE_FOLDER / EVENTS_FILE
+    baseline = build_history(read_events(file)) if file.is_file() else None
+    if baseline and baseline.last_state.status not in ("done", "degraded"):
+        baseline = None
+    return RunRecord(folder, _load_summary(folder, history, baseline), history, baseline)
+
+
+def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None) -> SummaryDict:
+    """Read summary.json; compute it from the events if the run was killed before it was written."""
+    try:
+        document: SummaryDict = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
+        required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())
+        if isinstance(document, dict) and document.keys() >= required:
+            return document
+    except (OSError, ValueError):
+        pass
+    return RunSummary(history.last_state).to_dict(
+        digest=compute_event_digest(event for _, event in read_events(folder / EVENTS_FILE)),
+        executor="",
+        wall_seconds=history.wall,
+        local_baseline=RunSummary(baseline.last_state) if baseline else None,
+    )

@@ -1,0 +1,682 @@
+"""The current state of a run, computed from its events.
+
+The live view, the plain log lines and the summary read it. The events may come from
+a truncated file or start in the middle of a run, so no event requires an earlier one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Any
+
+from p2pftl.core import codes, events
+from p2pftl.core.events import Event
+from p2pftl.core.metrics import Metric, MetricSet, count_scored_images
+from p2pftl.reporting.results.formatting import format_count, format_metric, format_scanner
+from p2pftl.reporting.results.plan_facts import PlanFacts
+from p2pftl.reporting.results.records import RecordTracker
+from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
+from p2pftl.reporting.results.secure_aggregation import SecureSums
+from p2pftl.reporting.results.suspicion import SuspicionTracker
+from p2pftl.reporting.results.validation import judge_validation
+from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
+
+# duplicate, older incarnation, late: normal in a network, so they are counted but not announced
+UNANNOUNCED_REFUSALS = frozenset(
+    {codes.DUPLICATE_MESSAGE, codes.OLD_INCARNATION, codes.LATE_MESSAGE}
+)
+
+CLOUD = "cloud"
+VACANT = "vacant"  # state of a seat that no site has taken
+
+
+@dataclass(slots=True)
+class BestScore:
+    """The best model of a twin on its own validation data, by the headline metric.
+
+    Attributes:
+        round: round after which it was scored, as in the events
+        test: its score on the test data, None if unknown
+        peak: best validation score of any model until then
+    """
+
+    round: int
+    validation: float
+    test: float | None = None
+    peak: float | None = None
+
+
+@dataclass(slots=True)
+class ParticipantStatus:
+    """The state of one participant: a twin or the cloud.
+
+    Attributes:
+        name: its name; "cloud" for the cloud
+        scanner: description of its scanner, "" if unknown
+        activity: "training", "waiting" or "merged"
+        has_left: whether a scripted incident took it out of the run
+        lost: whether its process died and was not restarted
+        incarnation: 1, and one more after each restart
+        round: last round that it has finished, counted from 1
+        headline_scores: split -> every value of the headline metric so far
+        best_scores: the best model so far, after those that were the best before
+        metrics: split -> all metrics of the last evaluation
+        partners: participants whose updates it merged last
+        staleness: of the updates in its last merge, virtual seconds
+        sent: bytes
+        model: digest of its final model
+        cloud_misses: rounds in which the cloud did not answer
+        credited_rounds: rounds counted in `RunState.progress`
+        site: member that runs it; "" unless this is the run of a site
+        is_remote: whether it is at another site, and so known only by what it reports
+        train_images: 0 if unknown, as `validation_images` and `test_images`
+        tested_after: round of its last test, counted from 1
+    """
+
+    name: str
+    scanner: str = ""
+    activity: str = "waiting"
+    open_outages: int = 0
+    has_left: bool = False
+    not_joined: bool = False
+    crashed: bool = False
+    lost: bool = False
+    done: bool = False
+    incarnation: int = 1
+    round: int = 0
+    loss: float | None = None
+    headline_scores: dict[str, list[float]] = field(
+        default_factory=lambda: {"validation": [], "test": []}
+    )
+    best_scores: list[BestScore] = field(default_factory=list)
+    metrics: dict[str, Mapping[str, Any]] = field(default_factory=dict)
+    partners: tuple[str, ...] = ()
+    staleness: float | None = None
+    sent: int = 0
+    model: str = ""
+    cloud_misses: int = 0
+    credited_rounds: int = 0
+    site: str = ""
+    is_remote: bool = False
+    train_images: int = 0
+    validation_images: int = 0
+    test_images: int = 0
+    tested_after: int | None = None
+
+    @property
+    def state(self) -> str:
+        """Its state in one or two words; the most serious one if several apply."""
+        states = (
+            (VACANT, self.activity == VACANT),
+            ("lost", self.lost),
+            ("left", self.has_left),
+            ("done", self.done),
+            ("crashed", self.crashed),
+            ("absent" if self.site else "down", self.open_outages > 0),
+            ("not yet", self.not_joined),
+        )
+        return next((word for word, holds in states if holds), self.activity)
+
+    def last_score(self, split: str) -> float | None:
+        """Return the last value of the headline metric on `split`."""
+        scores = self.headline_scores.get(split)
+        return scores[-1] if scores else None
+
+    @property
+    def best_score(self) -> BestScore | None:
+        return self.best_scores[-1] if self.best_scores else None
+
+    def update_best_score(self, event: events.Scored, metric: Metric) -> None:
+        """Update `best_scores` with a new value of `metric`."""
+        best, value = self.best_score, event.metrics.get(metric.key)
+        if event.split == "validation":
+            peak = best.peak if best else None
+            images = count_scored_images(event.metrics, self.validation_images)
+            if value is not None and metric.replaces_best(value, peak, images):
+                peak = float(value) if metric.is_better(value, peak) else peak
+                self.best_scores.append(BestScore(event.round, float(value), peak=peak))
+        elif event.split == "test" and best is not None and best.round == event.round:
+            best.test = value
+
+
+@dataclass(slots=True)
+class TickerNote:
+    """One message about the run.
+
+    Attributes:
+        t: virtual seconds
+        kind: consecutive messages of the same kind are counted as one; "" if never
+    """
+
+    t: float
+    tone: Tone
+    text: str
+    kind: str = ""
+    count: int = 1
+
+
+class RunState:
+    """The state of a run after the events fed so far.
+
+    `feed` takes about a microsecond and never raises on an unexpected event.
+    """
+
+    def __init__(self) -> None:
+        self.plan: events.RunPlanned | None = None
+        self.facts = PlanFacts()
+        self.is_live = False  # by the real clock: at a site, or in a rehearsal
+        self.site = self.fingerprint = ""  # at a site: its name, and that of the federation's terms
+        self.metrics = MetricSet()
+        self.early_stop: events.StoppedEarly | None = None
+        self.rows: dict[str, ParticipantStatus] = {}
+        self.attackers: Mapping[str, Sequence[str]] = {}  # scripted ones, with their attacks
+        self.robustness: Mapping[str, Sequence[str]] = {}  # the fact of the plan
+        self.accepted_nobody: Counter[str] = Counter()  # rounds, by twin
+        self.cloud: ParticipantStatus | None = None
+        self.now = 0.0
+        self.first_round = 1
+        self.status = ""
+        self.messages_sent = self.messages_lost = self.messages_refused = 0
+        self.messages_queued = 0  # in live mode, for a receiver that was absent or done
+        self.messages_late = 0  # among the refused ones
+        self.bytes = 0
+        self.cloud_merges = 0
+        self.cloud_last_twins = 0
+        self.cloud_groups: tuple[tuple[str, ...], ...] = ()
+        self.cloud_scores: Mapping[str, float] = {}
+        self.unscripted_losses = 0
+        self.credited_rounds = 0
+        self.fleet = ScannerFleet()
+        self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
+        self.suspicion = SuspicionTracker()
+        self.own_prior: dict[str, events.OwnPriorCompared] = {}
+        self.secure_sums, self.records = SecureSums(), RecordTracker()
+        self._validation: dict[int, dict[str, Mapping[str, Any]]] = {}  # by round and honest twin
+        self.score_counts: Counter[str] = Counter()
+        self.notes: deque[TickerNote] = deque(maxlen=64)
+        self.note_count = 0
+
+    @property
+    def headline_metric(self) -> Metric:
+        return self.metrics.leading
+
+    @property
+    def clock_name(self) -> str:
+        """What the times of the events are."""
+        return "elapsed time" if self.is_live else "virtual time"
+
+    @property
+    def own_rows(self) -> list[ParticipantStatus]:
+        """All twins but those of other sites."""
+        return [row for row in self.rows.values() if not row.is_remote]
+
+    @property
+    def has_one_own_twin(self) -> bool:
+        """Whether this is the run of a site with a single twin, whose scores have no range."""
+        return bool(self.site) and len(self.own_rows) == 1
+
+    @property
+    def honest_rows(self) -> list[ParticipantStatus]:
+        """The twins that mean scores are taken over: the own ones but the scripted attackers."""
+        return [row for row in self.own_rows if row.name not in self.attackers]
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether this is the run of a site in a federation without a last round."""
+        return bool(self.facts.live and self.facts.live.get("new_studies"))
+
+    @property
+    def rounds(self) -> int:
+        """Number of rounds of each twin: those planned, or fewer if the run ends early.
+
+        Without a last round, those up to the end of the present cycle.
+        """
+        plan = self.early_stop or self.plan
+        if plan and self.is_endless:
+            rows = self.own_rows or self.rows.values()
+            return max(1, -(-max(row.round for row in rows) // plan.rounds)) * plan.rounds
+        return plan.rounds if plan else 0
+
+    @property
+    def split(self) -> str:
+        """The split to show: "test" if it is evaluated as often as validation or the run is over.
+
+        Otherwise "validation".
+        """
+        tests = self.score_counts["test"]
+        if tests and (self.status or tests >= self.score_counts["validation"]):
+            return "test"
+        return "validation"
+
+    @property
+    def progress(self) -> float:
+        """Share of all rounds done, 0 to 1. A twin that left or was lost counts as finished.
+
+        At a site, only its own twins count, or all members' if it has none.
+        """
+        if self.site:
+            rows = self.own_rows or [row for row in self.rows.values() if row.site]
+            return fmean(row.round for row in rows) / self.rounds if rows else 0.0
+        if self.status in ("done", "degraded"):
+            return 1.0
+        total = self.rounds * len(self.rows)
+        return self.credited_rounds / total if total else 0.0
+
+    @property
+    def mean_round(self) -> int:
+        """Number of rounds that the twins have done on average."""
+        return int(self.progress * self.rounds + 1e-9)
+
+    @property
+    def degraded(self) -> bool:
+        """Whether a process was lost that the scenario did not script."""
+        return self.status == "degraded" or self.unscripted_losses > 0
+
+    @property
+    def epsilon(self) -> float:
+        """The most that a twin has spent with DP-SGD so far."""
+        return max((spent.epsilon for spent in self.privacy_spent.values()), default=0.0)
+
+    def describe_early_stop(self) -> str:
+        """Describe why the run ends before its planned number of rounds, "" if it does not."""
+        stop = self.early_stop
+        if stop is None:
+            return ""
+        return (
+            f"the run ends after round {stop.rounds}: validation {self.metrics[stop.metric].title}"
+            f" has not been better than {format_metric(stop.best)} for"
+            f" {format_count(stop.evaluations, 'evaluation')}"
+        )
+
+    def describe_refused_messages(self) -> str:
+        """Say how many messages were refused, and whether all of them only came late or again."""
+        only_late = 0 < self.messages_late == self.messages_refused
+        return f"{self.messages_refused:,} refused" + " as late" * only_late
+
+    def describe_undelivered_messages(self) -> str:
+        """Say how many messages were lost, or in live mode found their receiver inactive."""
+        if self.is_live:
+            return f"{self.messages_queued:,} to inactive partners"
+        return f"{self.messages_lost:,} lost"
+
+    def judge_validation(self) -> tuple[str, bool]:
+        """Return what is wrong with the validation scores or "", and if it degrades the run."""
+        samples = {name: twin.validation or 0 for name, twin in self.facts.twins.items()}
+        # No number of rounds improves a head that is computed from all records.
+        is_final = bool(self.records.last)
+        return judge_validation(self._validation, self.metrics.leading, samples, is_final=is_final)
+
+    def list_warnings(self) -> list[str]:
+        """Return the warnings about attacks, robust rules, and a short run that learnt nothing."""
+        warnings = list(self.robustness.get("warnings", ()))
+        problem, degrades = self.judge_validation()
+        if problem and not degrades:
+            warnings.append(f"{problem}; the run may be too short")
+        if counts := self.accepted_nobody:
+            twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
+            warnings.append(
+                f"{codes.NOT_ROBUST} the rule accepted nobody in"
+                f" {format_count(counts.total(), 'merge')} of"
+                f" {format_count(len(counts), 'twin')}, most often at {twin} ({most} of"
+                f" {self.rounds} rounds): a twin then trains only locally"
+            )
+        return warnings
+
+    def round_number(self, number: int) -> int:
+        """Convert the round number of an event to one that counts from 1."""
+        return number - self.first_round + 1
+
+    def score_range(self, split: str) -> tuple[float, float, float] | None:
+        """Return mean, lowest and highest of the honest twins' last scores on `split`."""
+        values = [value for row in self.honest_rows if (value := row.last_score(split)) is not None]
+        return (fmean(values), min(values), max(values)) if values else None
+
+    def mean_loss(self) -> float | None:
+        """Return the mean of the honest twins' last training losses."""
+        values = [row.loss for row in self.honest_rows if row.loss is not None]
+        return fmean(values) if values else None
+
+    def all_participants(self) -> Iterator[ParticipantStatus]:
+        """Yield all twins, then the cloud if there is one."""
+        yield from self.rows.values()
+        if self.cloud is not None:
+            yield self.cloud
+
+    def get_participant(self, name: str) -> ParticipantStatus:
+        """Return the status of `name`, creating it if it is new."""
+        if name == CLOUD:
+            if self.cloud is None:
+                self.cloud = ParticipantStatus(CLOUD)
+            return self.cloud
+        row = self.rows.get(name)
+        if row is None:
+            row = self.rows[name] = ParticipantStatus(name)
+        return row
+
+    def affected_twins(self, event: events.IncidentBegan | events.IncidentEnded) -> tuple[str, ...]:
+        """Return the twins that the plan lists for an incident, else the twin of the event."""
+        for incident in self.facts.incidents:
+            if incident.get("kind") != event.kind:
+                continue
+            twins = tuple(incident.get("twins", ()))
+            times = (incident.get("at"), incident.get("until"))
+            same_incident = incident.get("text") == event.text or event.t in times
+            if same_incident and (not event.twin or event.twin in twins):
+                return twins
+        return (event.twin,) if event.twin else ()
+
+    def feed(self, event: Event) -> None:
+        """Update the state with the next event."""
+        if event.t > self.now:
+            self.now = event.t
+        handler = _STATE_EVENT_HANDLERS.get(type(event))
+        if handler is not None:
+            handler(self, event)
+
+    # one handler per type of event
+
+    def _on_run_planned(self, event: events.RunPlanned) -> None:
+        self.plan, self.metrics = event, MetricSet.from_list(event.metrics)
+        facts = self.facts = PlanFacts.read(event.facts)
+        for name, twin in facts.twins.items():
+            self.get_participant(name).scanner = format_scanner(twin.scanner)
+        if (live := facts.live) is not None:
+            self.is_live, self.first_round = True, 0
+            self.site, self.fingerprint = live.get("site", ""), live.get("fingerprint", "")
+            for row in self.rows.values() if self.site else ():
+                row.is_remote = row.name not in live["twins"]
+                row.site = "" if row.is_remote else self.site
+        self.attackers, self.robustness = facts.attacks, facts.robustness
+        for warning in self.robustness.get("warnings", ()):
+            self._add_note(event.t, "warn", warning)
+        if facts.cloud:
+            self.get_participant(CLOUD)
+        for incident in facts.incidents:
+            if incident.get("kind") == "join":
+                for name in incident.get("twins", ()):
+                    self.get_participant(name).not_joined = True
+
+    def _on_twin_ready(self, event: events.TwinReady) -> None:
+        row = self.get_participant(event.twin)
+        row.scanner = format_scanner(event.scanner) or row.scanner
+        row.incarnation = max(row.incarnation, event.incarnation)
+        row.train_images, row.test_images = event.train, event.test
+        row.validation_images = event.validation
+
+    def _on_training_started(self, event: events.TrainingStarted) -> None:
+        row = self.get_participant(event.twin)
+        row.activity, row.not_joined = "training", False
+        self.first_round = min(self.first_round, event.round)
+
+    def _on_training_finished(self, event: events.TrainingFinished) -> None:
+        row = self.get_participant(event.twin)
+        row.activity, row.loss = "waiting", event.loss
+
+    def _on_privacy_spent(self, event: events.PrivacySpent) -> None:
+        last, self.privacy_spent[event.twin] = self.privacy_spent.get(event.twin), event
+        if event.exhausted and not (last and last.exhausted):
+            text = f"{event.twin} has spent its privacy (epsilon {event.epsilon:g}): it only merges"
+            self._add_note(event.t, "warn", text)
+
+    def _on_training_rejected(self, event: events.TrainingRejected) -> None:
+        self.get_participant(event.twin).activity = "waiting"
+        self._add_note(
+            event.t,
+            "warn",
+            f"local training of {event.twin} was discarded: {event.reason}",
+            kind=f"training {event.twin}",
+        )
+
+    def _on_message_sent(self, event: events.MessageSent) -> None:
+        self.messages_sent += 1
+        if self.is_live:
+            self.messages_queued += event.arrives is None
+        else:
+            self.messages_lost += event.arrives is None
+        self.bytes += event.bytes
+        self.get_participant(event.twin).sent += event.bytes
+
+    def _on_message_refused(self, event: events.MessageRefused) -> None:
+        if event.code in UNANNOUNCED_REFUSALS:
+            self.messages_late += 1
+        elif not self.suspicion.has_seen(event):
+            reason = f"{event.code} {event.reason}".rstrip()
+            text = f"{event.twin} refused a message of {event.sender}: {reason}"
+            self._add_note(
+                event.t, "warn", text, kind=f"refused {event.twin} {event.sender} {event.code}"
+            )
+        self._count_refusal(event)
+
+    def _on_update_refused(self, event: events.UpdateRefused) -> None:
+        if not self.suspicion.has_seen(event):
+            text = f"{event.twin} refused the model of {event.sender}: {event.reason}"
+            self._add_note(event.t, "warn", text)
+        self._count_refusal(event)
+
+    def _count_refusal(self, event: events.MessageRefused | events.UpdateRefused) -> None:
+        self.messages_refused += 1
+        if self.suspicion.add_refusal(event):
+            self._add_note(event.t, "bad", self.suspicion.describe_suspect(event.sender))
+
+    def _on_merged(self, event: events.Merged) -> None:
+        row = self.get_participant(event.twin)
+        row.activity = "merged"
+        row.partners = tuple(sorted(name for name in event.weights if name != event.twin))
+        row.staleness = event.staleness
+        has_rule = self.robustness.get("tolerates") and event.twin not in self.attackers
+        if has_rule and event.weights and not any(event.weights.values()):
+            self.accepted_nobody[event.twin] += 1
+            if self.accepted_nobody[event.twin] == 1:
+                text = f"the rule of {event.twin} accepted none of the models that it received"
+                self._add_note(event.t, "warn", text)
+
+    def _on_own_prior(self, event: events.OwnPriorCompared) -> None:
+        if event.twin not in self.attackers:
+            self.own_prior[event.twin] = event
+
+    def _on_records_merged(self, event: events.RecordsMerged) -> None:
+        for finding in () if event.twin in self.attackers else self.records.add(event):
+            self._add_note(event.t, "warn", finding, kind=finding)
+
+    def _on_secure_sum(
+        self, event: events.SecureSumCompleted | events.SecureSumAborted | events.OfferWithheld
+    ) -> None:
+        if note := self.secure_sums.add(event):
+            self._add_note(event.t, "warn", note, kind=note)
+
+    def _on_scored(self, event: events.Scored) -> None:
+        row = self.get_participant(event.twin)
+        row.metrics[event.split] = event.metrics
+        if event.split == "test":
+            row.tested_after = self.round_number(event.round)
+        elif event.twin not in self.attackers and not row.is_remote:
+            self._validation.setdefault(event.round, {})[event.twin] = event.metrics
+        if not (row.is_remote and self.own_rows):
+            self.score_counts[event.split] += 1
+        self.metrics = self.metrics.add_undeclared(event.metrics)
+        row.update_best_score(event, self.headline_metric)
+        value = event.metrics.get(self.headline_metric.key)
+        if value is not None:
+            row.headline_scores.setdefault(event.split, []).append(float(value))
+
+    def _on_round_done(self, event: events.RoundDone) -> None:
+        row = self.get_participant(event.twin)
+        self.first_round = min(self.first_round, event.round)
+        row.round = max(row.round, self.round_number(event.round))
+        self.fleet.save_totals(event.twin, event.round + 1)
+        self._update_progress(row)
+
+    def _on_cloud_merged(self, event: events.CloudMerged) -> None:
+        self.cloud_merges += 1
+        self.cloud_last_twins = len(event.twins)
+        scores = {key: value for key, value in event.figures.items() if key in self.metrics}
+        self.cloud_scores = scores or self.cloud_scores
+        if event.groups != self.cloud_groups and (self.cloud_groups or len(event.groups) > 1):
+            parts = "; ".join(", ".join(group) for group in event.groups)
+            self._add_note(
+                event.t,
+                "warn",
+                f"the cloud keeps {format_count(len(event.groups), 'model')} now: {parts}",
+                kind="groups",
+            )
+        self.cloud_groups = event.groups
+        row = self.get_participant(CLOUD)
+        row.round, row.activity = event.round, "merged"
+
+    def _on_cloud_missed(self, event: events.CloudMissed) -> None:
+        self.get_participant(event.twin).cloud_misses += 1
+        self._add_note(
+            event.t, "warn", "no answer from the cloud: twins go on without it", kind="missed"
+        )
+
+    def _on_incident_began(self, event: events.IncidentBegan) -> None:
+        for row in map(self.get_participant, self.affected_twins(event)):
+            row.open_outages += event.kind == "outage"
+            row.has_left = row.has_left or (event.kind == "leave" and not row.done)
+            self._update_progress(row)
+            if event.kind == "join":
+                row.not_joined = False
+        kind = f"crash {event.twin}" if event.kind == "crash" else ""
+        self._add_note(event.t, "good" if event.kind == "join" else "warn", event.text, kind)
+
+    def _on_incident_ended(self, event: events.IncidentEnded) -> None:
+        for row in map(self.get_participant, self.affected_twins(event)):
+            row.open_outages = max(0, row.open_outages - (event.kind == "outage"))
+            row.has_left = row.has_left and event.kind != "leave"
+            self._update_progress(row)
+        # the end of a crash has an event of its own; the other kinds happen at one moment
+        if self.is_live:
+            self._add_note(event.t, "good", event.text)
+        elif event.kind not in ("crash", "join", *INSTANT_FAULTS):
+            self._add_note(
+                event.t, "good", describe_incident_end(event, self.affected_twins(event))
+            )
+
+    def _on_crashed(self, event: events.Crashed) -> None:
+        row = self.get_participant(event.twin)
+        row.crashed, row.activity = True, "waiting"
+        self.unscripted_losses += not event.scripted
+        if event.scripted and self.notes and self.notes[-1].kind == f"crash {event.twin}":
+            return
+        how = "was killed, as scripted" if event.scripted else "died, not scripted"
+        self._add_note(event.t, "bad", f"{event.twin}'s process {how}")
+
+    def _on_revived(self, event: events.Revived) -> None:
+        row = self.get_participant(event.twin)
+        row.crashed, row.incarnation = False, event.incarnation
+        row.best_scores = [best for best in row.best_scores if best.round < event.round]
+        self.fleet.restore_totals(event.twin, event.round)
+        self._add_note(
+            event.t,
+            "good",
+            f"{event.twin} is back as incarnation {event.incarnation}, after"
+            f" {format_count(event.round, 'round')}",
+        )
+
+    def _on_twin_lost(self, event: events.TwinLost) -> None:
+        row = self.get_participant(event.twin)
+        self.unscripted_losses += not row.crashed
+        row.lost = True
+        self._update_progress(row)
+        self._add_note(event.t, "bad", f"{event.twin} did not come back: {event.reason}")
+
+    def _on_twin_done(self, event: events.TwinDone) -> None:
+        row = self.get_participant(event.twin)
+        row.done, row.model = True, event.model
+        row.round = event.rounds
+        self._update_progress(row)
+
+    def _on_twin_reported(self, event: events.TwinReported) -> None:
+        row = self.get_participant(event.twin)
+        row.activity, row.site = event.state, event.site
+        if row is self.cloud:
+            row.is_remote = event.site != self.site
+        if not row.is_remote:  # its own events tell the rest
+            return
+        if event.state == VACANT:  # its next occupant does not inherit scores or a finished run
+            row.metrics, row.headline_scores, row.tested_after, row.done = {}, {}, None, False
+            event = events.TwinReported(t=event.t, site="", state=VACANT)
+        row.round, row.partners, row.sent = event.round, event.partners, event.bytes_sent
+        row.train_images, row.test_images = event.train, event.test
+
+    def _on_notice(self, event: events.Notice) -> None:
+        self._add_note(event.t, event.tone, event.text)
+
+    def _on_stopped_early(self, event: events.StoppedEarly) -> None:
+        self.early_stop = event
+        for row in self.rows.values():
+            self._update_progress(row)
+        self._add_note(event.t, "info", self.describe_early_stop())
+
+    def _on_scanner_event(self, event: Event) -> None:
+        self.get_participant(event.twin)
+        note = self.fleet.apply_event(event)
+        if note is not None:
+            self._add_note(event.t, *note)
+
+    def _on_run_finished(self, event: events.RunFinished) -> None:
+        self.status = event.status
+
+    def _update_progress(self, row: ParticipantStatus) -> None:
+        """Update the sum of rounds done, so that `progress` needs no loop over all twins."""
+        if row is self.cloud:
+            return
+        finished = row.done or row.lost or row.has_left
+        credit = self.rounds if finished else min(row.round, self.rounds)
+        self.credited_rounds += credit - row.credited_rounds
+        row.credited_rounds = credit
+
+    def _add_note(self, t: float, tone: Tone, text: str, kind: str = "") -> None:
+        if kind and self.notes and self.notes[-1].kind == kind:
+            self.notes[-1] = TickerNote(t, tone, text, kind, self.notes[-1].count + 1)
+            return
+        self.note_count += 1
+        self.notes.append(TickerNote(t, tone, text, kind))
+
+
+def describe_incident_end(event: events.IncidentEnded, twins: tuple[str, ...]) -> str:
+    """Describe the end of an incident; the text of the event describes its beginning."""
+    if event.kind == "outage" and twins:
+        return f"{'the cloud' if twins[0] == CLOUD else twins[0]} is back"
+    if event.kind == "partition":
+        return "the network is whole again"
+    if event.kind in ("slow_link", "cut_link") and len(twins) == 2:
+        return f"the link {twins[0]} - {twins[1]} is as before"
+    return f"over: {event.text}"
+
+
+_STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
+    events.RunPlanned: RunState._on_run_planned,
+    events.TwinReady: RunState._on_twin_ready,
+    events.TrainingStarted: RunState._on_training_started,
+    events.TrainingFinished: RunState._on_training_finished,
+    events.TrainingRejected: RunState._on_training_rejected,
+    events.PrivacySpent: RunState._on_privacy_spent,
+    events.MessageSent: RunState._on_message_sent,
+    events.MessageRefused: RunState._on_message_refused,
+    events.UpdateRefused: RunState._on_update_refused,
+    events.Merged: RunState._on_merged,
+    events.OwnPriorCompared: RunState._on_own_prior,
+    events.RecordsMerged: RunState._on_records_merged,
+    events.SecureSumCompleted: RunState._on_secure_sum,
+    events.SecureSumAborted: RunState._on_secure_sum,
+    events.OfferWithheld: RunState._on_secure_sum,
+    events.Scored: RunState._on_scored,
+    events.RoundDone: RunState._on_round_done,
+    events.CloudMerged: RunState._on_cloud_merged,
+    events.CloudMissed: RunState._on_cloud_missed,
+    events.IncidentBegan: RunState._on_incident_began,
+    events.IncidentEnded: RunState._on_incident_ended,
+    events.Crashed: RunState._on_crashed,
+    events.Revived: RunState._on_revived,
+    events.TwinLost: RunState._on_twin_lost,
+    events.TwinDone: RunState._on_twin_done,
+    events.TwinReported: RunState._on_twin_reported,
+    events.Notice: RunState._on_notice,
+    events.StoppedEarly: RunState._on_stopped_early,
+    events.RunFinished: RunState._on_run_finished,
+    **dict.fromkeys(SCANNER_EVENT_TYPES, RunState._on_scanner_event),
+}

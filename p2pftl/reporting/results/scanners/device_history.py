@@ -1,0 +1,208 @@
+"""The history of a scanner, collected from its device log and from events of its twin.
+
+Times are virtual seconds, negative before the start of the run, and device days count from the
+installation of the scanner. A real scanner has POSIX times, and its days count from 1970.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pftl.core import events
+from p2pftl.scanner.qa.charts import ChartPolicy
+from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
+from p2pftl.scanner.state.text_view import LogCalendar
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+ONLY_PROTOCOL = "water phantom"  # of a log whose phantoms name none, as that of a simulation
+LIFECYCLE_LABELS = {
+    "commissioning": "being commissioned",
+    "baseline": "learning its baseline",
+    "active": "active",
+    "warn": "in doubt",
+    "quarantined": "quarantined",
+    "maintenance": "in maintenance",
+    "verifying": "being verified",
+    "offline": "offline",
+    "retired": "retired",
+}
+DEVICE_EVENT_TYPES = (
+    events.DeviceLogged,
+    events.StudiesArrived,
+    events.StudiesWithdrawn,
+    events.UpdateWithheld,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Phantom:
+    """One scan of a phantom, at the time `t`; `data` is that of its fact `qa` in the log."""
+
+    t: float
+    data: Mapping[str, Any]
+
+    @property
+    def values(self) -> Mapping[str, Any]:
+        """Path below `qa` in the state of a device -> value, such as "last.mean" -> HU."""
+        return self.data["values"]  # type: ignore[no-any-return]
+
+    @property
+    def inserts(self) -> dict[str, float]:
+        """Material -> HU, the lowest first; empty for a water phantom."""
+        return dict(sorted(self.data.get("inserts", {}).items(), key=lambda item: item[1]))
+
+    @property
+    def status(self) -> str:
+        return str(self.values["status"])
+
+    @property
+    def problem(self) -> str:
+        """Why it did not pass; "" if it did."""
+        return "" if self.status == "pass" else str(self.values["reason"])
+
+    def read_policy(self, default: QaPolicy) -> QaPolicy:
+        """Return the limits that it was judged by; `default` if its fact names none."""
+        if "limits" not in self.data:
+            return default
+        return QaPolicy(QaLimits(**self.data["limits"]), ChartPolicy(**self.data["charts"]))
+
+
+@dataclass(frozen=True, slots=True)
+class QuarantineWindow:
+    """A period whose images the learning leaves out.
+
+    Attributes:
+        since: time of the last passing phantom, virtual seconds
+        detected_at: when the fault was detected, virtual seconds
+        until: end of the quarantine, virtual seconds, None while it is open
+    """
+
+    since: float
+    detected_at: float
+    until: float | None
+    reason: str
+
+
+@dataclass
+class DeviceHistory:
+    """The history of one scanner.
+
+    Attributes:
+        day_s: length of a device day, s
+        dated: whether this is a real scanner, whose days are written as dates
+        phantoms: protocol -> its scans, oldest first
+        observed: path in the state of a device -> its last observed value
+        daily_values: (time, `observed` at that time) of each assessment of its health
+        lifecycle_changes: (time, new state, reason)
+        services: (time, description)
+        incidents: (time, description)
+        quarantines: start of the window -> quarantine
+        software_changed: when its present software followed another; None if never
+        study_withdrawals: images that were removed or may be used again
+        withheld_updates: rounds in which its twin sent no update
+    """
+
+    day_s: float = SECONDS_PER_DAY
+    dated: bool = False
+    phantoms: dict[str, list[Phantom]] = field(default_factory=dict)
+    observed: dict[str, Any] = field(default_factory=dict)
+    daily_values: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)
+    lifecycle_changes: list[tuple[float, str, str]] = field(default_factory=list)
+    services: list[tuple[float, str]] = field(default_factory=list)
+    incidents: list[tuple[float, str]] = field(default_factory=list)
+    quarantines: dict[float, QuarantineWindow] = field(default_factory=dict)
+    software_changed: float | None = None
+    study_arrivals: list[events.StudiesArrived] = field(default_factory=list)
+    study_withdrawals: list[events.StudiesWithdrawn] = field(default_factory=list)
+    withheld_updates: list[events.UpdateWithheld] = field(default_factory=list)
+    entry_count: int = 0
+    installed_at: float = 0.0
+
+    def feed(self, event: events.Event) -> None:
+        """Add the next event of this device; a restarted twin sends some of them again."""
+        withheld = self.withheld_updates
+        match event:
+            case events.DeviceLogged():
+                for entry in event.entries:
+                    if entry["n"] >= self.entry_count:
+                        self.entry_count = entry["n"] + 1
+                        self.add_fact(entry["kind"], entry["t"], entry["data"])
+            case events.StudiesArrived():
+                self.study_arrivals.append(event)
+            case events.StudiesWithdrawn():
+                self.study_withdrawals.append(event)
+            case events.UpdateWithheld() if not withheld or event.round > withheld[-1].round:
+                withheld.append(event)
+
+    def add_fact(self, kind: str, t: float, data: Mapping[str, Any]) -> None:
+        """Add the next fact of the device log."""
+        match kind:
+            case "created":
+                self.installed_at = 0.0 if self.dated else t
+                self.lifecycle_changes.append((t, "commissioning", ""))
+            case "qa" if "last.t" in data["values"]:
+                protocol = data.get("protocol", ONLY_PROTOCOL)
+                self.phantoms.setdefault(protocol, []).append(Phantom(t, data))
+            case "observed":
+                self._add_observation(t, data["values"])
+            case "lifecycle":
+                self.lifecycle_changes.append((t, str(data["to"]), str(data["reason"])))
+            case "maintained":
+                self._add_service(t, data)
+            case "happened":
+                self.incidents.append((t, str(data["text"])))
+            case "quarantine":
+                since, reason = float(data["since"]), str(data["reason"])
+                detected = self.quarantines[since].detected_at if since in self.quarantines else t
+                self.quarantines[since] = QuarantineWindow(since, detected, data["until"], reason)
+
+    def day(self, t: float) -> float:
+        """Convert a time to device days."""
+        return (t - self.installed_at) / self.day_s
+
+    def format_time(self, t: float) -> str:
+        """Format a time as "day 12.5", or as "2004-01-19 12:31" for a real scanner."""
+        return LogCalendar(self.day_s, None if self.dated else self.installed_at).format_time(t)
+
+    @property
+    def learning_start(self) -> float:
+        """Device day on which the learning began."""
+        return self.day(0.0)
+
+    @property
+    def days_lived(self) -> float:
+        """Number of device days since the installation."""
+        return self.day(self.daily_values[-1][0]) + 1 if self.daily_values else 0.0
+
+    def list_events(self) -> list[tuple[float, str, str]]:
+        """Return (time, kind, text) of what happened, oldest first and causes before effects."""
+        entries = [(t, "incident", text) for t, text in self.incidents]
+        entries += [(t, "service", text) for t, text in self.services]
+        entries += [
+            (t, "state", LIFECYCLE_LABELS.get(state, state) + (reason and f": {reason}"))
+            for t, state, reason in self.lifecycle_changes
+        ]
+        for window in self.quarantines.values():
+            end = "is open" if window.until is None else f"to {self.format_time(window.until)}"
+            text = f"window from {self.format_time(window.since)} {end}: {window.reason}"
+            entries.append((window.detected_at, "quarantine", text))
+        return sorted(entries, key=lambda entry: entry[0])
+
+    def _add_observation(self, t: float, values: Mapping[str, Any]) -> None:
+        before = self.observed.get("config.software")
+        self.observed |= values
+        self.observed["config.software"] = software = values.get("config.software") or before
+        if before and software != before:
+            self.software_changed = t
+        if "health.reason" in values:
+            self.daily_values.append((t, dict(self.observed)))
+
+    def _add_service(self, t: float, data: Mapping[str, Any]) -> None:
+        by = f" by {data['by']}" if data.get("by") else ""
+        hours = f", {data['downtime_h']:.0f} h" if data.get("downtime_h") else ""
+        more = "".join(f", {data[key]}" for key in ("part", "note") if self.dated and data[key])
+        self.services.append((t, f"{str(data['kind']).replace('_', ' ')}{by}{hours}{more}"))
+        if data["kind"] == "tube_replace":
+            self.observed |= {path: None for path in self.observed if path.startswith("tube.")}

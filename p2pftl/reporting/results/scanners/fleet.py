@@ -1,0 +1,186 @@
+"""The current state of the scanners behind the twins, computed from device events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from p2pftl.core import events
+from p2pftl.core.events import Event
+from p2pftl.reporting.results.formatting import format_count, format_seconds
+
+Tone = Literal["bad", "warn", "good", "info"]
+LIFECYCLE_TONES: dict[str, Tone] = {
+    "active": "good",
+    "warn": "warn",
+    "quarantined": "warn",
+    "offline": "warn",
+    "retired": "warn",
+}
+DOUBTFUL_QUALITY = 0.5  # quality of a device in doubt
+NO_ROUND = -2  # two rounds before the first, so that round 0 does not seem to continue it
+
+
+@dataclass(slots=True)
+class ScannerState:
+    """The state of one scanner.
+
+    Attributes:
+        lifecycle: such as "active" or "quarantined", "" while unknown
+        status: result of its last phantom, such as "pass" or "stale"
+        quality: how much its updates count among those of its peers, 0 to 1
+        health: part -> 0 to 1, None if unknown
+        training_images: number of training images now, None if the set is fixed
+        images_left_out: images that quarantines removed
+        updates_withheld: updates that its twin did not send
+        withheld_reason: why it did
+        totals_by_round: rounds done -> images_arrived, images_left_out and updates_withheld by then
+    """
+
+    lifecycle: str = ""
+    status: str = ""
+    reason: str = ""
+    quality: float | None = None
+    health: Mapping[str, float | None] = field(default_factory=dict)
+    training_images: int | None = None
+    images_arrived: int = 0
+    images_left_out: int = 0
+    updates_withheld: int = 0
+    last_withheld_round: int = NO_ROUND
+    withheld_reason: str = ""
+    totals_by_round: dict[int, tuple[int, int, int]] = field(default_factory=dict)
+
+    @property
+    def lowest_health(self) -> float | None:
+        """The lowest known value of its health, None if all are unknown."""
+        return min((value for value in self.health.values() if value is not None), default=None)
+
+
+class ScannerFleet:
+    """All scanners of a run; empty if no twin has a device."""
+
+    def __init__(self) -> None:
+        self.scanners: dict[str, ScannerState] = {}
+        self.images_arrived = 0
+
+    @property
+    def has_scanners(self) -> bool:
+        """Whether any twin has a device."""
+        return bool(self.scanners)
+
+    def find_scanner(self, twin: str) -> ScannerState | None:
+        """Return the state of a twin's scanner, None if it has none."""
+        return self.scanners.get(twin)
+
+    def apply_event(self, event: Event) -> tuple[Tone, str] | None:
+        """Update the state with an event; return (tone, text) of a message about it, or None."""
+        scanner = self.scanners.setdefault(event.twin, ScannerState())
+        if isinstance(event, events.StudiesArrived):
+            self.images_arrived += event.images
+        return _SCANNER_EVENT_HANDLERS[type(event)](scanner, event)
+
+    def save_totals(self, twin: str, rounds: int) -> None:
+        """Save the totals of `twin` after `rounds` rounds, from which it may be restarted."""
+        if (scanner := self.scanners.get(twin)) is not None:
+            scanner.totals_by_round[rounds] = (
+                scanner.images_arrived,
+                scanner.images_left_out,
+                scanner.updates_withheld,
+            )
+
+    def restore_totals(self, twin: str, rounds: int) -> None:
+        """Reset the totals of `twin` to those after `rounds` rounds.
+
+        After a restart from there its later events come again and must not count twice.
+        """
+        if (scanner := self.scanners.get(twin)) is not None:
+            before = scanner.images_arrived
+            scanner.images_arrived, scanner.images_left_out, scanner.updates_withheld = (
+                scanner.totals_by_round.get(rounds, (0, 0, 0))
+            )
+            self.images_arrived += scanner.images_arrived - before
+
+
+def _update_lifecycle(
+    scanner: ScannerState, event: events.DeviceChanged
+) -> tuple[Tone, str] | None:
+    before, status_before = scanner.lifecycle, scanner.status
+    was_doubtful = scanner.quality == DOUBTFUL_QUALITY
+    scanner.lifecycle, scanner.status, scanner.reason = event.lifecycle, event.status, event.reason
+    scanner.quality, scanner.health = event.quality, event.health
+    if before and before == event.lifecycle:
+        return _describe_quality_change(event, status_before, was_doubtful)
+    if not before:
+        return None
+    reason = f": {event.reason}" if event.reason else ""
+    phrase = _LIFECYCLE_PHRASES.get(event.lifecycle, event.lifecycle)
+    tone = LIFECYCLE_TONES.get(event.lifecycle, "info")
+    return tone, f"the scanner of {event.twin} is {phrase}{reason}"
+
+
+def _describe_quality_change(
+    event: events.DeviceChanged, status_before: str, was_doubtful: bool
+) -> tuple[Tone, str] | None:
+    """Describe the change of a device that stays in the same lifecycle state.
+
+    Args:
+        was_doubtful: whether its updates counted half before
+    """
+    if event.status == "stale" and status_before != "stale":
+        return "warn", f"no phantom of {event.twin} for too long: it counts half"
+    if event.status != "stale" and event.quality == DOUBTFUL_QUALITY and not was_doubtful:
+        return "info", f"{event.twin} counts half: {event.reason}"
+    if was_doubtful and event.quality > DOUBTFUL_QUALITY:
+        return "good", f"{event.twin} counts in full again"
+    return None
+
+
+def _add_arrived_images(scanner: ScannerState, event: events.StudiesArrived) -> None:
+    scanner.training_images = event.held
+    scanner.images_arrived += event.images
+
+
+def _add_withdrawn_images(
+    scanner: ScannerState, event: events.StudiesWithdrawn
+) -> tuple[Tone, str] | None:
+    scanner.images_left_out += event.images
+    if event.images:
+        text = (
+            f"{format_count(event.images, 'image')} of {event.twin} left out, acquired since"
+            f" {format_seconds(event.since)}: {event.reason}"
+        )
+        return "warn", text
+    if event.until is None:
+        return None
+    until = format_seconds(event.until)
+    return "good", f"what the scanner of {event.twin} acquires from {until} on counts again"
+
+
+def _add_withheld_update(
+    scanner: ScannerState, event: events.UpdateWithheld
+) -> tuple[Tone, str] | None:
+    continues = (
+        event.round <= scanner.last_withheld_round + 1 and event.reason == scanner.withheld_reason
+    )
+    scanner.updates_withheld += 1
+    scanner.last_withheld_round, scanner.withheld_reason = event.round, event.reason
+    return None if continues else ("warn", f"{event.twin} withholds its updates: {event.reason}")
+
+
+_LIFECYCLE_PHRASES = {
+    "baseline": "learning its baseline",
+    "warn": "in doubt",
+    "maintenance": "in maintenance",
+    "verifying": "being verified",
+    "active": "active again",
+}
+_SCANNER_EVENT_HANDLERS: dict[
+    type[Event], Callable[[ScannerState, Any], tuple[Tone, str] | None]
+] = {
+    events.DeviceChanged: _update_lifecycle,
+    events.StudiesArrived: _add_arrived_images,
+    events.StudiesWithdrawn: _add_withdrawn_images,
+    events.UpdateWithheld: _add_withheld_update,
+}
+SCANNER_EVENT_TYPES = tuple(_SCANNER_EVENT_HANDLERS)

@@ -1,0 +1,176 @@
+"""The record of one scanner, of a run or watched, from which its page and figures are made."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from p2pftl.reporting.results.formatting import format_scanner
+from p2pftl.reporting.results.plan_facts import TwinFacts
+from p2pftl.reporting.results.scanners.device_history import (
+    LIFECYCLE_LABELS,
+    DeviceHistory,
+    Phantom,
+)
+from p2pftl.scanner.monitor.alarms import Alarm, find_alarms
+from p2pftl.scanner.qa.charts import ChartPolicy
+from p2pftl.scanner.qa.update import record_overdue_phantom
+from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
+from p2pftl.scanner.readers.header_text import HASH_PREFIX, describe_model
+from p2pftl.scanner.state.exam_doses import ExamDose, read_exam_doses
+from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.scanner.state.text_view import LogCalendar
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+CHART_DAYS = 180  # how far the phantoms and doses of a watched scanner are shown
+HEALTH_PARTS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
+
+
+@dataclass(frozen=True)
+class ScannerRecord:
+    """One scanner.
+
+    Attributes:
+        model: vendor and model, or the configuration of a simulated one
+        day_range: first and last device day of its life
+        policy: limits of phantoms whose facts name none
+        shown_days: how far phantoms and doses are shown, back from the last of each
+        alarms: those that are open at a watched scanner
+        exams: doses, oldest first
+    """
+
+    name: str
+    history: DeviceHistory
+    model: str
+    day_range: tuple[float, float]
+    policy: QaPolicy = field(default_factory=QaPolicy)
+    shown_days: float = math.inf
+    alarms: Sequence[Alarm] = ()
+    exams: Sequence[ExamDose] = ()
+
+    @classmethod
+    def from_run(cls, name: str, history: DeviceHistory, twin: TwinFacts) -> ScannerRecord:
+        """Return the record of a simulated scanner at the end of its run."""
+        days = 0.0, max(1.0, history.days_lived)
+        return cls(name, history, format_scanner(twin.scanner), days, _read_policy(twin))
+
+    @classmethod
+    def from_log(
+        cls,
+        name: str,
+        log: DeviceLog,
+        now: float,
+        shown_days: float = CHART_DAYS,
+        twin: TwinFacts | None = None,
+    ) -> ScannerRecord:
+        """Read the record of a scanner from its log.
+
+        Args:
+            now: present time, POSIX seconds; not used for a simulated scanner
+            twin: its facts in the plan, if the log is that of a run
+        """
+        twin = twin or TwinFacts()
+        calendar = LogCalendar.from_log(log, (twin.device or {}).get("day_s", SECONDS_PER_DAY))
+        history = DeviceHistory(calendar.day_s, dated=calendar.installed is None)
+        for entry in log.entries:
+            history.add_fact(entry.fact.kind, entry.fact.t, entry.fact.data)
+        first, last = 0.0, history.days_lived
+        if history.dated:
+            # files come in any order, so the log may have been created later than its first phantom
+            times = [t for t, _, _ in history.lifecycle_changes] + [t for t, _ in history.services]
+            history.lifecycle_changes[0] = (min(times), *history.lifecycle_changes[0][1:])
+            # whole days, so that a watch need not draw its timeline again at each update
+            first, last = history.day(min(times)), math.floor(history.day(max(now, *times))) + 1
+        return cls(
+            name,
+            history,
+            describe_model(log.state.get("attributes.vendor"), log.state.get("attributes.model")),
+            (first, max(first + 1, last)),
+            _read_policy(twin),
+            shown_days,
+            [alarm for alarm in find_alarms(log, calendar) if alarm.kind != "ok"],
+            read_exam_doses(log),
+        )
+
+    @property
+    def lifecycle(self) -> str:
+        """Its present state, such as "baseline"."""
+        return self.history.lifecycle_changes[-1][1]
+
+    @property
+    def lifecycle_label(self) -> str:
+        return LIFECYCLE_LABELS.get(self.lifecycle, self.lifecycle)
+
+    @property
+    def tone(self) -> str:
+        """How urgent its state is: "bad", "warn", "none" while it is not judged, or "good"."""
+        windows = self.history.quarantines.values()
+        if self.lifecycle != "retired" and any(window.until is None for window in windows):
+            return "bad"
+        if self.alarms or self.lifecycle in ("warn", "maintenance", "verifying", "offline"):
+            return "warn"
+        return "good" if self.protocols and self.lifecycle in ("baseline", "active") else "none"
+
+    @property
+    def software(self) -> str:
+        version = self.history.observed.get("config.software") or ""
+        return "version not recognised" if version.startswith(HASH_PREFIX) else version
+
+    @property
+    def protocols(self) -> dict[str, list[Phantom]]:
+        """Protocol -> its phantoms; failing protocols first, then frequent ones."""
+        items = self.history.phantoms.items()
+        return dict(sorted(items, key=lambda item: (item[1][-1].status != "fail", -len(item[1]))))
+
+    @property
+    def water_protocol(self) -> str | None:
+        """The first of `protocols` that is of a water phantom."""
+        return next((name for name, scans in self.protocols.items() if not scans[-1].inserts), None)
+
+    @property
+    def health(self) -> dict[str, float | None]:
+        """Part -> 0 (at a limit) to 1 (as new) on the last day; empty for a real scanner."""
+        if self.history.dated or not self.history.daily_values:
+            return {}
+        get = self.history.observed.get
+        return {part.replace("_", " "): get(f"health.{part}") for part in HEALTH_PARTS}
+
+    @property
+    def tube_life(self) -> list[float]:
+        """Percentiles 10, 50 and 90 of the tube's remaining days; empty if unknown.
+
+        The wear of a real tube before its first file is not known, so it has none.
+        """
+        days = [self.history.observed.get(f"tube.rul_days.p{share}") for share in (10, 50, 90)]
+        return [] if self.history.dated else [value for value in days if value is not None]
+
+    @property
+    def patient_exams(self) -> list[ExamDose]:
+        """The exams that are not of a test object, oldest first."""
+        if not self.exams:
+            return []  # the report of a run does not wait for the import of pydicom
+        from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL
+
+        return [exam for exam in self.exams if exam.protocol != PHANTOM_PROTOCOL]
+
+    @property
+    def shown_exams(self) -> list[ExamDose]:
+        seconds = self.shown_days * self.history.day_s
+        return [exam for exam in self.exams if self.exams[-1].t - exam.t < seconds]
+
+    def list_shown_phantoms(self, protocol: str) -> list[Phantom]:
+        scans, day = self.history.phantoms[protocol], self.history.day
+        return [scan for scan in scans if day(scans[-1].t) - day(scan.t) <= self.shown_days]
+
+
+def note_overdue_phantom(log: DeviceLog, now: float) -> None:
+    """Add to a real scanner's log, in memory only, what a watch would notice at time `now`."""
+    if facts := [entry.fact for entry in log.entries if "limits" in entry.fact.data]:
+        policy = Phantom(facts[-1].t, facts[-1].data).read_policy(QaPolicy())
+        record_overdue_phantom(log, now, SECONDS_PER_DAY, policy)
+
+
+def _read_policy(twin: TwinFacts) -> QaPolicy:
+    device = twin.device or {}
+    return QaPolicy(QaLimits(**device.get("limits", {})), ChartPolicy(**device.get("charts", {})))

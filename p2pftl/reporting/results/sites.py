@@ -1,0 +1,81 @@
+"""The results of all sites of a live run as one site knows them, and their sum."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import Any
+
+from p2pftl.core.metrics import MetricSet
+from p2pftl.reporting.results.run_state import VACANT, RunState
+
+
+def summarize_sites(state: RunState) -> dict[str, Any]:
+    """Return the entry `sites` of the summary (docs/reference/run-folder.md)."""
+    twins: dict[str, dict[str, Any]] = {
+        row.name: {
+            "site": row.site,
+            "state": row.state,
+            "rounds": row.round,
+            "bytes_sent": row.sent,
+            "train_images": row.train_images or None,
+            "test_images": row.test_images or None,
+            "tested_after": row.tested_after,
+            "test": row.metrics.get("test"),
+        }
+        for row in state.rows.values()
+    }
+    final = {
+        name: twin
+        for name, twin in twins.items()
+        if twin["test"] and twin["test_images"] and twin["tested_after"] == state.rounds
+    }
+    total = None
+    if len(final) > 1:
+        total = {
+            "twins": list(final),
+            "missing": [n for n, t in twins.items() if n not in final and t["state"] != VACANT],
+            "train_images": sum(twin["train_images"] or 0 for twin in final.values()),
+            "test_images": sum(twin["test_images"] for twin in final.values()),
+            **_pool_scores(list(final.values()), state.metrics),
+        }
+    return {"own": state.site, "fingerprint": state.fingerprint, "twins": twins, "total": total}
+
+
+def name_total(total: Mapping[str, Any]) -> str:
+    """Say what a sum covers: "all sites", or "2 of 3 twins"."""
+    count, missing = len(total["twins"]), len(total["missing"])
+    return f"{count} of {count + missing} twins" if missing else "all sites"
+
+
+def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict[str, Any]:
+    """Return the pooled scores as `test`, and the keys of those that are means as `weighted`."""
+    test: dict[str, Any] = {}
+    matrices = [twin["test"].get("confusion") for twin in twins]
+    if all(matrices) and len(set(map(len, matrices))) == 1:
+        total = [list(map(sum, zip(*rows, strict=True))) for rows in zip(*matrices, strict=True)]
+        exact = _score_confusion(total)
+        # A detector has a matrix of whole images too, but its recall is that of findings.
+        keys = metrics.keys if "balanced_accuracy" in metrics else ("accuracy",)
+        test = {"confusion": total} | {key: exact[key] for key in keys if key in exact}
+    weighted = [key for key in metrics.keys if key not in test]
+    for key in weighted:
+        defined = [twin for twin in twins if twin["test"].get(key) is not None]
+        images = sum(twin["test_images"] for twin in defined)
+        parts = (twin["test"][key] * (twin["test_images"] / images) for twin in defined)
+        test[key] = sum(parts) if defined else None
+    return {"test": test, "weighted": weighted}
+
+
+def _score_confusion(matrix: Sequence[Sequence[int]]) -> dict[str, float]:
+    """Return the metrics of learning/metrics.py that follow from a matrix [true, predicted]."""
+    counts = [(row[i], sum(row), sum(each[i] for each in matrix)) for i, row in enumerate(matrix)]
+    if not (images := sum(map(sum, matrix))):
+        return {}
+    return {
+        "accuracy": sum(hits for hits, _, _ in counts) / images,
+        "balanced_accuracy": fmean(hits / true for hits, true, _ in counts if true),
+        "precision": fmean(hits / max(predicted, 1) for hits, _, predicted in counts),
+        "recall": fmean(hits / max(true, 1) for hits, true, _ in counts),
+        "f1": fmean(2 * hits / max(true + predicted, 1) for hits, true, predicted in counts),
+    }

@@ -1,0 +1,291 @@
+"""`summary.json`: the results of a run, for tools to read.
+
+`RunSummary.to_dict` explains its keys.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from p2pftl.core.events import Event
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.reporting.results.own_prior import summarize_own_prior
+from p2pftl.reporting.results.privacy import summarize_privacy
+from p2pftl.reporting.results.run_state import ParticipantStatus, RunState
+from p2pftl.reporting.results.scanners.fleet import ScannerState
+from p2pftl.reporting.results.sites import summarize_sites
+
+SUMMARY_FILE = "summary.json"
+SummaryDict = dict[str, Any]
+
+
+class RunSummary:
+    """Event sink that collects the summary of a run."""
+
+    def __init__(self, last_state: RunState | None = None) -> None:
+        self.last_state = last_state if last_state is not None else RunState()
+
+    def __call__(self, event: Event) -> None:
+        self.last_state.feed(event)
+
+    def to_dict(
+        self,
+        *,
+        digest: str,
+        executor: str,
+        wall_seconds: float,
+        consensus_distance: float | None = None,
+        versions: Mapping[str, str] | None = None,
+        local_baseline: RunSummary | None = None,
+        reasons: Sequence[str] = (),
+    ) -> SummaryDict:
+        """Return the content of summary.json.
+
+        Its keys, where the name does not say it all:
+
+        - rounds: planned rounds; stopped_after: rounds of a run that ended early, else null
+        - virtual_seconds: time of the last event
+        - bytes_sent: counted once at the sender, including the cloud and lost messages
+        - messages: sent = delivered + lost; refused messages arrived and were not accepted
+        - refusals: see `SuspicionTracker`
+        - metrics: all metrics of the task; metric: the leading one
+        - mean: mean of each metric over the twins for which it is defined, null if there is none
+        - worst: the twin with the worst test `metric`
+        - attackers: the attacks of each scripted attacker, only if there are any; mean, worst and
+          local_baseline are then those of the other twins
+        - local_baseline: see `compare_with_local_baseline`, only if it was run
+        - privacy: see `summarize_privacy`, only with differential privacy
+        - records: see `RecordTracker`, only with `exchange: records`
+        - secure_aggregation: see `SecureSums`, only if it is on
+        - source: the source task, only if there was one
+        - sites: see `summarize_sites`, only at a site; all other keys are then of that site only
+
+        Args:
+            digest: hash of the run's events
+            executor: "local" or "ray"
+            consensus_distance: mean squared distance of the twins' shared parameters from their
+                mean
+            versions: package -> version
+            reasons: why status is not "done"
+        """
+        run_state = self.last_state
+        metrics = run_state.metrics
+        twins = {
+            row.name: {
+                **_summarize_twin(row, metrics, run_state.fleet.find_scanner(row.name)),
+                "best": _summarize_best_model(row, run_state),
+            }
+            for row in run_state.own_rows
+        }
+        honest = {row.name: twins[row.name] for row in run_state.honest_rows}
+        content: SummaryDict = {
+            "name": run_state.plan.name if run_state.plan else "",
+            "seed": run_state.plan.seed if run_state.plan else None,
+            "digest": digest,
+            "executor": executor,
+            "rounds": run_state.plan.rounds
+            if run_state.early_stop and run_state.plan
+            else run_state.rounds,
+            "stopped_after": run_state.early_stop and run_state.early_stop.rounds,
+            "virtual_seconds": round(run_state.now, 6),
+            "wall_seconds": round(wall_seconds, 3),
+            "bytes_sent": run_state.bytes,
+            "messages": {
+                "sent": run_state.messages_sent,
+                "delivered": run_state.messages_sent - run_state.messages_lost,
+                "lost": run_state.messages_lost,
+                "refused": run_state.messages_refused,
+            },
+            "refusals": run_state.suspicion.to_list(),
+            "degraded": run_state.degraded,
+            "status": run_state.status or "interrupted",
+            "reasons": list(reasons),
+            "data_notes": list(run_state.plan.data_notes) if run_state.plan else [],
+            "synthetic": bool(run_state.plan and run_state.plan.synthetic),
+            "twins": twins,
+            "mean": average_metrics([twin["test"] for twin in honest.values()], metrics),
+            "metrics": metrics.to_list(),
+            "metric": metrics.leading.key,
+            "worst": find_worst_twin(honest, metrics.leading),
+            "cloud": None if run_state.cloud is None else _summarize_cloud(run_state),
+            "consensus_distance": consensus_distance,
+            "versions": dict(versions or {}),
+        }
+        if run_state.is_live:  # no sender knows the fate of its messages
+            content["messages"] |= {
+                "delivered": None,
+                "lost": None,
+                "queued": run_state.messages_queued,
+            }
+        if run_state.site:
+            content["sites"] = summarize_sites(run_state)
+        if run_state.attackers:
+            content["attackers"] = run_state.attackers
+        if privacy := summarize_privacy(run_state):
+            content["privacy"] = privacy
+        if run_state.facts.secure_aggregation:
+            content["secure_aggregation"] = run_state.secure_sums.to_dict()
+        if run_state.own_prior:
+            content["own_prior"] = summarize_own_prior(run_state.own_prior.values())
+        if run_state.records.last:
+            content["records"] = run_state.records.to_dict()
+        if local_baseline:
+            baseline_twins = {
+                row.name: _summarize_twin(row, metrics)
+                for row in local_baseline.last_state.honest_rows
+            }
+            content["local_baseline"] = compare_with_local_baseline(twins, baseline_twins, metrics)
+        if run_state.facts.source:
+            content["source"] = run_state.facts.source
+        result: SummaryDict = _convert_to_json(content)
+        return result
+
+
+def read_metrics(document: Mapping[str, Any]) -> MetricSet:
+    """Return the metrics of the run from its summary."""
+    return MetricSet.from_list(document["metrics"])
+
+
+def compare_with_local_baseline(
+    twins: Mapping[str, SummaryDict], local_baseline: Mapping[str, SummaryDict], metrics: MetricSet
+) -> SummaryDict:
+    """Compare each twin with the same twin of the local-only baseline, on the test set.
+
+    Args:
+        twins: twin -> its summary, with exchange
+        local_baseline: twin -> its summary in the baseline
+
+    Returns:
+        A dict with these keys. mean: of the baseline; margin: mean of (with - without) over the
+        twins that have both values; pairs: number of twins compared by the leading metric; better:
+        those of them that gained. Twins share the test set, so their scatter gives no interval.
+    """
+    lead = metrics.leading
+    differences = {
+        key: [
+            with_exchange - without
+            for name in sorted(twins.keys() & local_baseline.keys())
+            if (with_exchange := twins[name]["test"].get(key)) is not None
+            and (without := local_baseline[name]["test"].get(key)) is not None
+        ]
+        for key in metrics.keys
+    }
+    return {
+        "mean": average_metrics([twin["test"] for twin in local_baseline.values()], metrics),
+        "margin": {key: fmean(values) if values else None for key, values in differences.items()},
+        "better": sum(lead.improvement(0.0, one) > 0 for one in differences.get(lead.key, ())),
+        "pairs": len(differences.get(lead.key, ())),
+    }
+
+
+def average_metrics(
+    tests: Sequence[Mapping[str, Any]], metrics: MetricSet
+) -> dict[str, float | None]:
+    """Return the mean of every metric over the twins for which it is defined.
+
+    None for a metric that is defined for no twin.
+    """
+    defined = {
+        key: [test[key] for test in tests if test.get(key) is not None] for key in metrics.keys
+    }
+    return {key: fmean(values) if values else None for key, values in defined.items()}
+
+
+def find_worst_twin(twins: Mapping[str, SummaryDict], metric: Metric) -> str | None:
+    """Return the twin with the worst test `metric`; of several, the first by name."""
+    scored = [
+        (metric.improvement(0.0, twin["test"][metric.key]), name)
+        for name, twin in twins.items()
+        if twin["test"].get(metric.key) is not None
+    ]
+    return min(scored)[1] if scored else None
+
+
+def serialize_summary(document: SummaryDict) -> str:
+    """Return canonical JSON: sorted keys, no NaN, lists of numbers on one line, newline at end."""
+    text = json.dumps(
+        _convert_to_json(document), sort_keys=True, allow_nan=False, indent=2, ensure_ascii=False
+    )
+    # A line break never occurs inside a JSON string, so only lists of numbers match.
+    text = re.sub(
+        r"\[\n\s*([-\d.eE,\s]+?)\n\s*\]",
+        lambda match: "[" + " ".join(match[1].split()) + "]",
+        text,
+    )
+    return text + "\n"
+
+
+def write_summary(document: SummaryDict, path: Path) -> None:
+    """Write the summary to `path`, which never holds an incomplete file."""
+    write_atomically(path, serialize_summary(document))
+
+
+def _summarize_twin(
+    row: ParticipantStatus, metrics: MetricSet, device: ScannerState | None = None
+) -> SummaryDict:
+    return {
+        "test": _fill_undefined(row.metrics.get("test"), metrics),
+        "validation": _fill_undefined(row.metrics.get("validation"), metrics),
+        "rounds": row.round,
+        "bytes_sent": row.sent,
+        "incarnation": row.incarnation,
+        "model": row.model,
+        "state": row.state,
+        "device": _summarize_device(device) if device and device.lifecycle else None,
+    }
+
+
+def _summarize_best_model(row: ParticipantStatus, run_state: RunState) -> SummaryDict | None:
+    """Return round and scores of a twin's best model, None if none was validated."""
+    best = row.best_score
+    if best is None:
+        return None
+    return {
+        "round": run_state.round_number(best.round),
+        "validation": best.validation,
+        "test": best.test,
+    }
+
+
+def _summarize_device(scanner: ScannerState) -> SummaryDict:
+    """Return the last state of a device, and the images and updates that were left out."""
+    return {
+        "lifecycle": scanner.lifecycle,
+        "quality": scanner.quality,
+        "status": scanner.status,
+        "images": scanner.images_arrived,
+        "left_out": scanner.images_left_out,
+        "withheld": scanner.updates_withheld,
+    }
+
+
+def _fill_undefined(scores: Mapping[str, Any] | None, metrics: MetricSet) -> SummaryDict:
+    """Add None for declared metrics without a value; return {} for a twin that has no scores."""
+    return {} if scores is None else {**dict.fromkeys(metrics.keys), **scores}
+
+
+def _summarize_cloud(run_state: RunState) -> SummaryDict:
+    row = run_state.cloud
+    return {
+        "merges": None if row and row.is_remote else run_state.cloud_merges,
+        "bytes_sent": row.sent if row else 0,
+        "missed": sum(twin.cloud_misses for twin in run_state.rows.values()),
+        "groups": [list(group) for group in run_state.cloud_groups],
+        "test": dict(run_state.cloud_scores) or None,
+    }
+
+
+def _convert_to_json(value: Any) -> Any:
+    """Convert nested mappings and sequences to dicts and lists, and infinite numbers to None."""
+    if isinstance(value, Mapping):
+        return {str(key): _convert_to_json(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_convert_to_json(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,0 +1,131 @@
+"""Tell from the validation scores whether the models of a run collapsed or stayed at chance."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pftl.core.metrics import Metric
+
+MIN_ROUNDS = 10  # a shorter run may be a trial that was not meant to learn
+MIN_SAMPLES = 10  # validation samples that a score without an error estimate needs
+# Skill is balanced accuracy on a scale from 0 (a constant answer) to 1 (no mistake).
+CHANCE_SKILL, USEFUL_SKILL = 0.1, 0.5
+CHANCE_MARGIN = 0.01
+COLLAPSED_SHARE, MIN_FALL = 2 / 3, 0.2
+COLLAPSED_ERROR_FACTOR = 3.0
+
+Scores = Mapping[str, Mapping[str, Any]]
+"""The validation metrics of one round, by twin."""
+
+
+class Skill(NamedTuple):
+    """Skill of a classifier, and an upper limit of its standard error."""
+
+    value: float
+    error: float
+
+    @property
+    def upper_limit(self) -> float:
+        return self.value + 2 * self.error
+
+
+def judge_validation(
+    history: Mapping[int, Scores],
+    metric: Metric,
+    samples: Mapping[str, int],
+    *,
+    is_final: bool = False,
+) -> tuple[str, bool]:
+    """Return what is wrong with the last validation scores or "", and whether it degrades the run.
+
+    Scores at chance degrade a run of MIN_ROUNDS rounds or more; a collapse degrades any run.
+
+    Args:
+        history: scores of the honest twins, by round from 0
+        is_final: whether more rounds would change nothing, so that chance degrades any run
+    """
+    if not history:
+        return "", False
+    last = max(history)
+    twins = history[last].keys()  # other twins have other patients, so their scores do not compare
+    rounds = [
+        [scores[name] for name in twins]
+        for _, scores in sorted(history.items())
+        if scores.keys() >= twins
+    ]
+    if metric.chance is None and all(scores.get("confusion") for scores in rounds[-1]):
+        collapsed, at_chance = _judge_classifier(rounds)
+    elif sum(samples.get(name, 0) for name in twins) >= MIN_SAMPLES:
+        collapsed, at_chance = _judge_metric(rounds, metric)
+    else:
+        return "", False
+    if collapsed:
+        return "the validation scores collapsed: the last models are far below earlier ones", True
+    if at_chance:
+        degrades = is_final or last + 1 >= MIN_ROUNDS
+        return "the models are no better than chance on the validation data", degrades
+    return "", False
+
+
+def estimate_skill(confusions: Sequence[Any]) -> Skill | None:
+    """Return the skill of the twins' models; None unless their data have two classes or more.
+
+    Under label skew, twins that each answer their own commonest class look good together, and a
+    twin with one class says nothing alone. So the skill is estimated both within each twin and over
+    all images, and the estimate that excludes more is returned.
+
+    Args:
+        confusions: matrix of each twin, [true class, predicted class]
+    """
+    estimates = []
+    if within := [skill for skill in map(_compute_skill, confusions) if skill]:
+        weights = [skill.error**-2 for skill in within]
+        estimates.append(Skill(fmean([s.value for s in within], weights), sum(weights) ** -0.5))
+    if len(set(map(len, confusions))) == 1 and (pooled := _compute_skill(np.sum(confusions, 0))):
+        estimates.append(pooled)
+    return min(estimates, key=lambda skill: skill.upper_limit, default=None)
+
+
+def _compute_skill(confusion: Any) -> Skill | None:
+    counts = np.sum(confusion, axis=1)
+    present = counts > 0
+    if (others := int(present.sum()) - 1) < 1:
+        return None
+    recalls = np.diagonal(confusion)[present] / counts[present]
+    variance = np.sum(0.25 / counts[present])  # that of a share is largest at one half
+    return Skill(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
+
+
+def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bool, bool]:
+    """Return whether the skill collapsed, and whether it ended at chance."""
+    *earlier, last = (estimate_skill([twin["confusion"] for twin in twins]) for twins in rounds)
+    if last is None:
+        return False, False
+    collapsed = any(  # three errors, because the best of many rounds is partly luck
+        last.value < min(best.value / 2, best.value - 3 * math.hypot(best.error, last.error))
+        for best in earlier
+        if best
+    )
+    return collapsed, last.value < CHANCE_SKILL and last.upper_limit < USEFUL_SKILL
+
+
+def _judge_metric(
+    rounds: Sequence[Sequence[Mapping[str, Any]]], metric: Metric
+) -> tuple[bool, bool]:
+    """Return whether the twins' mean of a metric collapsed, and whether it ended at chance."""
+    defined = [
+        [value for twin in twins if (value := twin.get(metric.key)) is not None] for twins in rounds
+    ]
+    means = [fmean(values) for values in defined if values]
+    if not defined[-1]:  # a score that overflows is None
+        return bool(means), False
+    best, last, chance = metric.best(means), means[-1], metric.chance or 0.0
+    if not metric.higher_is_better:
+        return last > COLLAPSED_ERROR_FACTOR * best > 0, False
+    collapsed = last - chance < COLLAPSED_SHARE * (best - chance) and best - last >= MIN_FALL
+    return collapsed, metric.chance is not None and last < chance + CHANCE_MARGIN

@@ -1,0 +1,67 @@
+"""The upper abdomen: liver, stomach and spleen.
+
+They stand as in a patient (Gray's Anatomy, 42nd ed.): the left lobe of the liver crosses the
+midline below the heart, the stomach is under the left dome of the diaphragm, and the spleen lies
+behind the stomach against the ribs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.outlines import (
+    FAR,
+    LEFT_DOME,
+    RIGHT_DOME,
+    OrganOutlines,
+    outline_dome,
+    outline_left_dome,
+    outline_right_dome,
+)
+from p2pftl.scanner.synthetic.anatomy.shapes import Canvas, Plane, ellipse_distance, smooth_union
+from p2pftl.scanner.synthetic.anatomy.wall import Tissue
+
+LIVER, SPLEEN, STOMACH_WALL, STOMACH_FLUID, STOMACH_GAS = 57.0, 47.0, 38.0, 10.0, -990.0  # HU
+
+
+@dataclass(frozen=True)
+class UpperAbdomen:
+    """Signed distances to the organs of one slice, in mm."""
+
+    liver: Plane
+    stomach: Plane
+    spleen: Plane
+
+
+def outline_upper_abdomen(
+    build: PatientBuild, x: Plane, y: Plane, u: float, chest: OrganOutlines
+) -> UpperAbdomen:
+    """Return the organs at level `u`, in the room that the organs of `chest` leave."""
+    if u <= RIGHT_DOME:
+        return UpperAbdomen(*[np.full_like(x, FAR)] * 3)
+    s = build.scale
+    # spine, aorta, oesophagus and azygos vein lie behind the crura of the diaphragm
+    crura = ellipse_distance(x, y, 7 * s, build.spine_y - 4 * s, 36 * s, 42 * s)
+    vena_cava = ellipse_distance(x, y, -24 * s, 6 * s, 13 * s, 11 * s)
+    room = np.maximum.reduce([chest.cavity + 3, 2 - chest.heart, -crura, -vena_cava])
+    liver = np.maximum(outline_right_dome(build, x, y, u) + 1.5, room)
+    fundus = outline_dome(build, x, y, u, LEFT_DOME + 0.02, (58, -4, 38, 42))
+    stomach = np.maximum.reduce([fundus, room, 3 - liver])
+    hilum = smooth_union(ellipse_distance(x, y, 46 * s, -14 * s, 62 * s, 56 * s), y + 5 * s, 14)
+    spleen = -smooth_union(-outline_left_dome(build, x, y, u) - 2, hilum, 14)
+    return UpperAbdomen(liver, stomach, np.maximum(spleen, room))
+
+
+def paint_upper_abdomen(
+    canvas: Canvas, build: PatientBuild, tissue: Tissue, organs: UpperAbdomen
+) -> None:
+    """Paint liver, spleen and stomach, whose gas is in front as the patient lies on the back."""
+    added = 40 * build.enhancement + 5 * tissue.grain
+    canvas.paint(organs.liver, LIVER + added)
+    canvas.paint(organs.spleen, SPLEEN + added)
+    canvas.paint(organs.stomach, STOMACH_WALL + added)
+    canvas.paint(organs.stomach + 5, STOMACH_FLUID + 5 * tissue.grain)
+    canvas.paint(np.maximum(organs.stomach + 5, canvas.straight_y + 14 * build.scale), STOMACH_GAS)

@@ -1,0 +1,108 @@
+"""Simulate a new study of a patient, with the present settings and faults of the scanner."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.data.cohort import Cohort, DataSource, Sample
+from p2pftl.data.scanner import Scanner
+from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+
+DOSE_TOLERANCE = 1e-9  # rounding error of a dose that was changed and changed back
+
+Pixels = npt.NDArray[Any]
+
+
+@dataclass(frozen=True)
+class AcquiredStudy:
+    """Acquisition of one study: `number` of the arrival (-1: initial), virtual time in s."""
+
+    number: int = -1
+    acquired_at: float = -math.inf
+    scanner: Scanner = field(default_factory=Scanner)
+    condition: HardwareCondition = NO_FAULTS
+
+
+def reacquire_patient(
+    source: DataSource,
+    samples: Sequence[Sample],
+    stored: Cohort,
+    study: AcquiredStudy,
+    usual: Scanner,
+    generator: np.random.Generator,
+) -> Pixels:
+    """Simulate a new study of a patient.
+
+    If the source knows the true anatomy, the scan is simulated, with any settings. Else the stored
+    images are changed: noise for a lower dose or output, then rings, cupping, gain and offset. Grey
+    images stay as they are.
+
+    Args:
+        stored: their images, as `usual` acquired them
+        usual: scanner of the stored images
+
+    Returns:
+        Pixels [k, n, n] in the unit of `stored`
+
+    Raises:
+        ScenarioError: E118 if stored images cannot be changed to the new settings: a higher dose,
+            another kernel, tube voltage or slice thickness
+        DataError: E336 if their pixel size is unknown
+    """
+    import torch
+
+    from p2pftl.scanner.synthetic.acquisition import (
+        MAX_HU,
+        MIN_HU,
+        TYPICAL_GEOMETRY,
+        generate_added_noise,
+        simulate_acquisition,
+    )
+    from p2pftl.scanner.synthetic.artefacts import apply_artefacts
+
+    scanner, condition = study.scanner, study.condition
+    anatomy = source.load_anatomy(samples, scanner.slice_mm, scanner.kvp)
+    if anatomy is not None:
+        hu = anatomy.hu.astype(np.float64)  # so rounding gives the same image on every machine
+        return simulate_acquisition(
+            hu, scanner, anatomy.pixel_mm, generator, condition=condition
+        ).hu.numpy()
+    factor = _compute_dose_factor(scanner, usual, condition)
+    if stored.unit != "HU":
+        return stored.pixels
+    if stored.pixel_mm <= 0:
+        problem = "studies acquired during the run need a known pixel spacing"
+        fix = "use synthetic CT, or DICOM files with PixelSpacing"
+        raise DataError(codes.NEEDS_HU_AND_SPACING, problem, fix=fix)
+    images = torch.from_numpy(stored.pixels.astype(np.float64))
+    if factor < 1:
+        images = images + generate_added_noise(images, usual, factor, stored.pixel_mm, generator)
+    images = apply_artefacts(images, images, condition, stored.pixel_mm, TYPICAL_GEOMETRY.sample_mm)
+    return images.clamp(MIN_HU, MAX_HU).round().numpy().astype(np.int16)
+
+
+def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCondition) -> float:
+    """Return the photons of a new study divided by those of the stored one.
+
+    Raises:
+        ScenarioError: E118 if stored images cannot be changed to the new settings
+    """
+    for name in ("kernel", "kvp", "slice_mm"):
+        if getattr(scanner, name) != getattr(usual, name):
+            problem = f"{name} of stored images cannot be changed"
+            fix = "use data: {use: synthetic_ct}, where it can"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, where="incidents", fix=fix)
+    factor = scanner.mas * scanner.dose / (usual.mas * usual.dose) * condition.output
+    if factor > 1 + DOSE_TOLERANCE:
+        problem = f"the dose of stored images cannot be raised to {factor:g} times its value"
+        fix = "use a factor of at most 1, or data: {use: synthetic_ct}"
+        raise ScenarioError(codes.OUT_OF_RANGE, problem, where="incidents", fix=fix)
+    return min(factor, 1.0)

@@ -1,0 +1,141 @@
+"""Slices of synthetic thorax volumes, with what each shows (data source `synthetic_slices`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Annotated, Literal
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Interval, MinLen
+
+from p2pftl.data.cohort import (
+    Catalogue,
+    Cohort,
+    ProgressCallback,
+    Sample,
+    Shard,
+    Window,
+    stack_targets,
+)
+from p2pftl.data.scanner import Scanner
+from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES, Structure
+from p2pftl.scanner.synthetic.sources.phantom_cache import (
+    Case,
+    PhantomSource,
+    load_case,
+    map_shards,
+)
+from p2pftl.scanner.synthetic.sources.volumes import FOV_MM, LesionKind, SyntheticVolumes
+
+Target = Literal["lungs", "lesions", "heart", "liver", "spleen", "affected_lung"]
+AFFECTED_LUNG = "affected_lung"
+MIN_AREA_MM2 = 100.0  # a slice that shows less of a structure counts as one without it
+
+
+@dataclass(frozen=True)
+class SyntheticSlices(PhantomSource):
+    """Slices of synthetic thorax CT, with values for `task: multilabel` or `regression`.
+
+    Attributes:
+        targets: what is known of each slice: whether it shows a structure (lungs, lesions, heart,
+            liver, spleen), or `affected_lung`, the percentage of the lungs that lesions take
+        patients: number of patients of all twins together, including test patients
+        slices: axial slices per patient, over 230 mm from the base of the lungs
+        size: side of the slices in pixels, over 400 mm
+        lesions: kind of the lesions
+        contoured: share of the structures that each twin knows of, drawn by the seed; the others
+            are unknown to it. In the test set all are known.
+        window: (centre, width) in HU
+        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+    """
+
+    targets: Annotated[tuple[Target, ...], MinLen(1)] = ("lesions", "heart", "liver", "spleen")
+    patients: Annotated[int, Interval(ge=4, le=100_000)] = 24
+    slices: Annotated[int, Interval(ge=8, le=256)] = 24
+    size: Annotated[int, Interval(ge=32, le=512)] = 64
+    lesions: LesionKind = "consolidation"
+    contoured: Annotated[float, Interval(ge=0, le=1)] = 1.0
+    window: Window = (-400.0, 1200.0)
+    cache: str = ""
+
+    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+        """List the samples, before any slice exists."""
+        catalogue = self._volumes.list_samples(scanners, seed)
+        samples = tuple(
+            replace(sample, index=index)
+            for sample in catalogue.samples
+            for index in range(self.slices)
+        )
+        amounts = tuple(name for name in self.targets if name == AFFECTED_LUNG)
+        return replace(catalogue, samples=samples, classes=self.targets, amounts=amounts)
+
+    def prepare(
+        self,
+        shards: Mapping[str, Shard],
+        scanners: Mapping[str, Scanner],
+        seed: int,
+        progress: ProgressCallback,
+    ) -> dict[str, Shard]:
+        """Render as `PhantomSource` does, and look up what each slice shows."""
+        contours = self._volumes.assign_contours(scanners, seed)
+        return map_shards(
+            super().prepare(shards, scanners, seed, progress),
+            lambda key, sample: self._add_targets(sample, contours[key[0]]),
+        )
+
+    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> Case:
+        """Describe the volume that the slice `sample` is from."""
+        return self._volumes.build_case(sample, scanner, seed)
+
+    def read(self, samples: Sequence[Sample]) -> Cohort:
+        """Read the slices of prepare() as [N, size, size] int16 HU.
+
+        Raises:
+            DataError: E330
+        """
+        pixels = np.empty((len(samples), self.size, self.size), np.int16)
+        load = lru_cache(maxsize=1)(load_case)
+        for row, sample in enumerate(samples):
+            pixels[row] = load(sample.file).arrays["volume"][sample.index]
+        return Cohort(
+            pixels,
+            np.zeros(len(samples), np.int64),
+            "HU",
+            self.window,
+            FOV_MM / self.size,
+            stack_targets(samples),
+            self.targets,
+        )
+
+    @property
+    def _volumes(self) -> SyntheticVolumes:
+        return SyntheticVolumes(
+            self.patients,
+            self.slices,
+            self.size,
+            self.lesions,
+            self.contoured,
+            window=self.window,
+            cache=self.cache,
+        )
+
+    def _add_targets(self, sample: Sample, known: Sequence[Structure]) -> Sample:
+        """Set the targets of a slice: None for what is undefined, or not `known` to its twin."""
+        areas = dict(zip(STRUCTURES, _measure_areas(sample.file)[sample.index], strict=True))
+        values: dict[str, float] = {name: float(areas[name] >= MIN_AREA_MM2) for name in known}
+        lung = areas["lungs"] + areas["lesions"]  # the mask of the lungs is without the lesions
+        if "lungs" in known and "lesions" in known and lung >= MIN_AREA_MM2:
+            values[AFFECTED_LUNG] = round(100 * float(areas["lesions"] / lung), 4)
+        return replace(sample, targets=tuple(map(values.get, self.targets)))
+
+
+@lru_cache(maxsize=2)  # the slices of a volume come one after the other
+def _measure_areas(file: str) -> npt.NDArray[np.float64]:
+    """Return the area of each structure in each slice of a volume, [slices, structures] in mm2."""
+    mask = load_case(file).arrays["mask"]
+    counts = [np.bincount(level.ravel(), minlength=len(STRUCTURES) + 1)[1:] for level in mask]
+    areas: npt.NDArray[np.float64] = np.array(counts) * (FOV_MM / mask.shape[-1]) ** 2
+    return areas

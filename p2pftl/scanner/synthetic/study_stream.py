@@ -1,0 +1,403 @@
+"""Archive of a twin's studies: the initial ones and those acquired during the run.
+
+    archive = StudyArchive("ct-03", 7, shard, source, cohorts, scanner, Arrivals(rate=4))
+    while archive.next_arrival <= t:
+        archive.acquire_study(current_scanner, current_condition, scanner_works=device.working)
+    studies = archive.select_studies(is_quarantined)    # train on studies.cohorts
+
+A study is all slices of one patient. Patients, arrival times and noise are random numbers keyed by
+the names of twin and study, so the same calls always give the same images.
+
+Memory: the initial cohorts, and the int16 slices of the selected studies. Studies that are not
+selected are dropped, and acquired again with identical pixels if they return from quarantine.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from pathlib import Path
+from typing import Annotated
+
+import numpy as np
+from annotated_types import Ge, Interval
+
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
+from p2pftl.data.scanner import Scanner
+from p2pftl.data.split import majority_label
+from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
+from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, Pixels, reacquire_patient
+
+LEARNING_PARTS = ("train", "validation")
+SECONDS_PER_HOUR = 3600.0
+
+ScannerChange = tuple[float, str]
+"""Virtual time in s, and name of the change."""
+
+
+@dataclass(frozen=True)
+class Arrivals:
+    """Arrival of new studies during the run.
+
+    Attributes:
+        rate: studies per virtual hour
+        start: fraction of the patients of each class that have a study when the run begins, at
+            least one patient
+        keep: number of studies per patient to train on, the newest ones
+    """
+
+    rate: Annotated[float, Interval(gt=0, le=1e6)] = 4.0
+    start: Annotated[float, Interval(gt=0, le=1)] = 0.5
+    keep: Annotated[int, Ge(1)] = 1
+
+
+@dataclass(frozen=True)
+class StudyArrival:
+    """Result of one arrival.
+
+    Attributes:
+        t: virtual time in s
+        images: number of new images, 0 if the scanner did not work
+        part: part of the shard they belong to, "train" or "validation"; "" without images
+    """
+
+    t: float
+    images: int = 0
+    part: str = ""
+
+
+@dataclass(frozen=True)
+class AvailableStudies:
+    """The studies that a twin can use for training.
+
+    Attributes:
+        version: 0 for the initial studies, raised at every change
+        cohorts: "train" and "validation" -> cohort
+        quarantined_images: number of images left out because of a quarantine
+    """
+
+    version: int
+    cohorts: Mapping[str, Cohort] = field(compare=False)
+    quarantined_images: int = 0
+
+    @property
+    def training_images(self) -> int:
+        return len(self.cohorts["train"])
+
+
+INITIAL_STUDY = AcquiredStudy()
+StudyList = tuple[tuple[str, AcquiredStudy], ...]
+"""Patient keys and studies."""
+
+
+@dataclass(frozen=True)
+class ArchivedPatient:
+    """One patient of a twin.
+
+    Attributes:
+        part: "train" or "validation"
+        label: most frequent label of its images
+        rows: rows of its images in the initial cohort of the part
+    """
+
+    key: str
+    part: str
+    label: int
+    samples: tuple[Sample, ...]
+    rows: tuple[int, ...]
+
+
+class StudyArchive:
+    """The studies of one twin.
+
+    Attributes:
+        initial_cohorts: "train" and "validation" -> cohort of the initial studies
+        studies: patient key -> studies, oldest first
+        next_arrival: virtual time of the next study in s, infinite if there is none
+    """
+
+    def __init__(
+        self,
+        name: str,
+        seed: int,
+        shard: Shard,
+        source: DataSource,
+        cohorts: Mapping[str, Cohort],
+        scanner: Scanner,
+        arrivals: Arrivals | None = None,
+        *,
+        scanner_changes: Iterable[ScannerChange] = (),
+        preview_folder: Path | None = None,
+    ) -> None:
+        """Create the archive with the initial studies.
+
+        Args:
+            cohorts: pixels of shard.train and shard.validation
+            arrivals: None if there are no new studies
+            scanner_changes: changes of the scanner. For each one, a comparison of the first study
+                after it with the initial study is written to `preview_folder` as NAME-CHANGE.png.
+            preview_folder: folder for these comparisons, None for no comparisons
+        """
+        self.name = name
+        self.seed = seed
+        self.source = source
+        self.usual_scanner = scanner
+        self.arrivals = arrivals
+        self.initial_cohorts = {part: cohorts[part] for part in LEARNING_PARTS}
+        self.patients = {
+            patient.key: patient
+            for part in LEARNING_PARTS
+            for patient in _list_patients(source, getattr(shard, part), cohorts[part], part)
+        }
+        initial = _draw_initial_patients(
+            self.patients.values(), arrivals.start if arrivals else 1.0, seed, name
+        )
+        self.studies: dict[str, list[AcquiredStudy]] = {
+            key: [INITIAL_STUDY] if key in initial else [] for key in self.patients
+        }
+        self.arrival_count = self._next_number = 0
+        self.next_arrival = self._draw_next_arrival(0.0)
+        self._patient_queue = _PatientQueue(self.patients, initial, seed, name)
+        self._pending_changes = _number_repeated_changes(scanner_changes)
+        self._preview_folder = preview_folder
+        # the studies that initial_cohorts consists of
+        self._initial_studies: dict[str, StudyList] = {
+            part: tuple((key, INITIAL_STUDY) for key, p in self.patients.items() if p.part == part)
+            for part in LEARNING_PARTS
+        }
+        self._selected_studies = dict(self._initial_studies)
+        # number of a selected study -> its pixels, a view into its cohort
+        self._pixels_by_study: dict[int, Pixels] = {}
+        self._available_studies = AvailableStudies(0, self.initial_cohorts)
+
+    @property
+    def quarantined_images(self) -> int:
+        """Number of images left out because of a quarantine, as of the last `select_studies`."""
+        return self._available_studies.quarantined_images
+
+    def acquire_study(
+        self,
+        scanner: Scanner | None = None,
+        condition: HardwareCondition = NO_FAULTS,
+        *,
+        scanner_works: bool = True,
+    ) -> StudyArrival:
+        """Acquire the study that is due at `next_arrival`.
+
+        Args:
+            scanner: current settings of the scanner, None for the usual ones
+            scanner_works: if False, the patient is not scanned
+        """
+        t, number = self.next_arrival, self._next_number
+        self._next_number = number + 1
+        self.next_arrival = self._draw_next_arrival(t)
+        if not scanner_works:
+            return StudyArrival(t)
+        patient = self.patients[self._patient_queue.next()]
+        study = AcquiredStudy(number, t, scanner or self.usual_scanner, condition)
+        self.studies[patient.key].append(study)
+        self.arrival_count += 1
+        self._write_change_preview(patient, study)
+        return StudyArrival(t, len(patient.samples), patient.part)
+
+    def select_studies(
+        self, is_quarantined: Callable[[float], bool] = lambda at: False
+    ) -> AvailableStudies:
+        """Return the newest studies of every patient that are not quarantined.
+
+        The result is the same object until the selection changes. A cohort is the same object until
+        the selection of its part changes.
+
+        Args:
+            is_quarantined: tells whether studies acquired at a virtual time are quarantined;
+                initial studies never are
+
+        Raises:
+            ScenarioError: E118 if the source cannot simulate the scanner (see `reacquire_patient`)
+            DataError: E336 if the pixel size is unknown
+        """
+        selected = {part: self._select(part, is_quarantined) for part in LEARNING_PARTS}
+        quarantined_images = self._count_quarantined_images(selected)
+        available = self._available_studies
+        if selected != self._selected_studies:
+            previous, self._selected_studies = self._selected_studies, selected
+            cohorts = dict(available.cohorts)
+            for part in LEARNING_PARTS:
+                if selected[part] != previous[part]:
+                    cohorts[part] = self._build_cohort(part)
+            used = {study.number for studies in selected.values() for _, study in studies}
+            self._pixels_by_study = {
+                number: pixels for number, pixels in self._pixels_by_study.items() if number in used
+            }
+            self._available_studies = AvailableStudies(
+                available.version + 1, cohorts, quarantined_images
+            )
+        elif quarantined_images != available.quarantined_images:
+            self._available_studies = replace(available, quarantined_images=quarantined_images)
+        return self._available_studies
+
+    def _select(self, part: str, is_quarantined: Callable[[float], bool]) -> StudyList:
+        """Return the newest studies of each patient of one part, oldest first."""
+        keep = self.arrivals.keep if self.arrivals else 1
+        selected: list[tuple[str, AcquiredStudy]] = []
+        for key, patient in self.patients.items():
+            if patient.part == part:
+                usable = (
+                    study
+                    for study in reversed(self.studies[key])
+                    if study.number < 0 or not is_quarantined(study.acquired_at)
+                )
+                selected += reversed([(key, study) for study in islice(usable, keep)])
+        return tuple(selected)
+
+    def _count_quarantined_images(self, selected: Mapping[str, StudyList]) -> int:
+        """Count the images that would be selected without a quarantine, but are not."""
+        images = 0
+        for part in LEARNING_PARTS:
+            without_quarantine = set(self._select(part, lambda t: False))
+            for key, _ in without_quarantine.difference(selected[part]):
+                images += len(self.patients[key].samples)
+        return images
+
+    def _draw_next_arrival(self, t: float) -> float:
+        """Return the time of the next arrival of a Poisson process."""
+        if self.arrivals is None or not self.patients:
+            return math.inf
+        generator = make_generator(self.seed, "arrivals", self.name, "gap", self._next_number)
+        return t + float(generator.exponential(SECONDS_PER_HOUR / self.arrivals.rate))
+
+    def _build_cohort(self, part: str) -> Cohort:
+        """Return the cohort of the selected studies, and remember the pixels of the new ones."""
+        selected, initial = self._selected_studies[part], self.initial_cohorts[part]
+        if selected == self._initial_studies[part]:
+            return initial
+        if not selected:
+            return select_rows(initial, ())
+        pixels = np.concatenate(
+            [self._read_pixels(self.patients[key], study) for key, study in selected]
+        )
+        rows: list[int] = []
+        for key, study in selected:
+            start = len(rows)
+            rows += self.patients[key].rows
+            if study.number >= 0:
+                self._pixels_by_study[study.number] = pixels[start : len(rows)]
+        return replace(select_rows(initial, rows), pixels=pixels)
+
+    def _read_pixels(self, patient: ArchivedPatient, study: AcquiredStudy) -> Pixels:
+        """Return the pixels of a study, which is acquired (again) if they are not in memory."""
+        if study.number in self._pixels_by_study:
+            return self._pixels_by_study[study.number]
+        stored = select_rows(self.initial_cohorts[patient.part], patient.rows)
+        if study.number < 0:
+            return stored.pixels
+        generator = make_generator(self.seed, "arrivals", self.name, "image", study.number)
+        return reacquire_patient(
+            self.source, patient.samples, stored, study, self.usual_scanner, generator
+        )
+
+    def _write_change_preview(self, patient: ArchivedPatient, study: AcquiredStudy) -> None:
+        """Write a comparison if `study` is the first one after a change of the scanner."""
+        while self._pending_changes and self._pending_changes[0][0] <= study.acquired_at:
+            _, change = self._pending_changes.pop(0)
+            if self._preview_folder is None:
+                continue
+            from p2pftl.data.previews import write_comparison  # here, as it imports Pillow
+
+            middle = len(patient.rows) // 2
+            before = self._read_pixels(patient, INITIAL_STUDY)[middle]
+            after = self._read_pixels(patient, study)[middle]
+            pair = replace(
+                self.initial_cohorts[patient.part],
+                pixels=np.stack([before, after]),
+                labels=np.full(2, patient.label),
+            )
+            path = self._preview_folder / f"{self.name}-{change}.png"
+            write_comparison(pair, path, f"{self.name}: {change}")
+
+
+def select_rows(cohort: Cohort, rows: Sequence[int]) -> Cohort:
+    """Return the images in `rows` with their labels and targets."""
+    chosen = list(rows)
+    targets = cohort.targets[chosen] if cohort.targets.size else cohort.targets
+    patients = None if cohort.patients is None else cohort.patients[chosen]
+    pixels, labels = cohort.pixels[chosen], cohort.labels[chosen]
+    return replace(cohort, pixels=pixels, labels=labels, targets=targets, patients=patients)
+
+
+class _PatientQueue:
+    """Order of the arriving patients.
+
+    Patients without a study come first, then all patients again and again, each time in a new
+    random order.
+    """
+
+    def __init__(
+        self, patients: Mapping[str, ArchivedPatient], initial: frozenset[str], seed: int, name: str
+    ) -> None:
+        self._patients, self._seed, self._name = patients, seed, name
+        self._shuffles = 0
+        self._queue = self._shuffle([key for key in patients if key not in initial])
+
+    def next(self) -> str:
+        """Remove and return the next patient."""
+        self._queue = self._queue or self._shuffle(list(self._patients))
+        return self._queue.pop(0)
+
+    def _shuffle(self, keys: list[str]) -> list[str]:
+        self._shuffles += 1
+        generator = make_generator(self._seed, "arrivals", self._name, "order", self._shuffles)
+        return [keys[i] for i in generator.permutation(len(keys))]
+
+
+def _number_repeated_changes(changes: Iterable[ScannerChange]) -> list[ScannerChange]:
+    """Sort changes by time and give repeated ones a number: ring, ring-2."""
+    counts: Counter[str] = Counter()
+    numbered = []
+    for t, change in sorted(changes):
+        counts[change] += 1
+        numbered.append((t, change if counts[change] == 1 else f"{change}-{counts[change]}"))
+    return numbered
+
+
+def _list_patients(
+    source: DataSource, samples: Sequence[Sample], cohort: Cohort, part: str
+) -> list[ArchivedPatient]:
+    """Return the patients of one part, in the order of its samples."""
+    if len(cohort) != len(samples):  # with `broken: skip`, read() does not say what it left out
+        samples = [sample for sample in samples if _is_readable(source, sample)]
+    rows_by_patient: dict[str, list[int]] = {}
+    for row, sample in enumerate(samples):
+        rows_by_patient.setdefault(sample.patient, []).append(row)
+    patients = []
+    for key, rows in rows_by_patient.items():
+        own_samples = tuple(samples[row] for row in rows)
+        label = majority_label(own_samples)
+        patients.append(ArchivedPatient(key, part, label, own_samples, tuple(rows)))
+    return patients
+
+
+def _is_readable(source: DataSource, sample: Sample) -> bool:
+    try:
+        return len(source.read([sample])) == 1
+    except DataError:
+        return False
+
+
+def _draw_initial_patients(
+    patients: Iterable[ArchivedPatient], share: float, seed: int, name: str
+) -> frozenset[str]:
+    """Return the patients with an initial study: a `share` of each part and class, at least one."""
+    groups: dict[tuple[str, int], list[str]] = {}
+    for patient in patients:
+        groups.setdefault((patient.part, patient.label), []).append(patient.key)
+    drawn: set[str] = set()
+    for (part, label), keys in sorted(groups.items()):
+        order = make_generator(seed, "arrivals", name, "start", part, label).permutation(len(keys))
+        drawn |= {keys[i] for i in order[: max(1, round(share * len(keys)))]}
+    return frozenset(drawn)

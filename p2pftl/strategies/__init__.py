@@ -1,6 +1,0 @@
-"""Built-in policies: aggregators, robust rules, codecs, partner selection and pace.
-
-`server` holds the cloud's strategies and `knowledge` the knowledge transfer methods.
-
-May import `protocol`, which defines their interfaces, and the packages below it.
-"""

@@ -1,0 +1,4 @@
+"""The simulated network: topologies, links and scripted incidents.
+
+May import only `core`.
+"""

@@ -1,0 +1,387 @@
+"""Topology: the graph of a run in each round, and the names of its twins."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import accumulate
+from types import MappingProxyType
+from typing import Any, Protocol, TypeAlias
+
+import networkx as nx
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError, TopologyError
+from p2pftl.topology.links import LinkOverride
+
+Graph: TypeAlias = "nx.Graph[str]"
+Pair = tuple[str, str]
+
+CLOUD = "cloud"
+MAX_TWINS = 10_000
+MAX_EDGES = 1_000_000
+CACHED_ROUNDS = 16
+MAX_CACHED_PEERS = 1 << 22
+"""Limit for the cached neighbours of graphs that never repeat (4 bytes each).
+
+It is enough for 1,300 rounds of 1,000 twins with two neighbours.
+"""
+
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+@dataclass(frozen=True)
+class StaticGraph:
+    """A graph that is the same in every round."""
+
+    graph: Graph
+
+    def __call__(self, round: int) -> Graph:
+        return self.graph
+
+
+@dataclass(frozen=True)
+class Topology:
+    """The graph of a run.
+
+    Attributes:
+        kind: name of the topology policy
+        names: names of all twins, sorted
+        graph_of_round: returns the graph of a round; it has all names
+        order: names in the order in which the policy arranged them
+        directed: whether an edge a -> b means only that a sends to b
+        period: number of rounds after which a time-varying graph repeats; 1: static, 0: never
+        links: differences of single links from the scenario's link, by (source, destination)
+        groups: twin -> region, if there are regions
+        columns: twins per row of a grid, else 0
+        notes: warnings to show ("E206 ...")
+    """
+
+    kind: str
+    names: tuple[str, ...]
+    graph_of_round: Callable[[int], Graph]
+    order: tuple[str, ...]
+    directed: bool = False
+    period: int = 1
+    links: Mapping[Pair, LinkOverride] = field(default_factory=dict)
+    groups: Mapping[str, str] = field(default_factory=dict)
+    columns: int = 0
+    notes: tuple[str, ...] = ()
+    _graphs: OrderedDict[int, Graph] = field(
+        default_factory=OrderedDict, init=False, repr=False, compare=False
+    )
+    _adjacencies: OrderedDict[int, _Adjacency] = field(
+        default_factory=OrderedDict, init=False, repr=False, compare=False
+    )
+
+    @property
+    def static(self) -> bool:
+        """Whether every round has the same graph."""
+        return self.period == 1
+
+    def graph(self, round: int = 0) -> Graph:
+        """Return the frozen graph of `round`; a directed one is an nx.DiGraph."""
+        key = round % self.period if self.period else round
+        graph = self._graphs.get(key)
+        if graph is None:
+            graph = self._graphs[key] = self.graph_of_round(key)
+            while len(self._graphs) > CACHED_ROUNDS:
+                self._graphs.popitem(last=False)
+        return graph
+
+    def neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
+        """Return the twins that `name` can send to in `round`, sorted."""
+        return self._adjacency(round).out_neighbours[name]
+
+    def in_neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
+        """Return the twins that can send to `name` in `round`, sorted."""
+        return self._adjacency(round).in_neighbours[name]
+
+    def possible_neighbours(self, name: str) -> tuple[str, ...]:
+        """Return the twins that share an edge with `name` in any round, sorted.
+
+        For a graph that never repeats, `union_graph` is not built.
+        """
+        if self.period:
+            return tuple(sorted(self.union_graph().adj[name]))
+        return tuple(other for other in self.names if other != name)
+
+    def union_graph(self) -> Graph:
+        """Return the undirected graph of all rounds' edges; complete if the graph never repeats."""
+        return self._union_graph
+
+    @cached_property
+    def _union_graph(self) -> Graph:
+        if not self.period:
+            return _freeze_graph(nx.complete_graph(self.names))
+        if self.static and not self.directed:
+            return self.graph()
+        joined: Graph = nx.Graph()
+        joined.add_nodes_from(self.names)
+        for round in range(self.period):
+            joined.add_edges_from(self.graph(round).edges)
+        return _freeze_graph(joined)
+
+    def _adjacency(self, round: int) -> _Adjacency:
+        """Return the neighbours of all twins in `round`.
+
+        Twins of different speed can be many rounds apart, so more of these are cached than graphs.
+        """
+        key = round % self.period if self.period else round
+        adjacency = self._adjacencies.get(key)
+        if adjacency is None:
+            indices = {} if self.period else self._twin_indices
+            adjacency = self._adjacencies[key] = _build_adjacency(self.graph(key), indices)
+            limit = CACHED_ROUNDS
+            if not self.period:
+                limit = max(CACHED_ROUNDS, MAX_CACHED_PEERS // adjacency.entry_count)
+            while len(self._adjacencies) > limit:
+                self._adjacencies.popitem(last=False)
+        elif not self.period:
+            self._adjacencies.move_to_end(key)
+        return adjacency
+
+    @cached_property
+    def _twin_indices(self) -> dict[str, int]:
+        return {name: index for index, name in enumerate(self.names)}
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out caches, because a topology is sent to every actor."""
+        state = {
+            key: value
+            for key, value in self.__dict__.items()
+            if key not in ("_union_graph", "_twin_indices")
+        }
+        return state | {"_graphs": OrderedDict(), "_adjacencies": OrderedDict()}
+
+
+class _PeersByName(Protocol):
+    def __getitem__(self, name: str, /) -> tuple[str, ...]: ...
+
+
+@dataclass(frozen=True)
+class _Adjacency:
+    """Neighbours of all twins in one round.
+
+    Attributes:
+        entry_count: size in memory, in array elements
+    """
+
+    out_neighbours: _PeersByName
+    in_neighbours: _PeersByName
+    entry_count: int
+
+
+class _PackedPeers:
+    """Neighbours of all twins as numbers, in a tenth of the memory that tuples of names take."""
+
+    def __init__(self, peers: Mapping[str, tuple[str, ...]], index: Mapping[str, int]) -> None:
+        self._names, self._index = tuple(index), index
+        self._ends = array("i", accumulate((len(peers[name]) for name in index), initial=0))
+        self._peers = array("i", (index[peer] for name in index for peer in peers[name]))
+
+    def __getitem__(self, name: str) -> tuple[str, ...]:
+        index = self._index[name]
+        peers = self._peers[self._ends[index] : self._ends[index + 1]]
+        return tuple([self._names[peer] for peer in peers])
+
+
+def _build_adjacency(graph: Graph, index: Mapping[str, int]) -> _Adjacency:
+    """Return the neighbours of all twins.
+
+    Args:
+        index: name -> position in the sorted names, to store the neighbours as numbers; {} to store
+            names
+    """
+    outward = {name: tuple(sorted(peers)) for name, peers in graph.adjacency()}
+    inward = outward
+    if isinstance(graph, nx.DiGraph):
+        inward = {name: tuple(sorted(peers)) for name, peers in graph.pred.items()}
+    entry_count = graph.number_of_nodes() + 2 * graph.number_of_edges()
+    if not index:
+        return _Adjacency(outward, inward, entry_count)
+    packed = _PackedPeers(outward, index)
+    packed_inward = packed if inward is outward else _PackedPeers(inward, index)
+    return _Adjacency(packed, packed_inward, entry_count)
+
+
+def _freeze_graph(graph: Graph) -> Graph:
+    frozen: Graph = nx.freeze(graph)
+    return frozen
+
+
+def build_graph(
+    names: Sequence[str], edges: Iterable[tuple[int, int]], *, directed: bool = False
+) -> Graph:
+    """Return the frozen graph over `names`, with nodes and edges sorted.
+
+    Args:
+        edges: pairs of positions in `names`
+        directed: whether a pair (a, b) means only that a sends to b
+    """
+    graph: Graph = nx.DiGraph() if directed else nx.Graph()
+    graph.add_nodes_from(sorted(names))
+    pairs = ((names[a], names[b]) for a, b in edges)
+    graph.add_edges_from(sorted(pairs if directed else ((min(pair), max(pair)) for pair in pairs)))
+    return _freeze_graph(graph)
+
+
+def build_static_topology(
+    kind: str,
+    order: Sequence[str],
+    edges: Iterable[tuple[int, int]],
+    *,
+    links: Mapping[Pair, LinkOverride] = MappingProxyType({}),
+    groups: Mapping[str, str] = MappingProxyType({}),
+    columns: int = 0,
+) -> Topology:
+    """Return a static undirected topology.
+
+    Args:
+        edges: pairs of positions in `order`
+        links: see `Topology`
+        groups: see `Topology`
+        columns: see `Topology`
+    """
+    return Topology(
+        kind=kind,
+        names=tuple(sorted(order)),
+        graph_of_round=StaticGraph(build_graph(order, edges)),
+        order=tuple(order),
+        links=dict(links),
+        groups=dict(groups),
+        columns=columns,
+        notes=note_single_twin(order),
+    )
+
+
+def note_single_twin(names: Sequence[str]) -> tuple[str, ...]:
+    """Return a warning if there is only one twin."""
+    return (
+        (f"{codes.SINGLE_TWIN} one twin only: it trains locally, nothing is exchanged",)
+        if len(names) == 1
+        else ()
+    )
+
+
+def resolve_twin_names(
+    twins: int | None, names: Sequence[str], *, count_field: str = "twins"
+) -> tuple[str, ...]:
+    """Return the given names, or ct-01, ct-02, ... for a number of twins.
+
+    Args:
+        twins: number of twins, or None
+        names: names of the twins, or ()
+        count_field: name of the key that gives the number, for error messages
+
+    Raises:
+        ScenarioError: E124, E125 or E128 if the names are invalid, or do not fit the number
+        TopologyError: E205 or E209 if there are too few or too many twins
+    """
+    if twins is None and not names:
+        raise ScenarioError(
+            codes.CONFLICTING_SETTINGS,
+            f"topology: neither {count_field} nor names are given",
+            fix=f"add {count_field}: 8, or names: [...]",
+        )
+    count = len(names) if twins is None else twins
+    if names and count != len(names):
+        raise ScenarioError(
+            codes.CONFLICTING_SETTINGS,
+            f"topology: {count_field} gives {count} twins but there are {len(names)} names",
+            fix="give one of the two",
+        )
+    if count < 1:
+        raise TopologyError(
+            codes.IMPOSSIBLE_GRAPH, f"topology: {count_field} = {count}, at least 1 is needed"
+        )
+    check_graph_size(count, 0)
+    if not names:
+        width = max(2, len(str(count)))
+        return tuple(f"ct-{number:0{width}d}" for number in range(1, count + 1))
+    check_names(names)
+    return tuple(names)
+
+
+def check_graph_size(twins: int, edges: float) -> None:
+    """Raise TopologyError E209 if a graph would be too large; called before it is built."""
+    if twins > MAX_TWINS:
+        raise TopologyError(
+            codes.GRAPH_TOO_LARGE, f"topology: {twins} twins, at most {MAX_TWINS} are allowed"
+        )
+    if edges > MAX_EDGES:
+        raise TopologyError(
+            codes.GRAPH_TOO_LARGE,
+            f"topology: about {edges:.0f} edges, at most {MAX_EDGES} are allowed",
+            fix="use a sparser graph",
+        )
+
+
+def check_names(names: Iterable[str], *, where: str = "") -> None:
+    """Check the names of the twins.
+
+    Raises:
+        ScenarioError: E124 for a duplicate, E125 for a name that is not allowed
+    """
+    seen: dict[str, str] = {}
+    for name in names:
+        if not _NAME.fullmatch(name):
+            fix = "use letters, digits, '.', '_' and '-', up to 64, the first a letter or digit"
+            raise ScenarioError(
+                codes.INVALID_NAME, f"twin name {name[:80]!a} is not allowed", where=where, fix=fix
+            )
+        folded = name.casefold()
+        if folded == CLOUD:
+            raise ScenarioError(
+                codes.INVALID_NAME,
+                f"twin name {name} is reserved for the coordinator",
+                where=where,
+                fix="choose another name",
+            )
+        if folded in seen:
+            if seen[folded] == name:
+                raise ScenarioError(
+                    codes.DUPLICATE_NAME,
+                    f"twin name {name} occurs twice",
+                    where=where,
+                    fix="names must be unique",
+                )
+            raise ScenarioError(
+                codes.INVALID_NAME,
+                f"twin names {seen[folded]} and {name} differ in case only",
+                where=where,
+                fix="choose another name",
+            )
+        seen[folded] = name
+
+
+def check_connected(graph: Graph, *, where: str = "", fix: str = "") -> None:
+    """Check that every twin can reach every other, in a directed graph along the arrows.
+
+    Raises:
+        TopologyError: E204, with a list of the parts
+    """
+    directed = isinstance(graph, nx.DiGraph)
+    components = (
+        nx.strongly_connected_components(graph)
+        if isinstance(graph, nx.DiGraph)
+        else nx.connected_components(graph)
+    )
+    parts = sorted((sorted(part) for part in components), key=lambda part: (-len(part), part))
+    if len(parts) > 1:
+        shown = " | ".join(
+            ", ".join(part[:4]) + (f" and {len(part) - 4} more" if len(part) > 4 else "")
+            for part in parts[:4]
+        )
+        rest = f" | and {len(parts) - 4} more parts" if len(parts) > 4 else ""
+        how = "disconnected along its arrows" if directed else "disconnected"
+        raise TopologyError(
+            codes.DISCONNECTED_GRAPH,
+            f"the graph is {how}, {len(parts)} parts: {shown}{rest}",
+            where=where,
+            fix=fix,
+        )

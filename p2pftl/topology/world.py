@@ -1,0 +1,296 @@
+"""Network simulation: message delays, message loss and downtimes."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import Any
+
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.topology.incidents import (
+    ComputeSlowdown,
+    Crash,
+    DeviceFault,
+    Effect,
+    Incident,
+    LinkDown,
+    LinkSlowdown,
+    NetworkSplit,
+    ParticipantDown,
+)
+from p2pftl.topology.links import MIN_LATENCY, RETRANSMISSION_TIMEOUTS, Link
+from p2pftl.topology.topology import CLOUD, Pair, Topology
+
+SMALL_MESSAGE_BYTES = 2000
+_LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
+"""Reasons by priority: a sender is told only the first one that applies to its receiver."""
+
+
+@dataclass(frozen=True)
+class Transmission:
+    """Outcome of sending one message.
+
+    Attributes:
+        arrives: virtual time of arrival; None if it is lost
+        lost: why it is lost, or ""
+        duplicate_arrives: virtual time at which the second copy arrives, or None
+    """
+
+    arrives: float | None
+    lost: str = ""
+    copies: int = 1
+    duplicate_arrives: float | None = None
+
+
+@dataclass(frozen=True)
+class World:
+    """Links, incidents and time, the same for every participant.
+
+    It is frozen and picklable, and every method returns the same result for the same arguments.
+
+    Attributes:
+        default_link: link between two twins, unless the topology has another
+        cloud_link: link to the cloud; None: `default_link`
+    """
+
+    topology: Topology
+    default_link: Link
+    incidents: tuple[Incident, ...] = ()
+    cloud_link: Link | None = None
+    seed: int = 0
+
+    def link(self, src: str, dst: str) -> Link:
+        """Return the link from `src` to `dst`, without the effects of incidents."""
+        if CLOUD in (src, dst):
+            return self.cloud_link or self.default_link
+        return self._own_links.get((src, dst), self.default_link)
+
+    def min_latency(self, src: str, dst: str) -> float:
+        """Return the shortest possible delay from `src` to `dst`: seconds, at least MIN_LATENCY."""
+        return max(self.link(src, dst).latency, MIN_LATENCY)
+
+    def bound_round_trip(self, a: str, b: str) -> float:
+        """Return the longest time for a small message from `a` to `b` and back, faults aside."""
+        links = (self.link(a, b), self.link(b, a))
+        delays = (one.latency + one.jitter + SMALL_MESSAGE_BYTES / one.bandwidth for one in links)
+        return sum(delays) + 1e-3  # also on a link without any delay
+
+    def simulate_transmission(
+        self,
+        src: str,
+        dst: str,
+        sent_at: float,
+        size: int,
+        round: int,
+        seq: int,
+        patience: float = math.inf,
+    ) -> Transmission:
+        """Return the fate of a message.
+
+        Incidents slow a message down if they are active when it is sent. It does not get through a
+        cut or a partition that is active at any moment of its flight, by chance, or if the receiver
+        is down when it arrives. The sender then sends it again, after a time that doubles with each
+        attempt, until it runs out of patience or goes down itself. A message that is under way when
+        its receiver crashes is lost. A duplicate arrives up to one latency later. The random
+        numbers depend on (src, dst, round, seq) only.
+
+        Args:
+            sent_at: virtual time of sending
+            size: bytes
+            patience: seconds after which the sender gives up, if the link does not earlier
+        """
+        link, factor = self.link(src, dst), self._slow_factor(src, dst, sent_at)
+        loss_draw, jitter_draw, duplication_draw, copy_delay_draw = 1.0, 0.0, 1.0, 0.0
+        if link.loss or link.jitter or link.duplication:
+            generator = make_generator(self.seed, "link", src, dst, round, seq)
+            # All four are drawn, so that adding jitter to a link does not change what it loses.
+            loss_draw, jitter_draw, duplication_draw, copy_delay_draw = generator.random(4).tolist()
+        latency = max(link.latency, MIN_LATENCY) * factor + jitter_draw * link.jitter
+        delay = latency + size / link.bandwidth * factor
+        patience = min(patience, link.timeout)
+        for attempt_at in self._list_attempts(src, sent_at, 2 * latency, patience):
+            arrives = attempt_at + delay
+            lost = self._find_link_failure(src, dst, attempt_at, arrives)
+            if not lost and loss_draw < link.loss:
+                lost = "loss"
+            why = self._find_receiver_failure(dst, sent_at, arrives)
+            if not (lost or why):
+                break
+            if link.loss:
+                loss_draw = generator.random()
+        if lost:
+            return Transmission(None, lost)
+        first = None if why else arrives
+        if duplication_draw >= link.duplication:
+            return Transmission(first, why)
+        second = arrives + MIN_LATENCY + copy_delay_draw * max(link.latency, link.jitter)
+        if self._find_link_failure(src, dst, attempt_at, second) or self._find_receiver_failure(
+            dst, sent_at, second
+        ):
+            return Transmission(first, why)
+        return Transmission(first, "", 2, second) if first is not None else Transmission(second)
+
+    def _list_attempts(
+        self, src: str, sent_at: float, round_trip: float, patience: float
+    ) -> Iterator[float]:
+        """Yield the times at which `src` sends a message until it gives up (RFC 6298)."""
+        downs = [down.start for down in self._effects.down.get(src, ()) if down.start > sent_at]
+        ends = min(sent_at + patience, *downs, math.inf)
+        interval, longest = RETRANSMISSION_TIMEOUTS
+        interval = max(interval, round_trip)
+        yield sent_at
+        while (sent_at := sent_at + interval) < ends:
+            yield sent_at
+            interval = max(interval, min(2 * interval, longest))
+
+    def next_up_time(self, name: str, t: float) -> float | None:
+        """Return None if `name` is up at `t`, else when it is up again (inf: never)."""
+        windows = self._downtimes.get(name)
+        if windows is None:
+            return None
+        position = bisect_right(windows, (t, math.inf)) - 1
+        return windows[position][1] if position >= 0 and t < windows[position][1] else None
+
+    def slowdown(self, name: str, t: float) -> float:
+        """Return the factor on the computing time of `name` at `t`, at least 1."""
+        return math.prod(
+            slow.factor for slow in self._effects.busy.get(name, ()) if slow.start <= t < slow.stop
+        )
+
+    def device_faults(self, name: str) -> tuple[DeviceFault, ...]:
+        """Return the faults of the scanner of `name`, in the order of the scenario."""
+        return tuple(self._effects.faults.get(name, ()))
+
+    def crashes(self, name: str) -> tuple[Crash, ...]:
+        """Return the scripted crashes of `name`, earliest first."""
+        crashes = [i for i in self.incidents if isinstance(i, Crash) and i.twin == name]
+        return tuple(sorted(crashes, key=lambda crash: crash.at))
+
+    def timeline(self) -> list[dict[str, Any]]:
+        """Return all incidents by time, for plan and report.
+
+        Each has the keys kind, twins, at, until (None: for ever) and text.
+        """
+        rows = []
+        for incident in self.incidents:
+            start, stop = incident.time_span()
+            rows.append(
+                {
+                    "kind": incident.kind,
+                    "twins": list(incident.participants()),
+                    "at": start,
+                    "until": None if stop == math.inf else stop,
+                    "text": incident.describe(),
+                }
+            )
+        return sorted(rows, key=lambda row: row["at"])
+
+    def _slow_factor(self, src: str, dst: str, t: float) -> float:
+        if not self._effects.slow:
+            return 1.0
+        return math.prod(
+            slow.factor
+            for slow in self._effects.slow.get(frozenset((src, dst)), ())
+            if slow.start <= t < slow.stop
+        )
+
+    def _find_link_failure(self, src: str, dst: str, start: float, stop: float) -> str:
+        """Return why no message passes between the two in [start, stop], or ""."""
+        for cut in self._effects.cut.get(frozenset((src, dst)), ()):
+            if cut.start <= stop and start < cut.stop:
+                return "cut"
+        for split, groups in self._effects.splits:
+            active = split.start <= stop and start < split.stop
+            if active and groups.get(src, -1) != groups.get(dst, -1):
+                return "partition"
+        return ""
+
+    def _find_receiver_failure(self, name: str, sent_at: float, arrives: float) -> str:
+        """Return why `name` does not receive a message with these times, or ""."""
+        reasons = set()
+        for down in self._effects.down.get(name, ()):
+            crashed_meanwhile = down.why == "receiver crashed" and sent_at < down.start <= arrives
+            if crashed_meanwhile or down.start <= arrives < down.stop:
+                reasons.add(down.why)
+        return min(
+            reasons,
+            key=lambda why: (_LOSS_PRIORITY.index(why) if why in _LOSS_PRIORITY else 0, why),
+            default="",
+        )
+
+    @cached_property
+    def _own_links(self) -> dict[Pair, Link]:
+        return {pair: own.apply_to(self.default_link) for pair, own in self.topology.links.items()}
+
+    @cached_property
+    def _effects(self) -> _Effects:
+        return _group_effects(
+            [effect for incident in self.incidents for effect in incident.effects()]
+        )
+
+    @cached_property
+    def _downtimes(self) -> dict[str, list[tuple[float, float]]]:
+        return {name: _merge_windows(downs) for name, downs in self._effects.down.items()}
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out cached properties, because a world is sent to every actor."""
+        return {item.name: self.__dict__[item.name] for item in fields(self)}
+
+
+@dataclass(frozen=True)
+class _Effects:
+    """Effects by the twin or link that they concern, in the order of the scenario."""
+
+    down: Mapping[str, Sequence[ParticipantDown]]
+    busy: Mapping[str, Sequence[ComputeSlowdown]]
+    faults: Mapping[str, Sequence[DeviceFault]]
+    cut: Mapping[frozenset[str], Sequence[LinkDown]]
+    slow: Mapping[frozenset[str], Sequence[LinkSlowdown]]
+    splits: Sequence[tuple[NetworkSplit, Mapping[str, int]]]
+
+
+def _group_effects(effects: Sequence[Effect]) -> _Effects:
+    down: defaultdict[str, list[ParticipantDown]] = defaultdict(list)
+    busy: defaultdict[str, list[ComputeSlowdown]] = defaultdict(list)
+    faults: defaultdict[str, list[DeviceFault]] = defaultdict(list)
+    cut: defaultdict[frozenset[str], list[LinkDown]] = defaultdict(list)
+    slow: defaultdict[frozenset[str], list[LinkSlowdown]] = defaultdict(list)
+    splits = []
+    for effect in effects:
+        match effect:
+            case ParticipantDown():
+                down[effect.twin].append(effect)
+            case ComputeSlowdown():
+                busy[effect.twin].append(effect)
+            case DeviceFault():
+                faults[effect.twin].append(effect)
+            case LinkDown():
+                cut[effect.ends].append(effect)
+            case LinkSlowdown():
+                slow[effect.ends].append(effect)
+            case NetworkSplit():
+                splits.append((effect, _number_groups(effect)))
+    return _Effects(dict(down), dict(busy), dict(faults), dict(cut), dict(slow), splits)
+
+
+def _number_groups(split: NetworkSplit) -> dict[str, int]:
+    """Return name -> number of its group; the cloud is in the first one unless it is named."""
+    numbers = {CLOUD: 0}
+    for number, group in enumerate(split.groups):
+        numbers |= dict.fromkeys(group, number)
+    return numbers
+
+
+def _merge_windows(downs: Sequence[ParticipantDown]) -> list[tuple[float, float]]:
+    """Return the non-empty downtimes by time, joined where they overlap or touch."""
+    joined: list[tuple[float, float]] = []
+    for start, stop in sorted((down.start, down.stop) for down in downs if down.start < down.stop):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = (joined[-1][0], max(stop, joined[-1][1]))
+        else:
+            joined.append((start, stop))
+    return joined

@@ -1,0 +1,238 @@
+"""Saved states of twins and cloud, with models stored as differences from the initial one.
+
+A twin is revived from its `TwinState` after a crash. A run that was stopped continues from the
+complete states of its participants, see `Peer.save_checkpoint`.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.params import (
+    ParameterLayout,
+    Ranges,
+    Vector,
+    covers_vector,
+    gather_ranges,
+    merge_ranges,
+    scatter_ranges,
+)
+from p2pftl.core.utils.state_codec import join_pieces, pack_state, unpack_state
+from p2pftl.learning.interfaces import CurrentData, OptimizerState
+from p2pftl.twin.cloud_interfaces import CoordinatorMemory
+from p2pftl.twin.drift_correction import Drift, Trained
+from p2pftl.twin.interfaces import (
+    AggregatorState,
+    DecodedPayload,
+    DeviceStatus,
+    SharedModel,
+    WeightedUpdate,
+)
+from p2pftl.twin.messaging import RoundState, StartedTraining
+from p2pftl.twin.secure_aggregation.pairwise import View, ViewMember
+from p2pftl.twin.secure_state import Offer, PendingSum
+from p2pftl.twin.transport.mailbox import ReceivedUpdate, SeenMessages
+from p2pftl.twin.transport.messages import MessageHeader
+
+EMPTY_VECTOR: Vector = np.empty(0, np.float32)
+
+
+@dataclass(frozen=True)
+class ModelDelta:
+    """A model, stored as its difference from the initial model that all twins share.
+
+    So a frozen backbone needs no memory per twin.
+
+    Attributes:
+        initial: all parameters of the initial model, read-only
+        ranges: elements that may differ from the initial model
+    """
+
+    initial: Vector
+    ranges: Ranges = ()
+    values: Vector = field(default_factory=lambda: EMPTY_VECTOR)
+
+    @property
+    def vector(self) -> Vector:
+        """All parameters, read-only; a new array unless one of the two parts is the whole model."""
+        if not self.ranges:
+            return self.initial
+        return scatter_ranges(self.initial, self.ranges, self.values)
+
+    def replace_ranges(self, ranges: Ranges, values: Vector) -> ModelDelta:
+        """Return the model with other values for the elements `ranges`."""
+        if ranges == self.ranges:
+            return replace(self, values=values)
+        stored = merge_ranges(self.ranges, ranges)
+        vector = scatter_ranges(self.vector, ranges, values)
+        return ModelDelta(self.initial, stored, gather_ranges(vector, stored))
+
+    def replace_vector(self, vector: Vector, layout: ParameterLayout) -> ModelDelta:
+        """Return the model with other values for all parameters.
+
+        A tensor that equals its initial values to the bit, and always did, is not stored.
+        """
+        changed = [
+            (start, stop)
+            for start, stop in layout.spans
+            if start < stop
+            and not self._stores(start, stop)
+            and not _are_bitwise_equal(vector[start:stop], self.initial[start:stop])
+        ]
+        stored = merge_ranges(self.ranges, tuple(changed))
+        return ModelDelta(self.initial, stored, gather_ranges(vector, stored))
+
+    def _stores(self, first: int, last: int) -> bool:
+        return any(start <= first and last <= stop for start, stop in self.ranges)
+
+
+def identify_initial_model(initial: Vector, layout: ParameterLayout) -> str:
+    """Return an identifier of an initial model: the digest of its layout and a checksum."""
+    return f"{layout.digest}-{zlib.crc32(np.ascontiguousarray(initial).data):08x}"
+
+
+@dataclass(frozen=True)
+class BestModel:
+    """A twin's best model by its own validation data.
+
+    Attributes:
+        round: round after which it was scored
+        value: its value of the task's leading metric
+        ranges: elements that may differ from the initial model
+        peak: best value of any model so far; `value` is within its sampling error
+    """
+
+    round: int
+    value: float
+    ranges: Ranges
+    values: Vector
+    peak: float | None = None
+
+
+@dataclass(frozen=True)
+class TwinState:
+    """State from which a twin resumes after a crash.
+
+    Attributes:
+        incarnation: number of the twin's start, 1 for the first
+        initial_model_id: see `identify_initial_model`
+        ranges: elements that may differ from the initial model
+        shared_ranges: elements that the twin shares with its peers
+        age: see `SharedModel`
+        mass: see `SharedModel`
+        aggregator_state: `SharedModel.state`
+        memory: state of the optimiser, None before the first local training
+        incarnations: highest known incarnation of each peer
+        device_link: see `DeviceLink.save_state`, None without a device and arriving studies
+        best_model: the best model so far, None if there is none
+        private_steps: steps of DP-SGD spent, see `PrivacyBudget`
+        drift: state of the drift correction, None without one
+    """
+
+    incarnation: int
+    completed: int
+    initial_model_id: str
+    size: int
+    ranges: Ranges
+    values: Vector
+    shared_ranges: Ranges
+    age: float
+    mass: float
+    aggregator_state: AggregatorState
+    memory: OptimizerState | None
+    incarnations: Mapping[str, int]
+    device_link: Mapping[str, Any] | None = None
+    best_model: BestModel | None = None
+    private_steps: int = 0
+    drift: Drift | None = None
+
+    @property
+    def vector(self) -> Vector:
+        """All parameters of the model.
+
+        Raises:
+            CheckpointError: E502 if the state contains only a part of them
+        """
+        if not covers_vector(self.ranges, self.size):
+            raise CheckpointError(
+                codes.DAMAGED_STATE,
+                "this saved state contains only the parameters that differ from the initial model",
+                fix="run the scenario again",
+            )
+        return self.values
+
+    def to_bytes(self) -> memoryview:
+        """Serialize the state, see `p2pftl.core.utils.state_codec`."""
+        return join_pieces(pack_state(self))
+
+    @classmethod
+    def from_bytes(cls, data: bytes | memoryview) -> TwinState:
+        """Read a state that `to_bytes` wrote.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state: TwinState = unpack_state(data, [cls, BestModel, Drift, Trained])
+        return state
+
+
+@dataclass(frozen=True)
+class CloudState:
+    """State from which the cloud resumes after a crash.
+
+    Attributes:
+        incarnations: highest known incarnation of each twin
+    """
+
+    completed: int
+    incarnations: Mapping[str, int]
+    memory: CoordinatorMemory
+
+    def to_bytes(self) -> memoryview:
+        """Serialize the state, see `p2pftl.core.utils.state_codec`."""
+        return join_pieces(pack_state(self))
+
+    @classmethod
+    def from_bytes(cls, saved: bytes | memoryview) -> CloudState:
+        """Return the state that `to_bytes` saved.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state: CloudState = unpack_state(saved, [cls])
+        return state
+
+
+def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
+    # As floats, -0.0 would equal 0.0, and a resumed run could get another digest.
+    return bool(np.array_equal(a.view(np.uint32), b.view(np.uint32)))
+
+
+CHECKPOINT_TYPES = (
+    BestModel,
+    CurrentData,
+    DecodedPayload,
+    DeviceStatus,
+    Drift,
+    MessageHeader,
+    Offer,
+    PendingSum,
+    ReceivedUpdate,
+    RoundState,
+    SeenMessages,
+    SharedModel,
+    StartedTraining,
+    Trained,
+    TwinState,
+    View,
+    ViewMember,
+    WeightedUpdate,
+)
+"""The dataclasses in `Peer.save_checkpoint`."""

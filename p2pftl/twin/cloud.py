@@ -1,0 +1,308 @@
+"""The cloud: an optional server without data that aggregates the twins' models.
+
+The twins continue if it is offline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from statistics import median_low
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import events
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
+from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.twin import io
+from p2pftl.twin.checkpoint import CloudState
+from p2pftl.twin.cloud_interfaces import (
+    CheckingCoordinator,
+    Coordinator,
+    CoordinatorMemory,
+    CoordinatorReply,
+    Upload,
+)
+from p2pftl.twin.endpoint import Endpoint
+from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.merging import drop_overflows, filter_uploads
+from p2pftl.twin.message_checks import find_round_limit
+from p2pftl.twin.messaging import number_message
+from p2pftl.twin.security.keys import ParticipantKeys
+from p2pftl.twin.security.update_filter import discount_refused
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
+from p2pftl.twin.transport.messages import MessageHeader, hash_payload
+
+CHECKPOINT_FIELDS = (
+    "uploads", "latest_rounds", "memory", "model", "merged_round", "incarnation", "completed", "seq"
+)  # fmt: skip
+
+
+class Cloud:
+    """Server that collects the twins' uploads and answers each with a model.
+
+    It answers when all twins have uploaded, at the latest `deadline` seconds after the first
+    upload. A twin that sends an empty upload, only to receive the answer, gets the same model as
+    the first of the other twins. An answer also contains the current round of the twins: in
+    lockstep a twin that was offline joins it. If only uploads of a round that was merged before
+    arrive, their twins get the newest model, unless the cloud keeps several.
+
+    Args:
+        task: scores the cloud's own model on the common test images; None if it has none that is
+            complete without the private parts of a twin
+        initial: parameters that all twins start from, for the update filter; None to do without
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        settings: ProtocolSettings,
+        topology: Topology,
+        keys: ParticipantKeys,
+        layout: ParameterLayout,
+        task: Task | None = None,
+        initial: Vector | None = None,
+    ) -> None:
+        assert settings.cloud is not None
+        self.name = CLOUD
+        self.coordinator = coordinator
+        self.settings = settings
+        self.cloud_settings = settings.cloud
+        self.keys = keys
+        self.endpoint = Endpoint(keys, settings, topology)
+        self.layout = layout
+        self.task = task
+        self.initial = initial
+        self.mailbox = Mailbox(settings.message_expectation(CLOUD, layout))
+        self.uploads: dict[str, ReceivedUpdate] = {}
+        # Round of each twin's newest upload; lost with the process, as the mailbox is.
+        self.latest_rounds: dict[str, int] = {}
+        self.memory: CoordinatorMemory = {}
+        # The last answer, with earlier ones where it leaves elements out (NaN: in none), and the
+        # round of its uploads; lost with the process.
+        self.model = np.full(layout.size, np.nan, np.float32)
+        self.merged_round = -1
+        self.incarnation = 1
+        self.completed = 0
+        self.seq = 0
+        self._outputs: list[io.Output] = []
+
+    def handle(self, now: float, event: io.Input) -> list[io.Output]:
+        """Process one input, and return what the driver has to do, in order."""
+        match event:
+            case io.Start() if self.incarnation > 1:
+                incarnation, number = self.incarnation, self.completed
+                self._outputs.append(
+                    events.Revived(t=now, twin=CLOUD, incarnation=incarnation, round=number)
+                )
+            case io.Received():
+                self._receive(now, event)
+            case io.Deadline(number):
+                self._send_answers(now, number)
+            case io.MembersChanged():
+                self._answer_if_complete(now)
+        outputs, self._outputs = self._outputs, []
+        return outputs
+
+    def snapshot(self) -> memoryview:
+        """Return the saved state: round, incarnations of the twins, memory of the coordinator."""
+        return CloudState(self.completed, self.mailbox.incarnations, self.memory).to_bytes()
+
+    def restore(self, saved: bytes, incarnation: int) -> None:
+        """Continue from a saved state.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        state = CloudState.from_bytes(saved)
+        self.completed = state.completed
+        self.mailbox.incarnations = dict(state.incarnations)
+        self.memory = state.memory
+        self.incarnation = incarnation
+
+    def save_checkpoint(self) -> dict[str, Any]:
+        state = {name: getattr(self, name) for name in CHECKPOINT_FIELDS}
+        return state | {
+            "mailbox": self.mailbox.save_state(),
+            "round_proofs": self.endpoint.signer.proofs.save_state(),
+        }
+
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
+        for name in CHECKPOINT_FIELDS:
+            setattr(self, name, saved[name])
+        self.mailbox.restore_state(saved["mailbox"])
+        self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
+
+    def _receive(self, t: float, received: io.Received) -> None:
+        event, update = self.endpoint.receive(
+            self.mailbox, received, t, self._check_upload, self.completed
+        )
+        self._outputs.append(event)
+        if update is None:
+            return
+        if not self.uploads:
+            closes = t + self.cloud_settings.deadline
+            self._outputs.append(io.SetTimer(closes, io.Deadline(self.completed)))
+        self.uploads[update.header.sender] = update
+        self.latest_rounds[update.header.sender] = update.header.round
+        self._answer_if_complete(t)
+
+    def _answer_if_complete(self, t: float) -> None:
+        if all(name in self.uploads for name in self.settings.everyone if self.keys.knows(name)):
+            self._send_answers(t, self.completed)
+
+    def _check_upload(self, update: ReceivedUpdate) -> None:
+        if isinstance(self.coordinator, CheckingCoordinator) and not update.header.withheld:
+            self.coordinator.check_upload(_convert_to_upload(update), self.layout)
+
+    def _send_answers(self, t: float, round: int) -> None:
+        if round != self.completed or not self.uploads:
+            return
+        uploads = {
+            name: _convert_to_upload(update)
+            for name, update in self.uploads.items()
+            if not update.header.withheld
+        }
+        offered = len(uploads)
+        if self.settings.update_filter:
+            uploads = self._filter_uploads(t, uploads)
+        if not uploads:
+            self.uploads = {}
+            return
+        without_upload = self.uploads.keys() - uploads.keys()
+        if self._are_late(uploads):
+            models = {
+                name: gather_ranges(self.model, upload.ranges) for name, upload in uploads.items()
+            }
+            self._send_models(t, models, without_upload)
+            self.uploads = {}
+            return
+        coordinator = discount_refused(self.coordinator, offered - len(uploads))
+        try:
+            reply = coordinator.aggregate(uploads, self.layout, self.memory)
+        except (
+            TrainingDiverged
+        ) as error:  # one twin's values can cause it, and must not end the run
+            self._outputs.append(
+                events.TrainingRejected(t=t, twin=CLOUD, round=round, reason=error.problem)
+            )
+            reply = CoordinatorReply({}, self.memory)
+        if reply.models:
+            self._update_model(reply)
+            merged = events.CloudMerged(
+                t=t,
+                twin=CLOUD,
+                round=round,
+                twins=tuple(sorted(uploads)),
+                samples=sum(upload.samples for upload in uploads.values()),
+                groups=reply.groups,
+                figures={**(reply.metrics or {}), **self._score_model()},
+            )
+            self._outputs.append(merged)
+            self._send_models(t, reply.models, without_upload)
+        self.memory = reply.memory
+        self.uploads = {}
+        self.completed += 1
+
+    def _filter_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
+        """Return the plausible uploads, and add an event for each other one."""
+        clusters = getattr(self.coordinator, "forms_clusters", False)
+        refused = filter_uploads(uploads, self.settings, self.layout, self.initial, clusters)
+        for name, reason in sorted(refused.items()):
+            number = self.uploads[name].header.round
+            self._outputs.append(
+                events.UpdateRefused(t=t, twin=CLOUD, sender=name, round=number, reason=reason)
+            )
+        return {name: upload for name, upload in uploads.items() if name not in refused}
+
+    def _are_late(self, uploads: Mapping[str, Upload]) -> bool:
+        """Return whether the round of all `uploads` was merged before, and its model is known.
+
+        A round that only one twin claims does not count: it would make all others late for ever.
+        """
+        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
+        limit = find_round_limit(proofs, twins, -1, in_step=False)
+        if 2 * len(uploads) > twins:  # a majority is not late: the others were early
+            return False
+        return self.settings.pace.lockstep and all(
+            self.uploads[name].header.round <= self.merged_round <= limit
+            and np.isfinite(gather_ranges(self.model, upload.ranges)).all()
+            for name, upload in uploads.items()
+        )
+
+    def _update_model(self, reply: CoordinatorReply) -> None:
+        """Remember the answer, unless there are several models."""
+        if len(reply.groups) > 1:
+            self.model = np.full(self.layout.size, np.nan, np.float32)
+            return
+        name = min(reply.models)
+        ranges = self.uploads[name].header.ranges
+        self.model = scatter_ranges(self.model, ranges, reply.models[name])
+        self.merged_round = median_low(self.uploads[name].header.round for name in reply.models)
+
+    def _score_model(self) -> Mapping[str, float]:
+        """Return the metrics of the cloud's own model, none if it keeps several models.
+
+        They are measured in the last answer before each evaluation of the twins, and at the end.
+        """
+        is_known = np.isfinite(self.model)
+        if self.task is None or not is_known.any():
+            return {}
+        number = max(self.latest_rounds.values())
+        is_last = not self.settings.has_exchange(number + self.cloud_settings.every)
+        rounds_to_evaluation = -(number + 1) % self.settings.evaluate
+        if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
+            return {}
+        model = np.where(is_known, self.model, self.task.initial_parameters())
+        scores = drop_overflows(self.task.score(model, "test", CurrentData(), number))
+        keys = self.settings.metrics.keys
+        return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
+
+    def _send_models(
+        self, t: float, models: Mapping[str, Vector], without_upload: Set[str]
+    ) -> None:
+        """Send the twins their models, and that of the first twin to all `without_upload`."""
+        first = min(models)
+        for receiver in sorted(models.keys() | without_upload):
+            source = first if receiver in without_upload else receiver
+            ranges = self.uploads[source].header.ranges
+            payload = self.settings.codecs["answer"].encode(models[source])
+            self._send_model(t, receiver, ranges, payload)
+
+    def _send_model(
+        self, t: float, receiver: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
+    ) -> None:
+        self.seq += 1
+        upload = self.uploads[receiver]
+        header = MessageHeader(
+            run=self.settings.run,
+            kind="answer",
+            sender=CLOUD,
+            incarnation=self.incarnation,
+            receiver=receiver,
+            round=upload.header.round,
+            seq=self.seq,
+            codec=type(self.settings.codecs["answer"]).__name__,
+            layout=self.layout.digest,
+            ranges=ranges,
+            samples=upload.header.samples,
+            age=0.0,
+            mass=1.0,
+            degree=0,
+            closes=0.0,
+            last_merged=median_low(self.latest_rounds.values()),
+            sent_at=float(t),
+            reply_to=number_message(upload.header.incarnation, upload.header.seq),
+            device_status=DeviceStatus(),
+            sha256=hash_payload(payload),
+        )
+        if self.keys.knows(receiver):  # it may have been removed since its upload
+            self._outputs.append(self.endpoint.send(header, payload))
+
+
+def _convert_to_upload(update: ReceivedUpdate) -> Upload:
+    header = update.header
+    return Upload(update.payload.values, header.ranges, header.samples)

@@ -1,0 +1,102 @@
+"""Interface of the server strategies, and the data they take and return.
+
+A policy gets its memory as an argument and returns it, so that it can be saved and restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, runtime_checkable
+
+from p2pftl.core.params import ParameterLayout, Ranges, Vector
+from p2pftl.data.cohort import ImageLocation
+
+CoordinatorMemory = Mapping[str, Any]
+"""Numbers, texts, None, arrays, and lists and mappings of these; empty before the first answer."""
+
+
+@dataclass(frozen=True)
+class Upload:
+    """A model that a twin sent to the cloud.
+
+    Attributes:
+        values: values of the elements in `ranges`
+        ranges: element ranges of the model's flat vector
+    """
+
+    values: Vector
+    ranges: Ranges
+    samples: int
+
+
+@dataclass(frozen=True)
+class CoordinatorReply:
+    """Answer of the cloud to the uploads of one round.
+
+    Attributes:
+        models: twin -> new values for the ranges it sent; a twin that is left out gets no answer
+        memory: what the policy gets back at the next call
+        groups: twins that share a model, sorted; empty if there is one model for all
+    """
+
+    models: Mapping[str, Vector]
+    memory: CoordinatorMemory
+    groups: tuple[tuple[str, ...], ...] = ()
+    metrics: Mapping[str, float] | None = None
+
+
+@runtime_checkable
+class PreparableCoordinator(Protocol):
+    """Server strategy that must be prepared before a run, for example with its own images."""
+
+    def prepare(
+        self,
+        seed: int,
+        size: int,
+        weights: str | None,
+        twin_places: Collection[ImageLocation],
+        progress: Callable[[int, int], None],
+    ) -> Coordinator:
+        """Return the coordinator, ready for one run.
+
+        Args:
+            size: height and width of the twins' images, pixels
+            weights: file with the initial weights; None if they are random
+            twin_places: locations of all images that twins have; the coordinator must not use them
+
+        Raises:
+            DataError: the coordinator cannot use its images
+        """
+        ...
+
+
+@runtime_checkable
+class CheckingCoordinator(Protocol):
+    """Server strategy that validates uploads before it aggregates them."""
+
+    def check_upload(self, upload: Upload, layout: ParameterLayout) -> None:
+        """Check an upload when it arrives; one that is refused does not reach `aggregate`.
+
+        Raises:
+            MessageError: the coordinator cannot merge it
+        """
+        ...
+
+
+class Coordinator(Protocol):
+    """Server strategy: aggregates the twins' uploads in the cloud (entry point `p2pftl.cloud`).
+
+    One that keeps several models has a class attribute `forms_clusters = True`, so that the update
+    filter lets the uploads of a minority through.
+    """
+
+    def aggregate(
+        self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
+    ) -> CoordinatorReply:
+        """Merge the uploads and return an answer for each twin; changes none of its arguments.
+
+        Args:
+            memory: memory of the last reply; empty before the first
+        """
+        ...

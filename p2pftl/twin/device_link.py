@@ -1,0 +1,277 @@
+"""Couple a twin's learning to the state of its scanner.
+
+    events = device_link.advance(t)
+    task.train_locally(vector, round, device_link.current_data(), memory)
+    status = device_link.device_status          # what the twin's messages tell its peers
+    withheld = bool(device_link.withholding_reason)
+
+Device days and arriving studies are simulated in the order of their times, a device day first.
+Peers receive `device_status` and nothing else. Events, with the whole log of the device, stay in
+the run.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.events import (
+    DeviceChanged,
+    DeviceLogged,
+    Event,
+    StudiesArrived,
+    StudiesWithdrawn,
+)
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.scanner.qa.health import build_shared_status
+from p2pftl.scanner.qa.lifecycle import is_quarantined
+from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.twin.interfaces import DeviceStatus
+
+if TYPE_CHECKING:  # they bring torch
+    from p2pftl.scanner.simulator.device import SimulatedScanner
+    from p2pftl.scanner.synthetic.study_stream import AvailableStudies, StudyArchive
+
+HEALTH_FIELDS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
+
+
+class DeviceLink:
+    """Simulates the scanner and the arriving studies of one twin.
+
+    Args:
+        device: the simulated scanner, None without one
+        archive: the twin's studies, None for a fixed data set
+        quarantine: whether to leave out studies acquired in quarantine, and withhold updates
+    """
+
+    def __init__(
+        self,
+        name: str,
+        device: SimulatedScanner | None = None,
+        archive: StudyArchive | None = None,
+        *,
+        quarantine: bool = True,
+    ) -> None:
+        self.name = name
+        self.device = device
+        self.archive = archive
+        self.quarantine = quarantine
+        self.t = -math.inf
+        self.logged_entries = 0  # entries of the device's log that are reported already
+        self.last_status: tuple[Any, ...] = ()  # lifecycle, quality and QA status reported last
+        # Reported quarantine windows in virtual seconds, by their start in the device's log:
+        self.quarantine_windows: dict[float, Mapping[str, Any]] = {}
+        self._current_data = CurrentData()
+
+    # ------------------------------------------------------------------ interface for the twin
+
+    def advance(self, t: float) -> list[Event]:
+        """Simulate all device days and arriving studies up to virtual time `t`.
+
+        Returns:
+            The events to report, all with time `t`.
+        """
+        events = self._simulate_until(t)
+        events += self._report_status(t)
+        log = self.device.log.entries if self.device else []
+        entries = tuple(
+            _convert_lists_to_tuples(json.loads(entry.line()))
+            for entry in log[self.logged_entries :]
+        )
+        self.logged_entries = len(log)
+        return [DeviceLogged(t=t, twin=self.name, entries=entries), *events] if entries else events
+
+    @property
+    def device_status(self) -> DeviceStatus:
+        """Status of the device that peers receive."""
+        if self.device is None:
+            return DeviceStatus()
+        status = build_shared_status(self.device.log.state)
+        return DeviceStatus(
+            tuple(status["fingerprint"] or ()),
+            self._quality(),
+            status["lifecycle"],
+            status["kernel_group"],
+        )
+
+    @property
+    def withholding_reason(self) -> str:
+        """Why the twin must not send its update in this round; empty if it may."""
+        if self.device is None or not self.quarantine or self._quality() > 0:
+            return ""
+        return f"{self.device.log.state.lifecycle}: {self._reason()}"
+
+    def current_data(self) -> CurrentData:
+        """Return the studies to train on; the same object as before if nothing changed."""
+        studies = self._select_studies() if self.archive else None
+        version = studies.version if studies else 0
+        cohorts = studies.cohorts if studies else {}
+        known = self._current_data
+        if version != known.version or (studies and not known.cohorts):
+            self._current_data = CurrentData(version, cohorts)
+        return self._current_data
+
+    def save_state(self) -> dict[str, Any]:
+        """Return the state as plain values, for `restore_state`."""
+        return {
+            "t": self.t,
+            "told": self.last_status,
+            "head": self.device.log.head_hash if self.device else "",
+            "arrived": self.archive.arrival_count if self.archive else 0,
+        }
+
+    def restore_state(self, saved_state: Mapping[str, Any]) -> None:
+        """Repeat the simulation up to the time of a saved state, and load that state.
+
+        Raises:
+            CheckpointError: E502 if the repeated simulation gives another result
+        """
+        self._simulate_until(saved_state["t"])
+        head = self.device.log.head_hash if self.device else ""
+        arrived = self.archive.arrival_count if self.archive else 0
+        had_started = saved_state["t"] > -math.inf
+        if had_started and (head, arrived) != (saved_state["head"], saved_state["arrived"]):
+            raise CheckpointError(
+                codes.DAMAGED_STATE,
+                f"the simulated device of {self.name} does not match its saved state",
+                fix="run the scenario again",
+            )
+        self.logged_entries = len(self.device.log) if self.device and had_started else 0
+        self.last_status = tuple(saved_state["told"])
+
+    # ------------------------------------------------------------------ days and arriving studies
+
+    @property
+    def _next_day_start(self) -> float:
+        """Start of the next device day, virtual s; infinite without a device."""
+        if self.device is None:
+            return math.inf
+        return (self.device.day - self.device.config.history) * self.device.config.day_s
+
+    @property
+    def _next_arrival(self) -> float:
+        return self.archive.next_arrival if self.archive else math.inf
+
+    def _simulate_until(self, t: float) -> list[Event]:
+        self.t = max(self.t, t)
+        events: list[Event] = []
+        new_images = 0
+        while min(self._next_day_start, self._next_arrival) <= t:
+            if self._next_day_start <= self._next_arrival:
+                events += self._simulate_day(t)
+            else:
+                new_images += self._acquire_study(self._next_arrival)
+        if self.device and t >= 0:
+            self.device.advance(t)
+        if new_images:
+            held = self._select_studies().training_images
+            events.append(StudiesArrived(t=t, twin=self.name, images=new_images, held=held))
+        return events
+
+    def _simulate_day(self, t: float) -> list[Event]:
+        """Simulate one device day; days before the start of the run give no events."""
+        assert self.device is not None
+        start = self._next_day_start
+        self.device.advance(start)
+        return [*self._report_quarantine(t), *self._report_status(t)] if start >= 0 else []
+
+    def _acquire_study(self, at: float) -> int:
+        """Acquire the study due at `at` and return its number of images.
+
+        The study is lost if the scanner is out of service.
+        """
+        assert self.archive is not None
+        if self.device is None:
+            return self.archive.acquire_study().images
+        device = self.device
+        device.advance(at)
+        return self.archive.acquire_study(
+            device.truth.scanner,
+            device.condition,
+            scanner_works=device.scans_patients,
+        ).images
+
+    def _report_quarantine(self, t: float) -> Iterator[Event]:
+        """Report quarantine windows that opened or closed, with the images newly left out.
+
+        Windows that closed before the start of the run are not reported.
+        """
+        assert self.device is not None
+        if not self.quarantine:
+            return
+        for window in self.device.log.state.quarantine:
+            since, until = window["since"], window["until"]
+            reported = self.quarantine_windows.get(since)
+            if reported is None:
+                if until is not None and until <= 0:
+                    continue
+                left_out = self._count_left_out()
+                reported = {"since": since, "until": None, "reason": window["reason"]}
+                self.quarantine_windows[since] = reported
+                images = max(0, self._count_left_out() - left_out)
+                yield StudiesWithdrawn(t=t, twin=self.name, images=images, **reported)
+            if until is not None and reported["until"] is None:
+                reported = {**reported, "until": until}
+                self.quarantine_windows[since] = reported
+                yield StudiesWithdrawn(t=t, twin=self.name, images=0, **reported)
+
+    def _report_status(self, t: float) -> Iterator[Event]:
+        """Report lifecycle, quality and QA status if one of them changed since the last report."""
+        if self.device is None:
+            return
+        state = self.device.log.state
+        lifecycle, quality = state.lifecycle, self._quality()
+        qa_status = state.get("qa.status", "stale")
+        status = (lifecycle, quality, qa_status)
+        if status != self.last_status:
+            self.last_status = status
+            health = {name: state.get(f"health.{name}") for name in HEALTH_FIELDS}
+            yield DeviceChanged(
+                t=t,
+                twin=self.name,
+                lifecycle=lifecycle,
+                quality=quality,
+                status=qa_status,
+                reason=self._reason(),
+                health=health,
+            )
+
+    def _reason(self) -> str:
+        assert self.device is not None
+        state = self.device.log.state
+        reason = str(state.get("lifecycle.reason", "installed"))
+        if self._quality() > 0:
+            reason = str(state.get("qa.reason", "")) or reason
+        return reason
+
+    def _quality(self) -> float:
+        """Return the quality that peers receive, 0 to 1."""
+        assert self.device is not None
+        return float(build_shared_status(self.device.log.state)["q"])
+
+    # ------------------------------------------------------------------ studies
+
+    def _select_studies(self) -> AvailableStudies:
+        assert self.archive is not None
+        return self.archive.select_studies(self._in_quarantine)
+
+    def _count_left_out(self) -> int:
+        return self._select_studies().quarantined_images if self.archive else 0
+
+    def _in_quarantine(self, at: float) -> bool:
+        return bool(self.quarantine_windows) and is_quarantined(
+            DeviceState(quarantine=tuple(self.quarantine_windows.values())), at
+        )
+
+
+def _convert_lists_to_tuples(value: Any) -> Any:
+    """Convert the lists in a JSON value to tuples, as events contain after unpacking."""
+    if isinstance(value, dict):
+        return {key: _convert_lists_to_tuples(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return tuple(_convert_lists_to_tuples(item) for item in value)
+    return value

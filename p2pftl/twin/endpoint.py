@@ -1,0 +1,126 @@
+"""Send and receive messages, for twins and the cloud alike."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.events import MessageReceived, MessageRefused
+from p2pftl.topology.topology import Topology
+from p2pftl.twin.io import Received, Send
+from p2pftl.twin.message_checks import check_claims
+from p2pftl.twin.messaging import number_message
+from p2pftl.twin.security.encryption import ENCRYPTED_MAGIC
+from p2pftl.twin.security.keys import ParticipantKeys
+from p2pftl.twin.security.signing import MessageSigner
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
+from p2pftl.twin.transport.messages import ROUND_KINDS, Message, MessageHeader
+
+
+class Endpoint:
+    """Network endpoint of a participant: signs outgoing messages and verifies incoming ones.
+
+    The size of a message, in events and on a simulated link, is that of its head and its payload.
+    Signature and encryption do not count, as TCP and TLS do not; so no result depends on them.
+    """
+
+    def __init__(
+        self, keys: ParticipantKeys, settings: ProtocolSettings, topology: Topology
+    ) -> None:
+        self.name, self.keys, self.settings, self.topology = keys.name, keys, settings, topology
+        self.signer = MessageSigner(keys, settings.twins, settings.witnesses)
+
+    def send(
+        self,
+        header: MessageHeader,
+        payload: npt.NDArray[np.uint8],
+        patience: float = math.inf,
+        forged: MessageHeader | None = None,
+    ) -> Send:
+        """Sign a message with this participant's key, and encrypt it if the settings say so.
+
+        Args:
+            payload: encoded values, which must not be changed afterwards
+            patience: see `Send`
+            forged: header that an attacker puts into the message instead
+        """
+        message = self.signer.sign(forged or header, payload)
+        number = number_message(header.incarnation, header.seq)
+        size = len(message.head) + message.payload.nbytes
+        if not self.settings.encrypt:
+            return Send(header, message, number, size, patience, header.sha256)
+        message = self.signer.cipher.encrypt(message, header.receiver)
+        return Send(header, message, number, size, patience)
+
+    def receive(
+        self,
+        mailbox: Mailbox,
+        received: Received,
+        t: float,
+        check: Callable[[ReceivedUpdate], None],
+        round: int,
+    ) -> tuple[MessageReceived | MessageRefused, ReceivedUpdate | None]:
+        """Verify, decode and check a message; the update is None if it is refused.
+
+        The times in the update's header are those of the receiver's clock.
+
+        Args:
+            t: time of arrival, s
+            check: raises MessageError for an update that the receiver cannot use
+            round: round of the receiver
+        """
+        sender = received.sender
+        try:
+            message, signed_round = self._open(received)
+            update = mailbox.accept(
+                message.head, message.payload.data, t, received.payload_hash, sender
+            )
+            header = update.header
+            if header.round != signed_round:
+                raise MessageError(
+                    codes.INVALID_ROUND, "signed for another round than its header names"
+                )
+            # One witness is found among the neighbours; more must be passed on from further away.
+            if header.kind != "update" or header.round > round or self.settings.witnesses > 1:
+                self.signer.verify_witnesses(message)
+            check_claims(update, self.settings, self.topology, self.signer.proofs)
+            update = _convert_times(update, received.sent_at)
+            if header.kind in ROUND_KINDS:
+                mailbox.check_first_of_round(update)
+            check(update)
+        except MessageError as error:
+            return MessageRefused(
+                t=t, twin=self.name, sender=sender, round=round, code=error.code,
+                reason=error.problem,
+            ), None  # fmt: skip
+        size = len(message.head) + message.payload.nbytes
+        return MessageReceived(
+            t=t, twin=self.name, sender=sender, round=header.round, bytes=size,
+            staleness=t - update.header.sent_at,
+        ), update  # fmt: skip
+
+    def _open(self, received: Received) -> tuple[Message, int]:
+        """Return the decrypted message, and the round that its sender signed it for."""
+        sender, message = received.sender, received.message
+        if sender == self.name or sender not in self.settings.peers or not self.keys.knows(sender):
+            raise MessageError(codes.UNKNOWN_SENDER, "sender is not a peer")
+        if self.settings.encrypt and not message.head.startswith(ENCRYPTED_MAGIC):
+            raise MessageError(codes.DECRYPTION_FAILED, "it is not encrypted")
+        message = self.signer.cipher.open(message, sender)
+        return message, self.signer.verify(message, sender)
+
+
+def _convert_times(update: ReceivedUpdate, sent_at: float) -> ReceivedUpdate:
+    """Shift a header's times to the receiver's clock, so that only their differences count."""
+    header, offset = update.header, sent_at - update.header.sent_at
+    if not offset:
+        return update
+    header = replace(header, sent_at=sent_at, closes=sent_at + (header.closes - header.sent_at))
+    return replace(update, header=header, clock_offset=offset)

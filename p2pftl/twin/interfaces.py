@@ -1,0 +1,314 @@
+"""Interfaces of the gossip policies, and the data they take and return.
+
+Policies hold no state between calls, so each can be tested with two vectors.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.params import Vector
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+Bytes = npt.NDArray[np.uint8]
+AggregatorState = Mapping[str, float | npt.NDArray[Any]]
+"""What an aggregator remembers from merge to merge, by name: numbers and numpy arrays.
+
+It is saved with the twin and restored bit for bit. When a twin shares other parameters from a round
+on, a one-dimensional array as long as the shared vector is realigned with it;
+elements shared for the first time start from the own model's values, or from 0, see
+`Aggregator.zero_initialized`. Other arrays stay as they are.
+"""
+
+
+@dataclass(frozen=True)
+class SharedModel:
+    """The shared parameters of a twin's model, as an aggregator sees them.
+
+    Attributes:
+        vector: shared elements of the model, float32
+        age: local updates the model went through
+        mass: push-sum weight w; 1 for all other aggregators
+        state: what the aggregator remembers from one merge to the next
+        samples: training samples of the twin in its round; 0 in a received model, where
+            `WeightedUpdate.samples` says it
+    """
+
+    vector: Vector
+    age: float = 0.0
+    mass: float = 1.0
+    state: AggregatorState = field(default_factory=dict)
+    samples: int = 0
+
+
+@dataclass(frozen=True)
+class WeightedUpdate:
+    """A received and decoded update, ready to be merged.
+
+    Attributes:
+        round: round of the sender
+        model: the sender's shared model, with one element for each of the receiver's
+        weight: W_ij of the mixing policy, after the discount for staleness
+        samples: training samples of the sender
+        staleness: age in virtual seconds
+    """
+
+    sender: str
+    round: int
+    model: SharedModel
+    weight: float
+    samples: int
+    staleness: float
+
+
+class Aggregator(Protocol):
+    """Merges the updates of the neighbours into a twin's own parameters.
+
+    Attributes:
+        requires_every_update: True if every update must be merged whatever its age, or mass is lost
+            (push-sum)
+        merges: False if the own parameters never change
+        zero_initialized: names of state arrays that hold a step and no parameters, as a momentum
+            does: their elements start from 0 where they are shared for the first time
+        linear: True if `merge` returns the sum of the received vectors times the returned weights,
+            and the own vector times the rest, with weights that depend on no vector. Only then can
+            it merge under secure aggregation; each class must say so itself, it is not inherited.
+        is_mean: True if `merge` returns a mean in which the own model counts like the others, as
+            the drift correction needs; it is not inherited either
+    """
+
+    requires_every_update: ClassVar[bool] = False
+    merges: ClassVar[bool] = True
+    zero_initialized: ClassVar[frozenset[str]] = frozenset()
+    linear: ClassVar[bool] = False
+    is_mean: ClassVar[bool] = False
+
+    def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
+        """Return the model that each receiver gets and the model that the twin keeps.
+
+        Args:
+            own: the twin's shared parameters
+            fanout: messages that are sent
+            failed: how many of these messages are known to be lost
+        """
+        return own, own
+
+    @abstractmethod
+    def merge(
+        self, own: SharedModel, updates: Sequence[WeightedUpdate]
+    ) -> tuple[SharedModel, dict[str, float]]:
+        """Return the merged model and the weight that each sender got.
+
+        The result must be the same, bit for bit, for every order of `updates`.
+        """
+        ...
+
+
+@dataclass(frozen=True)
+class DeviceStatus:
+    """Status of a twin's scanner, as shared with other twins.
+
+    Attributes:
+        fingerprint: [ln sd, nps_f, mtf50, ln slice_mm, kvp / 20, unif], measured on its phantom and
+            read from its protocol; () while unknown
+        quality: from 0 (do not merge its updates) to 1
+        kernel_group: group of the reconstruction kernel, up to 16 lower-case letters
+    """
+
+    fingerprint: tuple[float, ...] = ()
+    quality: float = 1.0
+    lifecycle: str = "unknown"
+    kernel_group: str = "unknown"
+
+
+FINGERPRINT_LENGTH = 6
+"""Numbers in a fingerprint."""
+
+LIFECYCLES = (
+    "unknown",
+    "commissioning",
+    "baseline",
+    "active",
+    "warn",
+    "quarantined",
+    "maintenance",
+    "verifying",
+    "offline",
+    "retired",
+)
+
+
+@dataclass(frozen=True)
+class EdgeEnd:
+    """One end of an edge in the round that is merged.
+
+    Attributes:
+        degree: number of partners of that twin in the round
+    """
+
+    degree: int
+    device_status: DeviceStatus = DeviceStatus()
+
+
+@dataclass(frozen=True)
+class DecodedPayload:
+    """The values that a payload holds.
+
+    Attributes:
+        values: decoded values, float32
+        raw: the bytes of a payload that holds no readable values, as in secure aggregation
+    """
+
+    values: Vector
+    raw: npt.NDArray[np.uint8] = field(default_factory=lambda: np.empty(0, np.uint8))
+
+
+class Codec(Protocol):
+    """Encodes a vector as payload bytes, and decodes it.
+
+    A codec that sends every value unchanged says so by `exact`.
+    """
+
+    def encode(self, vector: Vector) -> npt.NDArray[np.uint8]:
+        """Return the payload for `vector`."""
+        ...
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        """Return the values in a payload that encodes a vector of `size` elements.
+
+        Raises:
+            MessageError: E414 if the payload does not fit the codec or the size
+        """
+        ...
+
+
+@dataclass(frozen=True)
+class RawCodec:
+    """Codec for messages that an exchange reads itself: passes their bytes on unread."""
+
+    def encode(self, vector: Vector) -> npt.NDArray[np.uint8]:
+        return np.empty(0, np.uint8)
+
+    def decode(self, payload: memoryview, size: int) -> DecodedPayload:
+        return DecodedPayload(np.empty(0, np.float32), raw=np.frombuffer(payload, np.uint8))
+
+
+class Pace(Protocol):
+    """Decides when a round closes and how much a late update counts.
+
+    Attributes:
+        lockstep: True if all twins are in the same round and an edge counts only when the messages
+            of both ends arrive in time
+        catch_up: whether a twin gives the weight of missing partners to those that arrived, and
+            merges the messages of partners that closed the round without it; only for lockstep
+    """
+
+    lockstep: ClassVar[bool]
+
+    @property
+    def catch_up(self) -> bool: ...
+
+    def closing_time(self, sent_at: float, all_received: bool) -> float:
+        """Return the virtual time at which a round merges.
+
+        Args:
+            sent_at: virtual time at which the round sent its messages
+            all_received: whether the messages of all partners have arrived
+        """
+        ...
+
+    def discount(self, lag: int) -> float:
+        """Return the factor on the weight of an update that is `lag` rounds behind the receiver.
+
+        An update with factor 0 is dropped.
+        """
+        ...
+
+
+class Mixing(Protocol):
+    """Gives the weight W_ij of a neighbour's update.
+
+    It depends only on what both ends of the edge know: their degrees and device status.
+    """
+
+    def weight(self, mine: EdgeEnd, peer: EdgeEnd) -> float:
+        """Return W_ij, from 0 (not merged) to 1 / (1 + mine.degree)."""
+        ...
+
+
+class Partners(Protocol):
+    """Chooses the neighbours that a twin sends to in a round.
+
+    Attributes:
+        directed: True if only the twin that chose an edge sends over it; False if both ends send
+            (symmetric mixing)
+
+    A policy that always chooses all neighbours, or none, says so by `chooses_all`, `chooses_none`.
+    """
+
+    directed: ClassVar[bool]
+
+    def choose(
+        self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int
+    ) -> tuple[str, ...]:
+        """Return the chosen neighbours, sorted.
+
+        Args:
+            neighbours: names of its neighbours, sorted
+            everyone: names of all twins, sorted, with `me` among them
+        """
+        ...
+
+
+@dataclass(frozen=True)
+class ExchangeCost:
+    """Predicted cost of an exchange over a whole run, without faults.
+
+    Attributes:
+        full_messages: messages that carry the shared elements
+        hops: full messages that are sent one after the other
+        description: what travels and what a twin keeps, in a few words
+        small_hops: small messages that are sent one after the other
+    """
+
+    full_messages: float
+    small_messages: float
+    hops: float
+    description: str
+    notes: tuple[str, ...] = ()
+    small_hops: float = 0.0
+
+
+class ExchangePolicy(Protocol):
+    """Carries values beyond a twin's neighbours (entry point `p2pftl.exchange`).
+
+    It replaces the merge of the neighbours' models by a protocol with messages of its own.
+
+    Optional attributes: `filters_updates = False` says that `update_filter` has no effect on it;
+    `under_attack` is a note that `plan` shows if the scenario has attacks; `is_exact_mean = True`
+    says that each round ends with the mean of all twins that are present.
+    """
+
+    def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
+        """Return the codec of each kind of message, "update" among them, given the scenario's."""
+        ...
+
+    def build(self, twin: Any, round_trip: Callable[[str], float]) -> Any:
+        """Return the `p2pftl.twin.twin_parts.Exchange` of a `p2pftl.twin.twin.Twin`.
+
+        Args:
+            round_trip: returns the longest time for a small message to a twin and back, s
+        """
+        ...
+
+    def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
+        """Predict the cost of `rounds` exchanges of `payload_bytes` bytes on `graph`."""
+        ...

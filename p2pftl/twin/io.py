@@ -1,0 +1,172 @@
+"""Inputs and outputs of a twin or the cloud, which do no I/O themselves (as in h11).
+
+A driver calls `Peer.handle` with each input and carries out the outputs in their order. The
+simulator and the live node are the two drivers. All times are seconds on the peer's own clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from p2pftl.core.events import Event
+from p2pftl.learning.interfaces import LocalTrainingResult, TrainingDiverged
+from p2pftl.twin.transport.messages import Message, MessageHeader
+
+TrainingOutcome = LocalTrainingResult | TrainingDiverged | None
+"""Result of local training; None without training samples or privacy budget."""
+
+
+@dataclass(frozen=True)
+class Start:
+    """First input of a new or restored peer."""
+
+
+@dataclass(frozen=True)
+class Stop:
+    """Input that ends a twin's rounds early."""
+
+
+@dataclass(frozen=True)
+class MembersChanged:
+    """Input after a change of the key ring, so that no removed participant is waited for."""
+
+
+@dataclass(frozen=True)
+class RoundDue:
+    """Timer for the start of the next round. A driver may delay it while the twin is alone."""
+
+
+@dataclass(frozen=True)
+class Deadline:
+    """Timer for the end of a wait in `round`."""
+
+    round: int
+
+
+@dataclass(frozen=True)
+class TrainingEnded:
+    """Reply to `StartTraining`, with the result of `Twin.train`."""
+
+    outcome: TrainingOutcome
+
+
+@dataclass(frozen=True)
+class Received:
+    """A message that has arrived.
+
+    Attributes:
+        sender: participant at the other end of the link, whatever the header says
+        sent_at: time of sending on the receiver's clock; the time of arrival if it is unknown
+        payload_hash: SHA-256 of the payload if this process has computed it already
+    """
+
+    sender: str
+    message: Message
+    sent_at: float
+    payload_hash: bytes | None = None
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """Reply to `Send`; the driver gives exactly one for each.
+
+    A receipt may be wrong, because no network lets both ends agree in every case. An edge then
+    counts at one end only, and the mean over all twins is not conserved.
+
+    Attributes:
+        number: `Send.number`
+        delivered_at: when the receiver has the message; None if it is taken to be lost
+    """
+
+    number: int
+    delivered_at: float | None
+
+
+@dataclass(frozen=True)
+class Send:
+    """Request to send a signed message.
+
+    Attributes:
+        header: the true header; an attacker's `message` may carry another
+        number: unique among the messages of the sender, also after a restart
+        size: bytes of head and payload, without signature and encryption
+        patience: seconds after which the message is of no use
+        payload_hash: SHA-256 of the payload of `message`; None if that is encrypted
+    """
+
+    header: MessageHeader
+    message: Message
+    number: int
+    size: int
+    patience: float = math.inf
+    payload_hash: bytes | None = None
+
+
+@dataclass(frozen=True)
+class SetTimer:
+    """Request to be given the input `event` at time `at`."""
+
+    at: float
+    event: RoundDue | Deadline | TrainingEnded
+
+
+@dataclass(frozen=True)
+class StartTraining:
+    """Request to call `Twin.train`, in any thread, and to reply with `TrainingEnded`.
+
+    Attributes:
+        samples: training samples that will be seen, repeats counted
+        relative_cost: cost per sample, relative to training without teachers
+    """
+
+    round: int
+    has_samples: bool
+    samples: int
+    relative_cost: float = 1.0
+
+
+Input = Start | Stop | MembersChanged | RoundDue | Deadline | TrainingEnded | Received | Receipt
+Output = Event | Send | SetTimer | StartTraining
+"""A driver must make a `PrivacySpent` event durable before it carries out the next `Send`."""
+
+
+class Peer(Protocol):
+    """A twin or the cloud.
+
+    Attributes:
+        completed: number of completed rounds; its state should be saved when this rises
+    """
+
+    name: str
+    completed: int
+
+    def handle(self, now: float, event: Input) -> list[Output]:
+        """Process one input; `now` never decreases."""
+        ...
+
+    def snapshot(self) -> bytes | memoryview:
+        """Return the state that `restore` needs to continue after the last completed round."""
+        ...
+
+    def restore(self, saved: bytes, incarnation: int) -> None:
+        """Load a saved state after a crash, before `Start`.
+
+        Raises:
+            CheckpointError: E502 if it is damaged, E505 if it has another schema
+        """
+        ...
+
+    def save_checkpoint(self) -> dict[str, Any]:
+        """Return the complete state, mailbox included; no receipt may be outstanding."""
+        ...
+
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
+        """Continue exactly where `save_checkpoint` was called, without `Start`.
+
+        Raises:
+            CheckpointError: E502 if the state belongs to another model or device
+        """
+        ...

@@ -1,0 +1,247 @@
+"""Steps of a merge: filter and align updates, score the model, build the events."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core.events import (
+    Event,
+    Merged,
+    OwnPredictionsRecorded,
+    OwnPriorCompared,
+    PredictionsRecorded,
+    Scored,
+    fits_prediction_limit,
+)
+from p2pftl.core.params import (
+    ParameterLayout,
+    Ranges,
+    Vector,
+    count_elements,
+    gather_ranges,
+    scatter_ranges,
+)
+from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.twin.cloud_interfaces import Upload
+from p2pftl.twin.interfaces import Aggregator, AggregatorState, WeightedUpdate
+from p2pftl.twin.messaging import RoundState
+from p2pftl.twin.security.update_filter import (
+    TOO_MANY_SAMPLES,
+    filter_models,
+)
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+
+
+def align_update(update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector) -> Vector:
+    """Return the values of an update for the elements that the receiver shares.
+
+    Elements that the update does not contain keep the receiver's values.
+
+    Args:
+        shared_ranges: elements of the model that the receiver shares
+        vector: all parameters of the receiver
+    """
+    ranges = update.header.ranges
+    if ranges == shared_ranges:
+        return update.payload.values
+    return gather_ranges(scatter_ranges(vector, ranges, update.payload.values), shared_ranges)
+
+
+def align_aggregator_state(
+    aggregator: Aggregator, state: AggregatorState, before: Ranges, after: Ranges, vector: Vector
+) -> AggregatorState:
+    """Return an aggregator's state for a twin that now shares other elements of its model.
+
+    Args:
+        state: its state; arrays with one value per shared element are converted
+    """
+    aligned = dict(state)
+    for name, value in state.items():
+        if isinstance(value, np.ndarray) and value.shape == (count_elements(before),):
+            start = np.zeros_like(vector) if name in aggregator.zero_initialized else vector
+            known = scatter_ranges(start.astype(value.dtype), before, value)
+            aligned[name] = gather_ranges(known, after)
+    return aligned
+
+
+def next_round(
+    waiting: Iterable[ReceivedUpdate], completed: int, settings: ProtocolSettings, limit: int
+) -> int:
+    """Return the number of the round that a twin starts next.
+
+    In lockstep a twin that was offline joins the round of its peers, up to `limit`.
+    """
+    if not settings.pace.lockstep:
+        return completed
+    rounds = (update.header.round for update in waiting)
+    return max([completed, *(number for number in rounds if number <= limit)])
+
+
+def find_merge_round(number: int, answer: ReceivedUpdate | None, settings: ProtocolSettings) -> int:
+    """Return the round in which a twin in round `number` merges.
+
+    In lockstep a twin that was offline joins the round that the cloud's `answer` names.
+    """
+    if answer is None or not settings.pace.lockstep:
+        return number
+    # The cloud's number comes from a message, so it may lie beyond the last round.
+    return max(number, min(answer.header.last_merged, settings.rounds - 1))
+
+
+def build_merged_event(
+    t: float,
+    name: str,
+    current: RoundState,
+    weights: Mapping[str, float],
+    answer: ReceivedUpdate | None,
+    updates: Sequence[WeightedUpdate],
+    left_out: Set[str],
+) -> Merged:
+    """Return the event of a merge.
+
+    Args:
+        t: time of the merge, virtual s
+        weights: weight of each merged sender
+        answer: the cloud's model that replaced the shared elements, None without one
+        left_out: peers whose message arrived but was not merged; they do not count as missing
+    """
+    if answer:
+        ages = [t - answer.header.sent_at]
+        missing: tuple[str, ...] = ()
+    else:
+        ages = [update.staleness for update in updates]
+        missing = tuple(sorted(current.expected_senders - weights.keys() - left_out))
+    staleness = sum(ages) / len(ages) if ages else 0.0
+    return Merged(
+        t=t, twin=name, round=current.number, weights=weights, staleness=staleness, missing=missing
+    )
+
+
+def drop_overflows(scores: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the scores with None for those that are not finite, as can happen under attack."""
+    return {
+        key: None if isinstance(value, float) and not math.isfinite(value) else value
+        for key, value in scores.items()
+    }
+
+
+def score_twin_model(
+    name: str,
+    t: float,
+    round: int,
+    task: Task,
+    vector: Vector,
+    data: CurrentData,
+    settings: ProtocolSettings,
+) -> Iterator[Event]:
+    """Score a twin's model on its own validation studies, then on the test images.
+
+    The scores on the test images of all sites also hold the metrics of the other test sets.
+
+    After the last round, also yield the predictions for each test image if the settings ask for
+    them.
+    """
+    saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
+    for split in ("validation", "test"):
+        metrics = drop_overflows(task.score(vector, split, data, round))
+        predictions, own_predictions = metrics.pop("answers", None), None
+        known = {"own": metrics.pop("own_test", None)}
+        comparison = metrics.pop("own_prior", None)
+        for metric in settings.metrics if metrics else ():
+            if metric.test and split == "test":
+                scores = known.get(metric.test) or task.score(
+                    vector, f"{metric.test}_test", data, round
+                )
+                metrics[metric.key] = drop_overflows(scores).get(metric.tested_key)
+                if metric.test == "own":
+                    own_predictions, comparison = scores.get("answers"), scores.get("own_prior")
+            elif metric.test and metric is settings.metrics.leading:
+                metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model
+        if comparison:
+            yield OwnPriorCompared(t=t, twin=name, round=round, **comparison)
+        if metrics:
+            yield Scored(t=t, twin=name, round=round, split=split, metrics=metrics)
+        if (
+            saves_predictions
+            and predictions
+            and fits_prediction_limit(predictions, len(settings.everyone))
+        ):
+            yield PredictionsRecorded(t=t, twin=name, round=round, **predictions)
+            if own_predictions:
+                classes = own_predictions["classes"]
+                yield OwnPredictionsRecorded(t=t, twin=name, round=round, classes=classes)
+
+
+def filter_anomalous_updates(
+    updates: Sequence[WeightedUpdate],
+    settings: ProtocolSettings,
+    layout: ParameterLayout,
+    ranges: Ranges,
+    own: Vector,
+    initial: Vector,
+) -> list[str]:
+    """Return for each update why a twin refuses it, or "".
+
+    Args:
+        ranges: the n elements that the twin shares
+        own: its values, [n]
+        initial: values that all twins started from, [n]
+    """
+    models = [update.model.vector for update in updates]
+    reasons = filter_models(models, layout, ranges, own=own, initial=initial)
+    for index, update in enumerate(updates):
+        if not settings.can_have_samples(update.sender, update.samples):
+            reasons[index] = TOO_MANY_SAMPLES
+    return reasons
+
+
+def filter_uploads(
+    uploads: Mapping[str, Upload],
+    settings: ProtocolSettings,
+    layout: ParameterLayout,
+    initial: Vector | None,
+    may_disagree: bool,
+) -> dict[str, str]:
+    """Return why the cloud refuses uploads, by twin.
+
+    Each is compared with the uploads of the same elements, and with those of the most usual
+    elements: else an attacker could escape the comparison by leaving one element out.
+
+    Args:
+        initial: all parameters that the twins started from; None if unknown
+        may_disagree: whether a minority may point elsewhere
+    """
+
+    def find_reasons(models: Mapping[str, Vector], ranges: Ranges) -> dict[str, str]:
+        start = None if initial is None else gather_ranges(initial, ranges)
+        reasons = filter_models(
+            list(models.values()), layout, ranges, initial=start, may_disagree=may_disagree
+        )
+        return {name: reason for name, reason in zip(models, reasons, strict=True) if reason}
+
+    groups: dict[Ranges, dict[str, Vector]] = {}
+    for name, upload in sorted(uploads.items()):
+        groups.setdefault(upload.ranges, {})[name] = upload.values
+    refused: dict[str, str] = {}
+    for ranges, models in groups.items():
+        refused |= find_reasons(models, ranges)
+    if len(groups) > 1:
+        usual = max(groups, key=lambda ranges: len(groups[ranges]))
+        # Elements that an upload lacks get the median, so that only what it holds can stand out.
+        median = np.median(list(groups[usual].values()), axis=0)
+        filling = scatter_ranges(np.zeros(layout.size, np.float32), usual, median)
+        aligned = {
+            name: gather_ranges(scatter_ranges(filling, upload.ranges, upload.values), usual)
+            for name, upload in sorted(uploads.items())
+        }
+        refused |= find_reasons(aligned, usual)
+    return refused | {
+        name: TOO_MANY_SAMPLES
+        for name, upload in uploads.items()
+        if not settings.can_have_samples(name, upload.samples)
+    }

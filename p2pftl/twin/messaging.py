@@ -1,0 +1,363 @@
+"""Messages of a gossip round: receivers, expected senders and mixing weights."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import Ranges, Vector, scatter_ranges
+from p2pftl.learning.interfaces import CurrentData, Teacher
+from p2pftl.topology.topology import Topology
+from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, SharedModel, WeightedUpdate
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates
+from p2pftl.twin.transport.messages import MAX_HEADER_NUMBER, MessageHeader, hash_payload
+
+
+@dataclass
+class RoundState:
+    """State of a twin's current round. Times are seconds on its own clock.
+
+    Attributes:
+        degree: number of peers that the twin sends to
+        sent_at: end of the local training, when the messages to the partners are sent
+        expected_senders: peers whose messages the twin waits for
+        arrival_times: when each receiver has the twin's own message, by its receipt
+        closes: deadline for messages of peers
+        cloud_deadline: deadline for the cloud's answer, -inf without an upload
+        upload_number: message number of the upload, see `number_message`
+        cloud_answers: the cloud's answer under its model number, 0, once it has arrived
+        device_status: status of the device that this round's messages carry
+        withheld: whether the twin holds its update back, and merges none
+        receives_only: whether the twin sends no update but merges those it receives
+        late: whether the partners went on without the twin, so that it merges their messages one
+            way
+    """
+
+    number: int
+    degree: int
+    directed: bool
+    started_at: float = 0.0
+    sent_at: float = 0.0
+    sent: bool = False
+    expected_senders: frozenset[str] = frozenset()
+    arrival_times: dict[str, float] = field(default_factory=dict)
+    closes: float = 0.0
+    cloud_deadline: float = -math.inf
+    upload_number: int = -1
+    cloud_answers: dict[int, ReceivedUpdate] = field(default_factory=dict)
+    bytes_sent: int = 0
+    training_samples: int = 0
+    device_status: DeviceStatus = field(default_factory=DeviceStatus)
+    withheld: bool = False
+    receives_only: bool = False
+    late: bool = False
+
+    @property
+    def sends_nothing(self) -> bool:
+        """Whether the messages of this round are empty."""
+        return self.withheld or self.receives_only
+
+
+@dataclass(frozen=True)
+class StartedTraining:
+    """Local training that has started and not ended.
+
+    Attributes:
+        teachers: received updates to distil from, empty without distillation
+        shared_ranges: elements of the model that the teachers' updates contain
+    """
+
+    round: int
+    data: CurrentData
+    teachers: tuple[WeightedUpdate, ...]
+    shared_ranges: Ranges
+
+
+def number_message(incarnation: int, seq: int) -> int:
+    """Return a message number that is unique for its sender, also after a restart."""
+    return incarnation << 40 | seq
+
+
+def find_round_partners(
+    topology: Topology, settings: ProtocolSettings, name: str, round: int
+) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+    """Find the partners of a twin in one round.
+
+    In lockstep, an edge that either end chose carries messages both ways. Each end can compute the
+    choice of the other, because the draws depend only on seed, round and name. Without lockstep a
+    chosen peer does not answer in the same round, so edges are undirected only if the twin sends to
+    all its neighbours.
+
+    Returns:
+        The peers that `name` sends to, the peers it waits for, and whether the edges are directed.
+    """
+
+    def choose_for(twin: str) -> tuple[str, ...]:
+        return settings.partners.choose(
+            twin, topology.neighbours(twin, round), settings.everyone, round, settings.seed
+        )
+
+    if not settings.has_exchange(round):
+        return (), (), False
+    receivers = choose_for(name)
+    directed = settings.partners.directed or topology.directed
+    if not settings.pace.lockstep:
+        return receivers, (), directed or len(receivers) < len(topology.neighbours(name, round))
+    senders = tuple(
+        peer for peer in topology.in_neighbours(name, round) if name in choose_for(peer)
+    )
+    if directed:
+        return receivers, senders, True
+    partners = tuple(sorted({*receivers, *senders}))
+    return partners, partners, False
+
+
+def draft_message_header(
+    kind: str,
+    t: float,
+    current: RoundState,
+    settings: ProtocolSettings,
+    layout: str,
+    ranges: Ranges,
+    payload: npt.NDArray[np.uint8],
+    age: float,
+    mass: float,
+) -> MessageHeader:
+    """Return the header that all messages of one round have in common.
+
+    The caller fills in sender, incarnation, receiver and seq. An empty message has no ranges.
+
+    Args:
+        kind: "update" for peers, "upload" for the cloud
+        t: time of sending, virtual s
+        current: round of the sender
+        layout: digest of the model's parameter layout
+        ranges: elements of the model that the payload contains
+        age: see `SharedModel`
+        mass: see `SharedModel`
+    """
+    device_status = current.device_status
+    if current.sends_nothing:
+        device_status = replace(device_status, quality=0.0)
+    return MessageHeader(
+        run=settings.run,
+        kind=kind,
+        sender="",
+        incarnation=0,
+        receiver="",
+        round=current.number,
+        seq=0,
+        codec=type(settings.codecs[kind]).__name__,
+        layout=layout,
+        ranges=() if current.sends_nothing else ranges,
+        samples=max(1, current.training_samples),
+        # An attacker can raise both to the limit; beyond it, this twin would be refused.
+        age=min(float(age), MAX_HEADER_NUMBER),
+        mass=min(float(mass), MAX_HEADER_NUMBER),
+        degree=current.degree,
+        closes=float(current.closes),
+        last_merged=-1,
+        sent_at=float(t),
+        reply_to=-1,
+        device_status=device_status,
+        sha256=hash_payload(payload),
+    )
+
+
+def check_in_time(
+    update: ReceivedUpdate,
+    current: RoundState | None,
+    settings: ProtocolSettings,
+    completed: int,
+    *,
+    retired: bool,
+) -> None:
+    """Check that an update arrived in time.
+
+    Args:
+        update: received update or answer of the cloud
+        current: current round of the receiver, None between two rounds
+        completed: number of rounds that the receiver has completed
+        retired: whether the receiver has ended its last round
+
+    Raises:
+        MessageError: E409 if it is too late
+    """
+    header = update.header
+    if header.kind == "answer":
+        if (
+            current is None
+            or current.upload_number != header.reply_to
+            or update.arrived_at > current.cloud_deadline
+        ):
+            raise MessageError(codes.LATE_MESSAGE, "the cloud's answer came too late")
+        return
+    if retired or header.round >= settings.rounds:
+        raise MessageError(codes.LATE_MESSAGE, "no round left to merge it in")
+    if (
+        settings.pace.lockstep
+        and not settings.aggregator.requires_every_update
+        and header.round < completed
+    ):
+        raise MessageError(codes.LATE_MESSAGE, "its round is over")
+
+
+def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:
+    """Return the peers that need not be waited for in round `number`.
+
+    These are the peers whose message of this round arrived, and those that are in a later round and
+    did not merge our message. A peer in a later round that did merge our message is still waited
+    for: its message was overtaken on the way, and the peer counts the edge as active.
+    """
+    headers = [update.header for update in waiting]
+    return {
+        header.sender
+        for header in headers
+        if header.round == number or header.last_merged < number < header.round
+    }
+
+
+def is_ready_to_merge(
+    update: ReceivedUpdate, current: RoundState, settings: ProtocolSettings
+) -> bool:
+    """Return whether an update may leave the mailbox in this round.
+
+    In lockstep, updates of later rounds stay. With an aggregator that needs every update, all stay
+    while the twin withholds its own.
+    """
+    if not settings.has_exchange(current.number):
+        return False
+    if settings.aggregator.requires_every_update:
+        return not current.withheld
+    return not settings.pace.lockstep or update.header.round <= current.number
+
+
+def weight_updates(
+    updates: list[ReceivedUpdate],
+    current: RoundState,
+    settings: ProtocolSettings,
+    t: float,
+    align: Callable[[ReceivedUpdate], Vector],
+) -> tuple[list[WeightedUpdate], set[str]]:
+    """Compute the weight of each received update.
+
+    Both ends of an edge use the device status that the messages of the round carry, so they compute
+    the same weight.
+
+    Args:
+        current: current round of the receiver
+        t: time of merging, virtual s
+        align: returns the values of an update for the receiver's shared elements
+
+    Returns:
+        The updates to merge, and the senders whose update is not merged because it is withheld or
+        has weight 0.
+    """
+    uses_all = settings.aggregator.requires_every_update
+    if not uses_all:
+        updates = keep_latest_updates(updates)
+        if settings.pace.lockstep and not current.late:
+            updates = [update for update in updates if is_edge_active(update, current)]
+    # Otherwise a twin whose partners are away would keep most of its own model.
+    some_missing = settings.pace.catch_up and len(updates) < current.degree
+    unused = {
+        update.header.sender for update in updates if update.header.withheld or current.withheld
+    }
+    updates = [update for update in updates if not (update.header.withheld or current.withheld)]
+    weighted = []
+    for update in updates:
+        header = update.header
+        discount = 1.0 if uses_all else settings.pace.discount(current.number - header.round)
+        if discount == 0.0:
+            continue
+        if current.directed or current.late or some_missing:
+            own_degree = peer_degree = len(updates)
+        else:
+            # if neighbours change, updates of former ones may wait here, too
+            own_degree, peer_degree = max(current.degree, len(updates)), max(header.degree, 1)
+        weight = settings.mixing.weight(
+            EdgeEnd(own_degree, current.device_status), EdgeEnd(peer_degree, header.device_status)
+        )
+        if weight == 0.0 and not uses_all:
+            unused.add(header.sender)
+            continue
+        weighted.append(
+            WeightedUpdate(
+                header.sender,
+                header.round,
+                SharedModel(align(update), header.age, header.mass),
+                discount * weight,
+                header.samples,
+                t - header.sent_at,
+            )
+        )
+    return weighted, unused
+
+
+def collect_teachers(
+    updates: Iterable[WeightedUpdate], ranges: Ranges, vector: Vector
+) -> list[Teacher]:
+    """Return the newest model of each sender as a teacher.
+
+    Args:
+        updates: updates received since the last local training
+        ranges: elements of the model that the updates contain
+        vector: parameters of the receiver, which fill all other elements
+    """
+    latest = {
+        update.sender: update
+        for update in sorted(updates, key=lambda update: (update.sender, update.round))
+    }
+    return [
+        Teacher(
+            sender,
+            scatter_ranges(vector, ranges, update.model.vector),
+            update.weight,
+            update.samples,
+        )
+        for sender, update in sorted(latest.items())
+    ]
+
+
+def find_missed_round(
+    waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int
+) -> int | None:
+    """Return the round that a twin joins if none of its partners waited for it, else None.
+
+    It was away, or is slow, so that they had closed its round when its messages arrived. The round
+    is the newest that it knows of, up to `limit`.
+    """
+    waiting = [update for update in waiting if current.number <= update.header.round <= limit]
+    if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):
+        return None
+    return max(
+        (
+            header.round
+            for header in (update.header for update in waiting)
+            if header.round > current.number
+            or header.closes < current.arrival_times.get(header.sender, math.inf)
+        ),
+        default=None,
+    )
+
+
+def is_edge_active(update: ReceivedUpdate, current: RoundState) -> bool:
+    """Return whether both messages of an edge arrived before the deadline of their receiver.
+
+    Both ends come to the same result, so the mixing matrix W stays symmetric.
+    """
+    header = update.header
+    if (
+        header.round != current.number
+        or update.arrived_at > current.closes
+        or header.sender not in current.expected_senders
+    ):
+        return False
+    return current.directed or current.arrival_times[header.sender] <= header.closes

@@ -1,0 +1,120 @@
+"""Plain gossip: a twin sends its values, and filters and merges those it receives."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+from p2pftl.core import events
+from p2pftl.core.params import Vector, gather_ranges
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.interfaces import WeightedUpdate
+from p2pftl.twin.merging import (
+    align_update,
+    build_merged_event,
+    filter_anomalous_updates,
+    find_merge_round,
+)
+from p2pftl.twin.messaging import weight_updates
+from p2pftl.twin.security.update_filter import discount_refused
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.twin import NO_PAYLOAD, Twin
+from p2pftl.twin.twin_parts import Exchange
+
+
+class PlainExchange(Exchange):
+    """Exchange in which each partner, and the cloud, sees the twin's values."""
+
+    def __init__(self, twin: Twin) -> None:
+        self.twin = twin
+        self._has_shared = False  # and waits for the receipts
+
+    def save_state(self) -> Any:
+        return None
+
+    def load_state(self, saved: Any) -> None:
+        pass
+
+    def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
+        twin, codec = self.twin, self.twin.settings.codec
+        own = replace(twin.shared_model, vector=vector)
+        if twin.get_round().sends_nothing:
+            twin.send_update(now, receivers, NO_PAYLOAD, 0.0, 0.0)
+        else:
+            shared, _ = twin.settings.aggregator.share(own, len(receivers), 0)
+            payload, self._has_shared = codec.encode(shared.vector), True
+            twin.send_update(now, receivers, payload, shared.age, shared.mass)
+
+    def finish_sharing(self, receivers: tuple[str, ...]) -> None:
+        if not self._has_shared:
+            return
+        twin, self._has_shared = self.twin, False
+        delivered = len(twin.get_round().arrival_times)
+        # Only now is it known which messages were lost; under push-sum the twin keeps their mass.
+        _, twin.shared_model = twin.settings.aggregator.share(
+            twin.shared_model, len(receivers), len(receivers) - delivered
+        )
+
+    def aggregate(self, now: float) -> None:
+        twin, settings = self.twin, self.twin.settings
+        current, updates = twin.get_round(), twin.take_updates()
+        weighted, unused = weight_updates(updates, current, settings, now, self._align_update)
+        offered = {update.sender for update in weighted}
+        if settings.update_filter and weighted:
+            weighted = self._filter_anomalous_updates(now, weighted)
+        refused = offered - {update.sender for update in weighted}
+        # Each model that the filter refused counts as one of the attackers that the rule expects.
+        aggregator = discount_refused(settings.aggregator, len(refused))
+        weights: dict[str, float] = {}
+        if weighted:
+            twin.shared_model, weights = aggregator.merge(twin.shared_model, weighted)
+            twin.recent_teachers = weighted if settings.knowledge else []
+        twin.last_merged.update(dict.fromkeys([*weights, *refused], current.number))
+        if answer := self._adopt_cloud_model(now):
+            weights = {CLOUD: 1.0}
+        if twin.drift:
+            ages = [(weights.get(update.sender, 0.0), update.staleness) for update in weighted]
+            twin.drift = twin.drift.count_lagging(now, ages)
+        twin.set_shared_model(twin.shared_model)
+        twin.emit(
+            build_merged_event(now, twin.name, current, weights, answer, weighted, unused | refused)
+        )
+        twin.finish_round(now, len(weighted))
+
+    def _adopt_cloud_model(self, t: float) -> ReceivedUpdate | None:
+        """Replace the shared elements by the cloud's answer, and return it if there is one."""
+        twin, current = self.twin, self.twin.get_round()
+        answer = current.cloud_answers.get(0)
+        current.number = find_merge_round(current.number, answer, twin.settings)
+        if answer is None:
+            if current.cloud_deadline > -math.inf:
+                twin.emit(events.CloudMissed(t=t, twin=twin.name, round=current.number))
+            return None
+        twin.shared_model = replace(twin.shared_model, vector=self._align_update(answer))
+        return answer
+
+    def _filter_anomalous_updates(
+        self, t: float, updates: list[WeightedUpdate]
+    ) -> list[WeightedUpdate]:
+        """Return the plausible updates, and add an event for each other one."""
+        twin = self.twin
+        reasons = filter_anomalous_updates(
+            updates,
+            twin.settings,
+            twin.task.layout,
+            twin.shared_ranges,
+            twin.shared_model.vector,
+            gather_ranges(twin.model.initial, twin.shared_ranges),
+        )
+        for update, reason in zip(updates, reasons, strict=True):
+            if reason:
+                twin.emit(
+                    events.UpdateRefused(
+                        t=t, twin=twin.name, sender=update.sender, round=update.round, reason=reason
+                    )
+                )
+        return [update for update, reason in zip(updates, reasons, strict=True) if not reason]
+
+    def _align_update(self, update: ReceivedUpdate) -> Vector:
+        return align_update(update, self.twin.shared_ranges, self.twin.vector)

@@ -1,0 +1,76 @@
+"""Track a twin's differential privacy budget across restarts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from p2pftl.core.events import PrivacySpent
+from p2pftl.core.params import Vector
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, OptimizerState
+from p2pftl.learning.privacy.accounting import round_up
+from p2pftl.learning.privacy.settings import GaussianMechanism, count_steps
+
+if TYPE_CHECKING:
+    from p2pftl.learning.tasks.local_task import LocalTask
+
+
+@dataclass
+class PrivacyBudget:
+    """Run a twin's DP-SGD training until its privacy budget is spent.
+
+    Attributes:
+        steps_per_crash: most steps that the twin can take after its last saved state
+        steps: steps spent; never falls
+    """
+
+    task: LocalTask
+    mechanism: GaussianMechanism
+    steps_per_crash: int
+    steps: int = field(default=0, init=False)
+    _unpaid: int | None = field(default=None, init=False)  # steps of the training under way
+
+    def restore(self, steps: int, crashes: int) -> None:
+        """Continue from a saved state.
+
+        Args:
+            steps: steps spent when it was saved
+            crashes: crashes since; before each, neighbours may have got models that are lost here
+        """
+        self.steps = max(self.steps, steps + crashes * self.steps_per_crash)
+
+    def train_locally(
+        self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
+    ) -> LocalTrainingResult | None:
+        """Train as `Task.train_locally` does; return None if the budget is too small.
+
+        Call `charge` next.
+
+        Raises:
+            TrainingDiverged: E340
+            ScenarioError: E167
+        """
+        task = self.task
+        steps = count_steps(task.samples, task.recipe, task.training_plan(round))
+        self._unpaid = steps if self.mechanism.allows_steps(self.steps + steps) else 0
+        if not self._unpaid:
+            return None
+        return task.train_privately(
+            vector, round, data, optimizer_state, self.mechanism, self.steps
+        )
+
+    def charge(self, t: float, round: int) -> list[PrivacySpent]:
+        """Count the last training's steps before its result is used; return its event, if any."""
+        if self._unpaid is None:
+            return []
+        steps, self._unpaid = self._unpaid, None
+        self.steps += steps
+        spent = PrivacySpent(
+            t=t,
+            twin=self.task.name,
+            round=round,
+            steps=self.steps,
+            epsilon=round_up(self.mechanism.compute_epsilon(self.steps)),
+            exhausted=not steps,
+        )
+        return [spent]

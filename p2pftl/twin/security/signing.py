@@ -1,0 +1,110 @@
+"""Signatures of messages (Ed25519, RFC 8032).
+
+signature of a message: round u64 | Ed25519 signature | witnesses (see `pack_proofs`)
+
+What is signed is the run's nonce, the round, and the hash of head and witnesses. The head names
+sender, receiver, kind, round and incarnation, and holds the hash of the payload.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.twin.security.encryption import MessageCipher
+from p2pftl.twin.security.keys import SIGNATURE_BYTES, ParticipantKeys
+from p2pftl.twin.transport.messages import Message, MessageHeader, pack_message_header
+from p2pftl.twin.transport.round_proofs import (
+    RoundProof,
+    RoundProofs,
+    pack_proofs,
+    unpack_proofs,
+)
+
+_SIGNATURE = struct.Struct(f">Q{SIGNATURE_BYTES}s")
+
+
+class MessageSigner:
+    """Signs the messages of one participant, and verifies those of others.
+
+    Args:
+        twins: names of all twins; only their rounds count, the cloud has none of its own
+        witnesses: number of other twins that must confirm the round that one claims
+
+    Attributes:
+        proofs: how far the twins have come
+    """
+
+    def __init__(self, keys: ParticipantKeys, twins: frozenset[str], witnesses: int = 1) -> None:
+        self.keys, self.twins = keys, twins
+        self.cipher = MessageCipher(keys)
+        self.proofs = RoundProofs(witnesses)
+
+    def sign(self, header: MessageHeader, payload: npt.NDArray[np.uint8]) -> Message:
+        """Return the message with this participant's signature, whatever name the header gives."""
+        witnesses = pack_proofs(self.proofs.find_witnesses(self.keys.name))
+        round = max(header.round, 0)  # a simulated attacker may write anything
+        return self.sign_head(pack_message_header(header, payload), payload, round, witnesses)
+
+    def sign_head(
+        self, head: bytes, payload: npt.NDArray[np.uint8], round: int, witnesses: bytes
+    ) -> Message:
+        """Return a signed message.
+
+        Args:
+            witnesses: packed proofs of the rounds of other twins
+        """
+        proof = RoundProof(self.keys.name, round, _hash_head(head, witnesses))
+        signature = self.keys.sign(proof.content)
+        self._add_proof(replace(proof, signature=signature))
+        return Message(head, payload, _SIGNATURE.pack(round, signature) + witnesses)
+
+    def verify(self, message: Message, sender: str) -> int:
+        """Check that `sender` signed the head of an opened message; return the round it signed for.
+
+        Raises:
+            MessageError: E419 if it did not, or in another run
+        """
+        if len(message.signature) < _SIGNATURE.size:
+            raise MessageError(codes.INVALID_SIGNATURE, "it is not signed")
+        round, signature = _SIGNATURE.unpack_from(message.signature)
+        digest = _hash_head(message.head, message.signature[_SIGNATURE.size :])
+        proof = RoundProof(sender, round, digest, signature)
+        if not self.keys.is_signed_by(sender, proof.content, signature):
+            raise MessageError(
+                codes.INVALID_SIGNATURE, "its signature is not that of its sender in this run"
+            )
+        self._add_proof(proof)
+        return proof.round
+
+    def verify_witnesses(self, message: Message) -> None:
+        """Note the rounds of a verified message's witnesses, if they show something new.
+
+        Raises:
+            MessageError: E423 if one is forged or malformed
+        """
+        for proof in unpack_proofs(message.signature[_SIGNATURE.size :], self.proofs.witnesses):
+            # The sender may know a member that this site has not confirmed yet.
+            is_unconfirmed = proof.signer in self.twins and not self.keys.knows(proof.signer)
+            if is_unconfirmed or not self.proofs.is_new(proof):
+                continue
+            if proof.signer not in self.twins or not self.keys.is_signed_by(
+                proof.signer, proof.content, proof.signature
+            ):
+                raise MessageError(codes.INVALID_ROUND, "the proof of its round is forged")
+            self.proofs.add(proof)
+
+    def _add_proof(self, proof: RoundProof) -> None:
+        if proof.signer in self.twins:
+            self.proofs.add(proof)
+
+
+def _hash_head(head: bytes, witnesses: bytes) -> bytes:
+    # with the length, so that no byte can be moved from one to the other
+    return hashlib.sha256(len(head).to_bytes(8, "big") + head + witnesses).digest()

@@ -1,0 +1,156 @@
+"""Update filter: reject anomalous updates before aggregation.
+
+It is coarse on purpose. It changes no bit of a run in which it refuses nothing, so it can be the
+default; an attacker that stays within its limits needs a robust aggregator. Directions are compared
+and not distances, because an honest twin with many images goes further than others, but the same
+way. The limits are design values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from statistics import median_high
+from typing import TypeVar, cast
+
+import numpy as np
+
+from p2pftl.core.params import ParameterLayout, Ranges, TensorKind, Vector, gather_ranges
+
+Policy = TypeVar("Policy")
+
+TOO_LARGE = "values far larger than those of others"
+INVERTED = "weights opposed to the initial ones"
+OUTLYING = "weights unlike those of the majority"
+OPPOSED = "weights opposed to those of the majority"
+TOO_MANY_SAMPLES = "more training samples than the run lists for it"
+
+# Largest root mean square, as a multiple of the usual one. Statistics follow the scanner's images.
+MAX_SIZE: Mapping[TensorKind, float] = {"weight": 10.0, "norm": 10.0, "statistic": 100.0}
+# A single model has no majority to be compared with: its limit is this much wider.
+SINGLE_MODEL_MARGIN = 100.0
+MIN_INITIAL_COSINE = 0.25
+MAX_ANGLE = math.radians(60)
+OPPOSED_ANGLE = math.radians(120)  # heads of honest twins with one class were seen at 96 degrees
+MAX_ANGLE_RATIO = 3.0
+MIN_MODELS_FOR_OUTLIERS = 3
+
+
+def filter_models(
+    models: Sequence[Vector],
+    layout: ParameterLayout,
+    ranges: Ranges,
+    *,
+    own: Vector | None = None,
+    initial: Vector | None = None,
+    may_disagree: bool = False,
+) -> list[str]:
+    """Return for each received model why it is refused, or "".
+
+    Args:
+        models: values of the shared elements, [n] each, one model for each sender
+        ranges: the n shared elements
+        own: the receiver's values, [n]; None for the cloud
+        initial: values that all twins started from, [n]; None if unknown
+        may_disagree: whether a minority may point elsewhere, as for a cloud that forms clusters
+    """
+    reasons = [""] * len(models)
+    positions = _locate_kinds(layout, ranges)
+    with np.errstate(over="ignore", invalid="ignore"):  # an infinite size is too large
+        for kind, places in positions.items():
+            sizes = [_measure_size(gather_ranges(model, places)) for model in models]
+            own_size = None if own is None else _measure_size(gather_ranges(own, places))
+            limit = MAX_SIZE[kind] * _find_usual_size(sizes, own_size)
+            for index, size in enumerate(sizes):
+                if size > limit or math.isinf(size):
+                    reasons[index] = TOO_LARGE
+        if "weight" not in positions or all(reasons):
+            return reasons
+        places = positions["weight"]
+        weights = {
+            index: gather_ranges(model, places)
+            for index, model in enumerate(models)
+            if not reasons[index]
+        }
+        centre = _find_central_model(weights) if own is None else gather_ranges(own, places)
+        if not may_disagree:
+            for index, angle in _find_outliers(weights, centre).items():
+                reasons[index] = OPPOSED if angle > OPPOSED_ANGLE else OUTLYING
+        if initial is not None:
+            for index in _find_inverted(weights, centre, gather_ranges(initial, places)):
+                reasons[index] = INVERTED
+    return reasons
+
+
+def discount_refused(policy: Policy, refused: int) -> Policy:
+    """Return an aggregator or coordinator that expects `refused` fewer attackers, if any.
+
+    Otherwise a robust rule would leave out as many honest models as well, or lack inputs.
+    """
+    discount = getattr(policy, "discount_attackers", None)
+    return cast(Policy, discount(refused)) if refused and discount else policy
+
+
+@lru_cache(maxsize=16)
+def _locate_kinds(layout: ParameterLayout, ranges: Ranges) -> Mapping[TensorKind, Ranges]:
+    """Return where the tensors of each filtered kind lie in the vector of the shared elements."""
+    positions: dict[TensorKind, list[tuple[int, int]]] = {}
+    offset = 0
+    for first, last in ranges:
+        for kind, (start, stop) in zip(layout.kinds, layout.spans, strict=True):
+            begin, end = max(start, first) - first + offset, min(stop, last) - first + offset
+            if kind in MAX_SIZE and begin < end:
+                places = positions.setdefault(kind, [])
+                if places and places[-1][1] == begin:
+                    begin = places.pop()[0]
+                places.append((begin, end))
+        offset += last - first
+    return {kind: tuple(places) for kind, places in positions.items()}
+
+
+def _measure_size(values: Vector) -> float:
+    return math.sqrt(float(values @ values) / len(values))
+
+
+def _find_usual_size(sizes: Sequence[float], own: float | None) -> float:
+    """Return the size that half of the models reach, and at least the receiver's own."""
+    known = [*sizes] if own is None else [*sizes, own]
+    if len(known) < 3:
+        return SINGLE_MODEL_MARGIN * max(own or 0.0, 1.0)
+    return max(median_high(known), own or 0.0) or math.inf
+
+
+def _compute_cosine(first: Vector, second: Vector) -> float:
+    """Return the cosine of the angle between two vectors, 0 if one has no direction."""
+    lengths = math.sqrt(float(first @ first) * float(second @ second))
+    return max(-1.0, min(1.0, float(first @ second) / lengths)) if 0 < lengths < math.inf else 0.0
+
+
+def _find_central_model(weights: Mapping[int, Vector]) -> Vector:
+    """Return the model nearest to the mean direction, in which every sender has the same say."""
+    total = sum(model / np.float32(np.linalg.norm(model) or 1.0) for model in weights.values())
+    return max(weights.values(), key=lambda model: _compute_cosine(model, np.asarray(total)))
+
+
+def _find_outliers(weights: Mapping[int, Vector], centre: Vector) -> dict[int, float]:
+    """Return the angles (rad) of models far from `centre`, if more than half of all are close."""
+    if len(weights) < MIN_MODELS_FOR_OUTLIERS:
+        return {}
+    angles = {index: math.acos(_compute_cosine(model, centre)) for index, model in weights.items()}
+    limit = max(MAX_ANGLE, MAX_ANGLE_RATIO * median_high(angles.values()))
+    return {index: angle for index, angle in angles.items() if angle > limit}
+
+
+def _find_inverted(weights: Mapping[int, Vector], centre: Vector, initial: Vector) -> list[int]:
+    """Return the models opposed to the initial one, as long as `centre` still resembles it.
+
+    Training forgets the initial weights but does not invert them, so this needs no majority.
+    """
+    if _compute_cosine(centre, initial) < MIN_INITIAL_COSINE:
+        return []
+    return [
+        index
+        for index, model in weights.items()
+        if _compute_cosine(model, initial) < -MIN_INITIAL_COSINE
+    ]

@@ -1,0 +1,134 @@
+"""Protocol settings that all participants of a run share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from p2pftl.core.metrics import MetricSet
+from p2pftl.core.params import ParameterLayout
+from p2pftl.learning.config import Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.interfaces import (
+    Aggregator,
+    Codec,
+    ExchangePolicy,
+    Mixing,
+    Pace,
+    Partners,
+    RawCodec,
+)
+from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.transport.messages import SECURE_KINDS, MessageExpectation
+
+
+@dataclass(frozen=True)
+class CloudSettings:
+    """Timing of the exchange with the cloud.
+
+    Attributes:
+        every: rounds between two uploads of a twin
+        wait: time that a twin waits for the answer, virtual s
+        deadline: time from the first upload to the cloud's answer if some uploads are missing,
+            virtual s
+    """
+
+    every: int
+    wait: float
+    deadline: float
+
+
+@dataclass(frozen=True)
+class ProtocolSettings:
+    """Protocol settings of a run, the same for all participants.
+
+    Attributes:
+        run: identifier of the run, part of every message
+        everyone: names of all twins, sorted
+        cloud: timing of the exchange with the cloud, None without a cloud
+        knowledge: distils from received models, None without distillation
+        update_filter: whether implausible models are refused before a merge
+        evaluate: number of rounds from one evaluation of the models to the next
+        seconds_per_sample: training time per sample for a twin of speed 1, virtual s
+        save_predictions: whether to record the predictions for each test image after the last round
+        keep_best: whether each twin keeps its best model besides the current one
+        secure_aggregation: pairwise pads on all values that twins send, None without
+        exchange: carries values beyond the neighbours, None to merge those of the neighbours
+        corrected: the recipe of local training if it has a drift correction, else None
+        saved_every: number of rounds from one saved state of a twin to the next
+        round_seconds: least time from the start of one round to that of the next, s
+        max_samples: most training samples that each twin can have; no limit for others
+        cycle: in a federation without a last round, the rounds between two pauses; else 0
+    """
+
+    run: str
+    seed: int
+    rounds: int
+    everyone: tuple[str, ...]
+    aggregator: Aggregator
+    codec: Codec
+    mixing: Mixing
+    pace: Pace
+    partners: Partners
+    cloud: CloudSettings | None = None
+    knowledge: DistillationPolicy | None = None
+    update_filter: bool = False
+    evaluate: int = 1
+    seconds_per_sample: float = 0.05
+    save_predictions: bool = False
+    metrics: MetricSet = field(default_factory=MetricSet)
+    keep_best: bool = True
+    fine_tune: int = 0
+    encrypt: bool = False
+    secure_aggregation: SecureAggregation | None = None
+    exchange: ExchangePolicy | None = None
+    corrected: Recipe | None = None
+    saved_every: int = 1
+    round_seconds: float = 0.0
+    max_samples: Mapping[str, int] = field(default_factory=dict)
+    cycle: int = 0
+
+    def ends_cycle(self, round: int) -> bool:
+        """Return whether `round` is the last one, for good or until there are new studies."""
+        return round + 1 >= self.rounds or (self.cycle > 0 and (round + 1) % self.cycle == 0)
+
+    def can_have_samples(self, twin: str, samples: int) -> bool:
+        """Return whether `twin` can have so many training samples; one without any says 1."""
+        return samples <= max(1, self.max_samples.get(twin, samples))
+
+    def has_exchange(self, round: int) -> bool:
+        """Return whether twins send and merge models in `round`."""
+        return round < self.rounds - self.fine_tune
+
+    def relative_training_cost(self, teachers: int) -> float:
+        """Return the cost of training with `teachers` teachers relative to one without."""
+        return self.knowledge.relative_cost(teachers) if self.knowledge and teachers else 1.0
+
+    @cached_property
+    def twins(self) -> frozenset[str]:
+        return frozenset(self.everyone)
+
+    @cached_property
+    def witnesses(self) -> int:
+        """Number of twins that must confirm the round that another claims; at most all others."""
+        wanted: int = getattr(self.pace, "witnesses", 1)
+        return max(1, min(wanted, len(self.everyone) - 2))
+
+    @cached_property
+    def peers(self) -> frozenset[str]:
+        """Names of all participants that may send a message."""
+        return self.twins | ({CLOUD} if self.cloud else frozenset())
+
+    @cached_property
+    def codecs(self) -> Mapping[str, Codec]:
+        if self.secure_aggregation:
+            return dict.fromkeys(("update", *SECURE_KINDS), RawCodec())
+        if self.exchange:
+            return self.exchange.list_codecs(self.codec)
+        return dict.fromkeys(("update", "upload", "answer"), self.codec)
+
+    def message_expectation(self, me: str, layout: ParameterLayout) -> MessageExpectation:
+        """Return what participant `me` accepts."""
+        return MessageExpectation(self.run, me, self.peers, self.codecs, layout)

@@ -1,0 +1,183 @@
+"""Validate, deduplicate and decode received messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import count_elements
+from p2pftl.twin.interfaces import DecodedPayload
+from p2pftl.twin.transport.messages import (
+    MessageExpectation,
+    MessageHeader,
+    read_message_header,
+)
+from p2pftl.twin.transport.value_checks import check_magnitudes, check_variances
+
+DUPLICATE_WINDOW = 4096
+"""Number of message numbers remembered for each sender.
+
+A message older than all of them counts as a duplicate.
+"""
+
+
+EMPTY_DECODED_PAYLOAD = DecodedPayload(np.empty(0, np.float32))
+
+
+@dataclass(frozen=True)
+class ReceivedUpdate:
+    """An update from a decoded message.
+
+    Attributes:
+        payload: received values for the elements of `header.ranges`
+        arrived_at: seconds on the receiver's clock
+        clock_offset: seconds to add to a time of the sender to get the receiver's
+    """
+
+    header: MessageHeader
+    payload: DecodedPayload
+    arrived_at: float
+    clock_offset: float = 0.0
+
+    @property
+    def sort_key(self) -> tuple[str, int, int, int]:
+        """Key that sorts updates in the same order, whatever order they arrived in."""
+        return self.header.sender, self.header.incarnation, self.header.round, self.header.seq
+
+
+@dataclass
+class SeenMessages:
+    """Numbers of the accepted messages of one sender: all up to `floor`, and those in `numbers`."""
+
+    floor: int = -1
+    numbers: set[int] = field(default_factory=set)
+
+    def __contains__(self, number: int) -> bool:
+        return number <= self.floor or number in self.numbers
+
+    def add(self, number: int) -> None:
+        self.numbers.add(number)
+        if len(self.numbers) > DUPLICATE_WINDOW:
+            oldest = sorted(self.numbers)[: DUPLICATE_WINDOW // 2]
+            self.numbers.difference_update(oldest)
+            self.floor = oldest[-1]
+
+
+@dataclass
+class Mailbox:
+    """Accepts messages for one participant and keeps the updates until they are merged.
+
+    Attributes:
+        incarnations: highest known incarnation of each sender
+        waiting: updates that are not merged yet
+    """
+
+    expectation: MessageExpectation
+    incarnations: dict[str, int] = field(default_factory=dict)
+    seen: dict[str, SeenMessages] = field(default_factory=dict)
+    waiting: list[ReceivedUpdate] = field(default_factory=list)
+
+    def accept(
+        self,
+        head: bytes,
+        payload: memoryview,
+        arrived_at: float,
+        payload_hash: bytes | None = None,
+        signer: str | None = None,
+    ) -> ReceivedUpdate:
+        """Return the update in a message, and remember the message if it is valid.
+
+        Args:
+            arrived_at: virtual seconds
+            payload_hash: SHA-256 of the payload if this process has computed it already
+            signer: participant whose signature the message has, None if that was not checked
+
+        Raises:
+            MessageError: see `read_message_header`; also E407 duplicate, E408 old incarnation, E414
+                payload does not fit the codec, E415 value not finite, E416 huge value, E424
+                negative variance
+        """
+        header = read_message_header(head, payload, self.expectation, payload_hash, signer)
+        known = self.incarnations.get(header.sender, 0)
+        if header.incarnation < known:
+            raise MessageError(codes.OLD_INCARNATION, "from before the sender was revived")
+        seen = SeenMessages()
+        if header.incarnation == known:
+            seen = self.seen.get(header.sender, seen)
+        if header.seq in seen:
+            raise MessageError(codes.DUPLICATE_MESSAGE, "duplicate")
+        if header.withheld:
+            decoded = EMPTY_DECODED_PAYLOAD
+        else:
+            codec = self.expectation.codecs[header.kind]
+            decoded = codec.decode(payload, count_elements(header.ranges))
+        check_magnitudes(decoded.values)
+        if header.kind != "answer":  # a cloud may extrapolate, and its twins clip the result
+            check_variances(decoded, self.expectation.layout, header.ranges)
+        seen.add(header.seq)
+        self.incarnations[header.sender], self.seen[header.sender] = header.incarnation, seen
+        return ReceivedUpdate(header, decoded, arrived_at)
+
+    def check_first_of_round(self, update: ReceivedUpdate) -> None:
+        """Check that no update of the same sender, incarnation and round is waiting.
+
+        Raises:
+            MessageError: E418 if one is; that one then counts as withheld, since either may be
+                false
+        """
+        key = update.sort_key[:3]
+        for position, first in enumerate(self.waiting):
+            if first.sort_key[:3] == key:
+                header = replace(first.header, ranges=())
+                self.waiting[position] = replace(
+                    first, header=header, payload=EMPTY_DECODED_PAYLOAD
+                )
+                raise MessageError(codes.SECOND_UPDATE, "a second update for the same round")
+
+    def store(self, update: ReceivedUpdate, *, keep_older: bool) -> None:
+        """Keep `update` until it is merged.
+
+        Args:
+            keep_older: whether to keep the sender's older updates too; else only its newest is kept
+        """
+        if not keep_older:
+            sender = update.header.sender
+            if any(
+                waiting.header.sender == sender and waiting.sort_key > update.sort_key
+                for waiting in self.waiting
+            ):
+                return
+            self.waiting = [waiting for waiting in self.waiting if waiting.header.sender != sender]
+        self.waiting.append(update)
+
+    def take(self, wanted: Callable[[ReceivedUpdate], bool]) -> list[ReceivedUpdate]:
+        """Remove and return the waiting updates that are `wanted`, sorted by `sort_key`."""
+        taken = sorted(
+            (update for update in self.waiting if wanted(update)),
+            key=lambda update: update.sort_key,
+        )
+        self.waiting = [update for update in self.waiting if not wanted(update)]
+        return taken
+
+    def save_state(self) -> dict[str, Any]:
+        """Return what `restore_state` needs."""
+        return {"incarnations": self.incarnations, "seen": self.seen, "waiting": self.waiting}
+
+    def restore_state(self, saved: Mapping[str, Any]) -> None:
+        """Continue with a saved content."""
+        self.incarnations, self.seen = saved["incarnations"], saved["seen"]
+        self.waiting = saved["waiting"]
+
+
+def keep_latest_updates(updates: Iterable[ReceivedUpdate]) -> list[ReceivedUpdate]:
+    """Return the latest update of each sender (the last one by `sort_key`)."""
+    latest = {
+        update.header.sender: update
+        for update in sorted(updates, key=lambda update: update.sort_key)
+    }
+    return [latest[sender] for sender in sorted(latest)]

@@ -1,0 +1,363 @@
+"""Wire format of messages, and its validation.
+
+b"P2PF" | version u8 | header length u16 | payload length u64 | header | payload
+
+The header is msgpack with a closed set of keys; the payload is the encoded tensors. There is no
+pickle and no class name in it. `signing` adds the sender's signature, `encryption` encrypts it all.
+
+Everything is checked before it is used: sizes before reading, the header's keys before its values,
+the hash before the numbers, the numbers before the merge. A message that fails raises MessageError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import struct
+from collections.abc import Mapping
+from dataclasses import astuple, dataclass, fields
+from typing import Any
+
+import msgpack
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import ParameterLayout, Ranges, count_elements
+from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, LIFECYCLES, Codec, DeviceStatus
+
+MESSAGE_MAGIC = b"P2PF"
+MESSAGE_VERSION = 2
+MESSAGE_PREFIX = struct.Struct(">4sBHQ")
+MAX_HEADER_BYTES = 4096
+ROUND_KINDS = ("update", "upload", "answer")
+"""Kinds of message that are sent once in a round; an exchange may add kinds of its own."""
+SECURE_KINDS = ("roll_call", "present", "view", "padded")  # see protocol/secure_exchange.py
+MAX_FINGERPRINT_VALUE = 1e6
+"""Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
+MAX_HEADER_NUMBER = 1e12
+"""Upper limit for ages, masses and virtual times: no run reaches it, and sums of such numbers do
+not overflow.
+"""
+HEADER_INTEGER_RANGES: Mapping[str, range] = {
+    "incarnation": range(2**23),  # with `seq` it makes a message number of 63 bits
+    "seq": range(2**40),
+    "reply_to": range(-1, 2**63),
+    "round": range(2**31),
+    "last_merged": range(-1, 2**31),
+    "degree": range(2**31),
+    "model": range(-1, 1024),
+    "models": range(1, 1025),
+}
+
+DISHONEST_CODES = frozenset(
+    {
+        codes.NOT_A_MESSAGE,
+        codes.PROTOCOL_VERSION,
+        codes.MESSAGE_TOO_LARGE,
+        codes.INVALID_MESSAGE_HEADER,
+        codes.MODEL_MISMATCH,
+        codes.INVALID_PAYLOAD,
+        codes.NON_FINITE_VALUES,
+        codes.INVALID_SAMPLE_COUNT,
+        codes.SECOND_UPDATE,
+    }
+    | {
+        codes.IMPERSONATION,
+        codes.FORBIDDEN_MESSAGE_KIND,
+        codes.NOT_A_NEIGHBOUR,
+        codes.INVALID_ROUND,
+        codes.NEGATIVE_VARIANCE,
+        codes.IMPLAUSIBLE_HEADER,
+        codes.INVALID_SECURE_VIEW,
+    }
+)
+"""Refusals that an honest sender never causes, however bad its link: it signed what was refused.
+
+Not among them: messages that are damaged or misdirected on their way (E401, E405, E406, E410, E411,
+E419), repeated or late (E407 to E409), or hold the huge values of a diverged model (E416).
+"""
+
+
+@dataclass(frozen=True)
+class Message:
+    """The bytes of a message.
+
+    Attributes:
+        signature: see `signing`; empty in an encrypted message, whose head contains it
+    """
+
+    head: bytes
+    payload: npt.NDArray[np.uint8]
+    signature: bytes = b""
+
+
+@dataclass(frozen=True)
+class MessageHeader:
+    """Header of a message.
+
+    Attributes:
+        kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin), or a
+            kind of the exchange (twin to twin)
+        incarnation: 1, and one more for each revival of the sender
+        round: round of the sender
+        seq: number of the message, counted by the sender from its incarnation on
+        layout: `ParameterLayout.digest` of the model
+        ranges: element ranges of the flat parameter vector that are sent
+        samples: training samples of the sender
+        age: see `SharedModel`
+        mass: see `SharedModel`
+        degree: number of partners of the sender in this round
+        closes: time on the sender's clock until which it waits for this round's messages
+        last_merged: last round in which the sender merged an update of the receiver, else -1; in an
+            answer, the lower median of the rounds that the cloud's twins are in
+        sent_at: seconds on the sender's clock
+        reply_to: in an answer, the `seq` of the upload it belongs to; else -1
+        device_status: status of the sender's device. A sender that withholds its update sends no
+            ranges, no payload and quality 0, so that no twin waits for it; such an upload only asks
+            for the cloud's answer.
+        sha256: SHA-256 of the payload
+        model: always 0
+        models: always 1
+    """
+
+    run: str
+    kind: str
+    sender: str
+    incarnation: int
+    receiver: str
+    round: int
+    seq: int
+    codec: str
+    layout: str
+    ranges: Ranges
+    samples: int
+    age: float
+    mass: float
+    degree: int
+    closes: float
+    last_merged: int
+    sent_at: float
+    reply_to: int
+    device_status: DeviceStatus
+    sha256: bytes
+    model: int = 0
+    models: int = 1
+
+    @property
+    def withheld(self) -> bool:
+        """Whether the sender withholds its update and sends only this header."""
+        return not self.ranges
+
+
+_HEADER_TYPES: Mapping[str, type] = {
+    key.name: {
+        "str": str,
+        "int": int,
+        "float": float,
+        "bytes": bytes,
+        "Ranges": tuple,
+        "DeviceStatus": tuple,
+    }[str(key.type)]
+    for key in fields(MessageHeader)
+}
+
+
+@dataclass(frozen=True)
+class MessageExpectation:
+    """Constraints that a received message must meet.
+
+    Attributes:
+        me: name of the receiver
+        peers: names of the participants that may send to it; `me` may be among them
+    """
+
+    run: str
+    me: str
+    peers: frozenset[str]
+    codecs: Mapping[str, Codec]
+    layout: ParameterLayout
+
+
+def pack_message_header(header: MessageHeader, payload: npt.NDArray[np.uint8]) -> bytes:
+    """Return prefix and header for `payload`, whose hash must be `header.sha256`."""
+    body: bytes = msgpack.packb(header_to_dict(header), use_bin_type=True)
+    if len(body) > MAX_HEADER_BYTES:
+        raise MessageError(
+            codes.MESSAGE_TOO_LARGE, f"header of {len(body)} bytes, at most {MAX_HEADER_BYTES}"
+        )
+    return MESSAGE_PREFIX.pack(MESSAGE_MAGIC, MESSAGE_VERSION, len(body), payload.nbytes) + body
+
+
+def header_to_dict(header: MessageHeader) -> dict[str, Any]:
+    """Return the header as a dict of the values that are sent."""
+    return {name: getattr(header, name) for name in _HEADER_TYPES} | {
+        "device_status": astuple(header.device_status)
+    }
+
+
+def hash_payload(payload: npt.NDArray[np.uint8]) -> bytes:
+    """Return the SHA-256 of the payload."""
+    return hashlib.sha256(payload.data).digest()
+
+
+def read_message_header(
+    head: bytes,
+    payload: memoryview,
+    expectation: MessageExpectation,
+    payload_hash: bytes | None = None,
+    signer: str | None = None,
+) -> MessageHeader:
+    """Return the checked header of a message addressed to `expectation.me`.
+
+    Args:
+        payload_hash: SHA-256 of the payload if this process has computed it already
+        signer: participant whose signature the message has, None if that was not checked
+
+    Raises:
+        MessageError: E401 too short, E402 not a message, E403 other version, E404 too long, E405
+            unknown sender, E406 wrong hash, E410 other run or receiver, E412 invalid header, E413
+            tensors do not fit the model, E414 other codec, E417 impossible number of samples,
+            E420 the name of another than its signer
+    """
+    # An exchange may list something about each peer.
+    payload_cap = 8 * expectation.layout.size + MAX_HEADER_BYTES + 128 * len(expectation.peers)
+    header = _parse_message(head, payload, payload_cap)
+    if signer is not None and header.sender != signer:
+        # only a known name is repeated: the header's text must not reach logs and terminals
+        name = header.sender if header.sender in expectation.peers else "no participant"
+        raise MessageError(codes.IMPERSONATION, f"{signer} signed it, but used the name of {name}")
+    if header.run != expectation.run or header.receiver != expectation.me:
+        raise MessageError(codes.WRONG_RECIPIENT, "addressed to another run or receiver")
+    if header.sender == expectation.me or header.sender not in expectation.peers:
+        raise MessageError(codes.UNKNOWN_SENDER, "sender is not a peer")
+    if header.kind not in expectation.codecs:
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "a kind of message that this run does not use"
+        )
+    if header.codec != type(expectation.codecs[header.kind]).__name__:
+        raise MessageError(codes.INVALID_PAYLOAD, "another codec")
+    if header.layout != expectation.layout.digest:
+        raise MessageError(codes.MODEL_MISMATCH, "tensors of another model")
+    is_empty = header.device_status.quality == 0 and payload.nbytes == 0
+    if not (header.withheld and header.kind != "answer" and is_empty):
+        _check_ranges(header.ranges, expectation.layout.size)
+    if (payload_hash or hashlib.sha256(payload).digest()) != header.sha256:
+        raise MessageError(codes.HASH_MISMATCH, "payload does not match its hash")
+    return header
+
+
+def _parse_message(head: bytes, payload: memoryview, payload_cap: int) -> MessageHeader:
+    if len(head) < MESSAGE_PREFIX.size:
+        raise MessageError(
+            codes.LENGTH_MISMATCH, f"{len(head)} bytes, at least {MESSAGE_PREFIX.size}"
+        )
+    magic, version, header_length, payload_length = MESSAGE_PREFIX.unpack_from(head)
+    if magic != MESSAGE_MAGIC:
+        raise MessageError(codes.NOT_A_MESSAGE, "not a message")
+    if version != MESSAGE_VERSION:
+        raise MessageError(codes.PROTOCOL_VERSION, f"version {version}, this is {MESSAGE_VERSION}")
+    if header_length > MAX_HEADER_BYTES or payload_length > payload_cap:
+        raise MessageError(codes.MESSAGE_TOO_LARGE, "longer than this model's messages can be")
+    if len(head) != MESSAGE_PREFIX.size + header_length or payload.nbytes != payload_length:
+        raise MessageError(codes.LENGTH_MISMATCH, "shorter or longer than it says")
+    return _build_message_header(_unpack_header(head[MESSAGE_PREFIX.size :]))
+
+
+def _unpack_header(body: bytes) -> Mapping[str, Any]:
+    try:
+        content = msgpack.unpackb(
+            body,
+            raw=False,
+            use_list=False,
+            strict_map_key=True,
+            object_pairs_hook=_reject_duplicate_keys,
+            max_str_len=128,
+            max_bin_len=64,
+            max_array_len=MAX_HEADER_BYTES,
+            max_map_len=32,
+            max_ext_len=0,
+        )
+    except MessageError:
+        raise
+    except Exception as error:
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "header is not valid msgpack") from error
+    if not isinstance(content, dict):
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "header is not a map")
+    return content
+
+
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    content = dict(pairs)
+    if len(content) != len(pairs):
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the header")
+    return content
+
+
+def _build_message_header(content: Mapping[str, Any]) -> MessageHeader:
+    if content.keys() != _HEADER_TYPES.keys():
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "unknown or missing key in the header")
+    for name, kind in _HEADER_TYPES.items():
+        value = content[name]
+        if type(value) is not kind or (kind is float and not _is_plausible_number(name, value)):
+            raise MessageError(
+                codes.INVALID_MESSAGE_HEADER, f"header key {name} has an impossible value"
+            )
+    device_status = _parse_device_status(content["device_status"])
+    header = MessageHeader(**{**content, "device_status": device_status})
+    if not all(content[name] in allowed for name, allowed in HEADER_INTEGER_RANGES.items()):
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "impossible value in the header")
+    if not 1 <= header.samples <= 10**9:
+        raise MessageError(codes.INVALID_SAMPLE_COUNT, "impossible number of samples")
+    return header
+
+
+def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
+    """Return the device status; exactly four checked values.
+
+    So a sender has no room for serial numbers, dates, counts or free text.
+    """
+    if len(values) != 4:
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
+        )
+    fingerprint, quality, lifecycle, kernel_group = values
+    valid_fingerprint = (
+        type(fingerprint) is tuple
+        and len(fingerprint) in (0, FINGERPRINT_LENGTH)
+        and all(type(x) is float and abs(x) <= MAX_FINGERPRINT_VALUE for x in fingerprint)
+    )
+    valid_quality = type(quality) is float and 0 <= quality <= 1
+    valid_lifecycle = type(lifecycle) is str and lifecycle in LIFECYCLES
+    valid_kernel_group = (
+        type(kernel_group) is str
+        and 1 <= len(kernel_group) <= 16
+        and kernel_group.isascii()
+        and kernel_group.isalpha()
+        and kernel_group.islower()
+    )
+    if not (valid_fingerprint and valid_quality and valid_lifecycle and valid_kernel_group):
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
+        )
+    return DeviceStatus(fingerprint, quality, lifecycle, kernel_group)
+
+
+def _is_plausible_number(name: str, value: Any) -> bool:
+    return bool(0 <= value <= MAX_HEADER_NUMBER or (name == "closes" and value == math.inf))
+
+
+def _check_ranges(ranges: Ranges, size: int) -> None:
+    previous_stop = 0
+    for pair in ranges:
+        if not (
+            isinstance(pair, tuple) and len(pair) == 2 and all(type(edge) is int for edge in pair)
+        ):
+            raise MessageError(codes.MODEL_MISMATCH, "tensor ranges are malformed")
+        start, stop = pair
+        if not previous_stop <= start < stop <= size:
+            raise MessageError(codes.MODEL_MISMATCH, "tensor ranges overlap or leave the model")
+        previous_stop = stop
+    if count_elements(ranges) == 0:
+        raise MessageError(codes.MODEL_MISMATCH, "no tensors")

@@ -1,0 +1,65 @@
+"""Reject invalid model values: not finite, huge, or a negative variance."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges
+from p2pftl.twin.interfaces import DecodedPayload
+
+MAX_VALUE = 1e12
+"""Upper limit for the magnitude of a value: squares of such values do not overflow float32."""
+CHECK_CHUNK = 65_536  # elements: they stay in the cache from the minimum to the maximum
+
+
+def check_magnitudes(vector: Vector) -> None:
+    """Check that all values are finite and not huge.
+
+    Raises:
+        MessageError: E415 not finite, E416 beyond MAX_VALUE
+    """
+    for start in range(0, len(vector), CHECK_CHUNK):
+        chunk = vector[start : start + CHECK_CHUNK]
+        if not (chunk.min() >= -MAX_VALUE and chunk.max() <= MAX_VALUE):  # NaN fails, too
+            if not np.isfinite(vector).all():
+                raise MessageError(codes.NON_FINITE_VALUES, "not a finite number among the values")
+            raise MessageError(codes.VALUES_TOO_LARGE, f"a value beyond {MAX_VALUE:g}")
+
+
+def check_variances(payload: DecodedPayload, layout: ParameterLayout, ranges: Ranges) -> None:
+    """Check the running variances among the values of the elements `ranges`.
+
+    Raises:
+        MessageError: E424 if one is below zero
+    """
+    where = _find_variances(layout, ranges)
+    if len(where) and len(payload.values) and payload.values[where].min() < 0:
+        raise MessageError(codes.NEGATIVE_VARIANCE, "a running variance below zero")
+
+
+def clip_variances(vector: Vector, layout: ParameterLayout, ranges: Ranges) -> Vector:
+    """Return the values of the elements `ranges` with 0 for running variances below zero.
+
+    A merge that adds differences (clustered FL) can give such values. They would turn
+    the model's answers into NaN, and its twin into an attacker in the eyes of others.
+    """
+    where = _find_variances(layout, ranges)
+    negative = where[vector[where] < 0]
+    if len(negative):
+        vector = vector.copy()
+        vector[negative] = 0.0
+    return vector
+
+
+@lru_cache(maxsize=16)
+def _find_variances(layout: ParameterLayout, ranges: Ranges) -> npt.NDArray[np.intp]:
+    """Return the positions of running variances among the elements `ranges`."""
+    is_variance = np.zeros(layout.size, np.bool_)
+    for name, kind, (start, stop) in zip(layout.names, layout.kinds, layout.spans, strict=True):
+        is_variance[start:stop] = kind == "statistic" and name.endswith("running_var")
+    return np.flatnonzero(gather_ranges(is_variance, ranges))  # type: ignore[arg-type]

@@ -1,0 +1,711 @@
+"""The digital twin of one scanner, as a state machine without I/O; see `p2pftl.twin.io`.
+
+One round: start -> train -> send to partners (in some rounds also to the cloud) -> wait as the pace
+requires -> merge -> next round.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, cast
+
+import numpy as np
+
+from p2pftl.core import codes, events
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.metrics import count_scored_images
+from p2pftl.core.params import Ranges, Vector, gather_ranges
+from p2pftl.learning.interfaces import CurrentData, OptimizerState, Task, TrainingDiverged
+from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.twin import io
+from p2pftl.twin.checkpoint import (
+    EMPTY_VECTOR,
+    BestModel,
+    ModelDelta,
+    TwinState,
+    identify_initial_model,
+)
+from p2pftl.twin.drift_correction import Drift, Trained, check_shifted
+from p2pftl.twin.endpoint import Endpoint
+from p2pftl.twin.interfaces import Bytes, SharedModel, WeightedUpdate
+from p2pftl.twin.merging import align_aggregator_state, next_round, score_twin_model
+from p2pftl.twin.message_checks import find_round_limit
+from p2pftl.twin.messaging import (
+    RoundState,
+    StartedTraining,
+    check_in_time,
+    collect_teachers,
+    draft_message_header,
+    find_missed_round,
+    find_round_partners,
+    find_settled_peers,
+    is_ready_to_merge,
+    number_message,
+)
+from p2pftl.twin.privacy_budget import PrivacyBudget
+from p2pftl.twin.security.keys import ParticipantKeys
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
+from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
+from p2pftl.twin.transport.value_checks import clip_variances
+from p2pftl.twin.twin_parts import Behaviour, Exchange, ScannerLink
+
+NO_PAYLOAD: Bytes = np.empty(0, np.uint8)
+
+LOST_IN_CRASH = (
+    "seq",
+    "last_merged",
+    "current_round",
+    "recent_teachers",
+    "retired",
+)
+"""Attributes that a checkpoint contains, but not the state from which a twin is revived."""
+
+
+class Twin:
+    """Train a model on the data of one scanner and exchange it with other twins.
+
+    Args:
+        exchange: makes the twin's exchange: plain gossip or secure aggregation
+        behaviour: makes an attacker's hooks, None for an honest twin
+        device_link: the scanner and its studies, None for a fixed data set without a device
+        description: fields of the event TwinReady that describe the data and the scanner
+        privacy: trains by DP-SGD and counts its steps, None for training without noise
+    """
+
+    def __init__(
+        self,
+        name: str,
+        task: Task,
+        settings: ProtocolSettings,
+        topology: Topology,
+        keys: ParticipantKeys,
+        *,
+        exchange: Callable[[Twin], Exchange],
+        behaviour: Callable[[Twin], Behaviour] | None = None,
+        device_link: ScannerLink | None = None,
+        description: Mapping[str, Any] | None = None,
+        privacy: PrivacyBudget | None = None,
+    ) -> None:
+        self.name, self.task, self.device_link, self.privacy = name, task, device_link, privacy
+        self.settings, self.topology, self.keys = settings, topology, keys
+        self.model = ModelDelta(task.initial_parameters())
+        self.best_model: BestModel | None = None
+        self.shared_model = SharedModel(EMPTY_VECTOR)
+        self.shared_ranges: Ranges = ()
+        self.recent_teachers: list[WeightedUpdate] = []  # the next training distils from them
+        self.memory: OptimizerState | None = None
+        self.drift = Drift((), EMPTY_VECTOR) if settings.corrected else None
+        self.incarnation, self.completed, self.seq = 1, 0, 0
+        self.last_merged: dict[str, int] = {}
+        self.current_round: RoundState | None = None
+        self.started_training: StartedTraining | None = None
+        self.retired = False
+        self.mailbox = Mailbox(settings.message_expectation(name, task.layout))
+        self.endpoint = Endpoint(keys, settings, topology)
+        self.description = dict(description or {})
+        self.exchange = exchange(self)
+        self.behaviour = behaviour(self) if behaviour else Behaviour()
+        self._outputs: list[io.Output] = []
+        self._unconfirmed: dict[int, str] = {}  # receiver by number, of the round's messages
+        self._own_receipts: list[io.Receipt] = []  # of messages that the driver never got
+
+    # ------------------------------------------------------------------ for the driver
+
+    @property
+    def sends_no_more(self) -> bool:
+        """Whether the messages of its last round are sent; its exchange may still reply."""
+        current = self.current_round
+        in_last_merge = current and current.sent and current.number + 1 >= self.settings.rounds
+        return self.retired or bool(in_last_merge)
+
+    def handle(self, now: float, event: io.Input) -> list[io.Output]:
+        """Process one input, and return what the driver has to do, in order."""
+        match event:
+            case io.Received():
+                self._receive(now, event)
+            case io.Receipt():
+                self._confirm(now, event)
+            case _ if self.retired:
+                pass
+            case io.Start():
+                self._announce(now)
+            case io.RoundDue():
+                self._start_round(now)
+            case io.TrainingEnded():
+                self._send_round(now, event)
+            case io.Deadline(number) if self.current_round and self.current_round.number == number:
+                self._merge_if_ready(now)
+            case io.MembersChanged() if current := self.current_round:
+                current.expected_senders = frozenset(
+                    filter(self.keys.knows, current.expected_senders)
+                )
+                if not self.keys.knows(CLOUD):
+                    current.cloud_deadline = -math.inf
+                self._merge_if_ready(now)
+            case io.Stop():
+                self._retire(now)
+        while self._own_receipts:
+            self._confirm(now, self._own_receipts.pop(0))
+        outputs, self._outputs = self._outputs, []
+        return outputs
+
+    def train(self) -> io.TrainingOutcome:
+        """Compute the local training that `StartTraining` asked for.
+
+        Meanwhile another thread may call `handle`, read the model or save a checkpoint.
+        """
+        started = self.started_training
+        if started is None:
+            return None
+        teachers = collect_teachers(started.teachers, started.shared_ranges, self.vector)
+        options = {"teachers": teachers} if teachers else {}
+        vector, number, data = self.vector, started.round, started.data
+        if self.drift and (recipe := self.settings.corrected):
+            data = replace(data, shift=self.drift.compute_shift(recipe, number, len(vector)))
+        try:
+            if self.privacy:
+                return self.privacy.train_locally(vector, number, data, self.memory)
+            result = self.task.train_locally(vector, number, data, self.memory, **options)
+        except TrainingDiverged as error:
+            return error
+        return check_shifted(result, data)
+
+    # ------------------------------------------------------------------ a round
+
+    def _announce(self, t: float) -> None:
+        if self.incarnation > 1:
+            number = self.completed
+            self.emit(
+                events.Revived(t=t, twin=self.name, incarnation=self.incarnation, round=number)
+            )
+        else:
+            self.emit(events.TwinReady(t=t, twin=self.name, incarnation=1, **self.description))
+        self.emit(io.SetTimer(t, io.RoundDue()))
+
+    def _start_round(self, t: float) -> None:
+        self.behaviour.start_round(t)
+        limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
+        number = next_round(self.mailbox.waiting, self.completed, self.settings, limit)
+        if number >= self.settings.rounds:
+            self._retire(t)
+            return
+        self._advance_device(t)
+        data = self.get_data()
+        work = self.task.workload(number, data)
+        training = StartedTraining(number, data, tuple(self.recent_teachers), self.shared_ranges)
+        has_samples = work.available_samples > 0
+        self.started_training = training if has_samples else None
+        teachers = len({update.sender for update in training.teachers})
+        cost = self.settings.relative_training_cost(teachers)
+        self.emit(io.StartTraining(number, has_samples, work.samples, cost))
+        self.recent_teachers = []
+        self.change_shared_ranges(self.task.layout.ranges(work.shared))
+        self.current_round = RoundState(
+            number,
+            degree=0,
+            directed=False,
+            started_at=t,
+            training_samples=work.available_samples,
+            receives_only=work.receive_only,
+        )
+        self.shared_model = replace(self.shared_model, samples=work.available_samples)
+        self.behaviour.start_training(self.shared_model.vector)
+
+    def _send_round(self, t: float, ended: io.TrainingEnded) -> None:
+        if (later := self.behaviour.hold_until(t)) is not None:
+            self.emit(io.SetTimer(later, ended))
+            return
+        current = self.get_round()
+        self._apply_training(t, ended.outcome)
+        self._update_device_status(t)
+        receivers, senders, current.directed = self.find_partners(current.number)
+        current.degree, current.sent_at = len(receivers), t
+        current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
+        if receivers:
+            vector = self.behaviour.present_model(self.shared_model.vector)
+            self.exchange.share(t, receivers, vector)
+        if not self._unconfirmed:  # no partners, or an exchange with messages of its own only
+            self._finish_sharing(t)
+
+    def _confirm(self, t: float, receipt: io.Receipt) -> None:
+        receiver = self._unconfirmed.pop(receipt.number, None)
+        if receiver is None:
+            self.exchange.confirm(receipt)
+        elif self.retired:
+            return
+        elif receiver == CLOUD:
+            self._finish_upload(t, is_delivered=receipt.delivered_at is not None)
+        else:
+            if receipt.delivered_at is not None:
+                self.get_round().arrival_times[receiver] = receipt.delivered_at
+            if not self._unconfirmed:
+                self._finish_sharing(t)
+
+    def _finish_sharing(self, t: float) -> None:
+        """Decide from the receipts whom to wait for, then upload to the cloud if that is due."""
+        current, cloud = self.get_round(), self.settings.cloud
+        receivers, senders, _ = self.find_partners(current.number)
+        self.exchange.finish_sharing(receivers)
+        # A partner whose message is in time here closes its round at most one deadline later.
+        latest = current.closes + (current.closes - current.sent_at)
+        current.expected_senders = frozenset(
+            sender
+            for sender in senders
+            if current.directed or current.arrival_times.get(sender, math.inf) <= latest
+        )
+        is_due = cloud is not None and (current.number + 1) % cloud.every == 0
+        if cloud and is_due and self.settings.has_exchange(current.number) and not current.withheld:
+            self._upload_to_cloud(t, cloud.wait)
+        else:
+            self._start_waiting(t)
+
+    def _upload_to_cloud(self, t: float, wait: float) -> None:
+        current, payload = self.get_round(), NO_PAYLOAD
+        if not current.receives_only:
+            vector = self.behaviour.present_model(self.shared_model.vector)
+            payload = self.settings.codecs["upload"].encode(vector)
+        header = self.build_header("upload", t, payload, self.shared_model.age, 1.0)
+        closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
+        header = replace(header, receiver=CLOUD, closes=closes)
+        current.upload_number = self._send(header, payload, patience=wait)
+        self._unconfirmed[current.upload_number] = CLOUD
+        # Set now, because the answer may overtake the receipt.
+        current.cloud_deadline = t + wait
+
+    def _finish_upload(self, t: float, *, is_delivered: bool) -> None:
+        current = self.get_round()
+        # Without partners only the wait keeps a twin from getting ahead of the others.
+        is_alone = self.settings.pace.lockstep and not current.expected_senders
+        if not (is_delivered or is_alone or current.cloud_answers):
+            current.cloud_deadline = -math.inf
+            self.emit(events.CloudMissed(t=t, twin=self.name, round=current.number))
+        self._start_waiting(t)
+
+    def _start_waiting(self, t: float) -> None:
+        current = self.get_round()
+        current.sent = True
+        for deadline in (current.closes, current.cloud_deadline):
+            if deadline > t:
+                self.emit(io.SetTimer(deadline, io.Deadline(current.number)))
+        self._merge_if_ready(t)
+
+    def _apply_training(self, t: float, result: io.TrainingOutcome) -> None:
+        number = self.get_round().number
+        self.started_training = None
+        self._outputs += self.privacy.charge(t, number) if self.privacy else []
+        if isinstance(result, TrainingDiverged):
+            self.emit(
+                events.TrainingRejected(t=t, twin=self.name, round=number, reason=result.problem)
+            )
+            return
+        if result is None:  # no training samples, or no privacy left
+            return
+        self.model = self.model.replace_vector(result.vector, self.task.layout)
+        self.memory = result.optimizer_state
+        self.shared_model = replace(
+            self.shared_model,
+            vector=gather_ranges(result.vector, self.shared_ranges),
+            age=self.shared_model.age + result.steps,
+        )
+        # After skipped rounds the model is old, and its gap to the others is no drift.
+        if self.drift and result.is_shifted and number == self.completed:
+            self.drift = replace(self.drift, latest=Trained(self.shared_model.vector, number, t))
+        self.emit(
+            events.TrainingFinished(
+                t=t,
+                twin=self.name,
+                round=number,
+                loss=result.loss,
+                samples=result.samples,
+                steps=result.steps,
+                trained=result.trained_fraction,
+            )
+        )
+
+    def _update_device_status(self, t: float) -> None:
+        """Read the device status for this round's messages; withhold the update if needed."""
+        current = self.get_round()
+        if self.device_link is None:
+            return
+        self._advance_device(t)
+        current.device_status = self.device_link.device_status
+        reason = self.device_link.withholding_reason
+        if reason:
+            current.withheld = True
+            current.device_status = replace(current.device_status, quality=0.0)
+            self.emit(
+                events.UpdateWithheld(t=t, twin=self.name, round=current.number, reason=reason)
+            )
+
+    def _receive(self, t: float, received: io.Received) -> None:
+        event, update = self.endpoint.receive(
+            self.mailbox, received, t, self._check_update, self.completed
+        )
+        self.emit(event)
+        if update is None or self.exchange.receive(t, update):
+            return
+        if update.header.kind == "answer":
+            self.get_round().cloud_answers[update.header.model] = update
+        else:
+            settings = self.settings
+            keep_older = settings.aggregator.requires_every_update or settings.pace.lockstep
+            # Otherwise only a sender's newest update matters, and older ones need not be kept.
+            self.mailbox.store(update, keep_older=keep_older)
+        self._merge_if_ready(t, message_arrived=True)
+
+    def _check_update(self, update: ReceivedUpdate) -> None:
+        self.exchange.check(update)
+        if update.header.kind in ROUND_KINDS:
+            check_in_time(
+                update, self.current_round, self.settings, self.completed, retired=self.retired
+            )
+
+    def _merge_if_ready(self, t: float, *, message_arrived: bool = False) -> None:
+        """Merge once all messages of the peers and of the cloud are here or overdue.
+
+        Args:
+            message_arrived: a message arrived at `t`. If `t` is a deadline, more messages may
+                arrive in the same instant, so the deadline has not passed yet.
+        """
+        current = self.current_round
+        if current is None or not current.sent:
+            return
+        if self.exchange.is_aggregating:
+            if not message_arrived:
+                self.exchange.wake(t)
+            return
+        passed = math.nextafter(t, -math.inf) if message_arrived else t
+        gossip_done = passed >= current.closes or current.expected_senders <= find_settled_peers(
+            self.mailbox.waiting, current.number
+        )
+        cloud_done = passed >= current.cloud_deadline or bool(current.cloud_answers)
+        if gossip_done and cloud_done:
+            self.behaviour.start_merge()
+            self.exchange.aggregate(t)
+
+    def _score_model(self, t: float, round: int) -> None:
+        for event in score_twin_model(
+            self.name, t, round, self.task, self.vector, self.get_data(), self.settings
+        ):
+            if isinstance(event, events.Scored) and event.split == "validation":
+                images = count_scored_images(event.metrics, self.description.get("validation", 0))
+                self._update_best_model(event, images)
+            self.emit(event)
+
+    def _is_in_step(self) -> bool:
+        """Whether the last round merged all partners, except those that claim a later round."""
+        last, waiting = self.completed - 1, self.mailbox.waiting
+        ahead = {update.header.sender for update in waiting if update.header.round > last + 1}
+        if not ahead or last < 0:
+            return True
+        _, senders, _ = self.find_partners(last)
+        return all(self.last_merged.get(name) == last for name in set(senders) - ahead)
+
+    def _retire(self, t: float) -> None:
+        self.retired = True
+        self.current_round = self.started_training = None
+        self.emit(
+            events.TwinDone(
+                t=t,
+                twin=self.name,
+                rounds=self.completed,
+                model=hashlib.sha256(self.vector.tobytes()).hexdigest()[:16],
+            )
+        )
+
+    def _advance_device(self, t: float) -> None:
+        self._outputs += self.device_link.advance(t) if self.device_link else []
+
+    def _send(self, header: MessageHeader, payload: Bytes, patience: float = math.inf) -> int:
+        """Number and send one message, and return its number."""
+        self.seq += 1
+        header = replace(header, seq=self.seq)
+        number, carried = (
+            number_message(self.incarnation, self.seq),
+            self.behaviour.edit_header(header),
+        )
+        if not self.keys.knows(header.receiver):  # a vacant seat
+            self._own_receipts.append(io.Receipt(number, None))
+        elif carried is None:  # as if it had arrived, so that a silent attacker stays in step
+            self._own_receipts.append(io.Receipt(number, header.sent_at))
+        else:
+            send = self.endpoint.send(header, payload, patience, carried)
+            if self.current_round:  # secure aggregation goes on after the last round
+                self.current_round.bytes_sent += send.size
+            self.emit(send)
+        return number
+
+    # ------------------------------------------------------------------ for its parts
+
+    def emit(self, output: io.Output) -> None:
+        """Add an output to those of the current input."""
+        self._outputs.append(output)
+
+    def build_header(
+        self, kind: str, t: float, payload: Bytes, age: float, mass: float
+    ) -> MessageHeader:
+        """Return the header of a message of this round, without receiver and number."""
+        current, layout = self.get_round(), self.task.layout.digest
+        draft = draft_message_header(
+            kind, t, current, self.settings, layout, self.shared_ranges, payload, age, mass
+        )
+        return replace(draft, sender=self.name, incarnation=self.incarnation)
+
+    def send_to(self, receiver: str, header: MessageHeader, payload: Bytes) -> int:
+        """Send a message to a twin, and return the number that its receipt will have."""
+        last_merged = self.last_merged.get(receiver, -1)
+        return self._send(replace(header, receiver=receiver, last_merged=last_merged), payload)
+
+    def send_message(self, t: float, receiver: str, kind: str, payload: Bytes) -> int:
+        """Send a message of one of the exchange's own kinds, also between and after the rounds.
+
+        Returns:
+            The number that its receipt will have.
+        """
+        # Never a later round: the signature would prove that this twin has reached it.
+        number = self.current_round.number if self.current_round else max(0, self.completed - 1)
+        about, layout = RoundState(number, 0, False, closes=t), self.task.layout
+        ranges = self.shared_ranges or ((0, layout.size),)
+        draft = draft_message_header(
+            kind, t, about, self.settings, layout.digest, ranges, payload, 0.0, 1.0
+        )
+        header = replace(draft, sender=self.name, incarnation=self.incarnation)
+        return self.send_to(receiver, header, payload)
+
+    def send_update(
+        self, t: float, receivers: tuple[str, ...], payload: Bytes, age: float, mass: float
+    ) -> MessageHeader:
+        """Send this round's message to `receivers`, and return their common header."""
+        header = self.build_header("update", t, payload, age, mass)
+        for receiver in receivers:
+            self._unconfirmed[self.send_to(receiver, header, payload)] = receiver
+        return header
+
+    def take_updates(self) -> list[ReceivedUpdate]:
+        """Take the updates to merge now; a twin that missed its round joins a later one."""
+        current = self.get_round()
+        if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
+            limit = self.find_round_limit(current.number, in_step=False)
+            missed = find_missed_round(self.mailbox.waiting, current, limit)
+            if missed is not None:
+                current.number, current.late = missed, True
+        return self.mailbox.take(lambda update: is_ready_to_merge(update, current, self.settings))
+
+    def finish_round(self, t: float, received: int) -> None:
+        """Score the model if that is due, and ask for the next round."""
+        current = self.get_round()
+        if self.drift:
+            merged = self.shared_model.vector
+            self.drift = self.drift.learn(merged, current.number, self.settings, self.task.layout)
+        done = current.number + 1
+        if self.settings.ends_cycle(current.number) or done % self.settings.evaluate == 0:
+            self._score_model(t, current.number)
+        self.emit(
+            events.RoundDone(
+                t=t,
+                twin=self.name,
+                round=current.number,
+                bytes_sent=current.bytes_sent,
+                heard=received,
+            )
+        )
+        self.completed = done
+        self.current_round = None
+        pause = self.settings.round_seconds if done < self.settings.rounds else 0.0
+        self.emit(io.SetTimer(max(t, current.started_at + pause), io.RoundDue()))
+
+    # ------------------------------------------------------------------ model and saved state
+
+    @property
+    def vector(self) -> Vector:
+        """All current parameters, read-only."""
+        return self.model.vector
+
+    @property
+    def best_vector(self) -> Vector | None:
+        """All parameters of the model that was the best on the twin's validation studies.
+
+        None if no model was scored on them.
+        """
+        best = self.best_model
+        if best is None:
+            return None
+        return ModelDelta(self.model.initial, best.ranges, best.values).vector
+
+    def end_after(self, rounds: int) -> None:
+        """Change the number of rounds; the twin must have completed fewer."""
+        self.settings = replace(self.settings, rounds=rounds)
+        if hasattr(self.task, "last_round"):  # some tasks do more in it
+            self.task = replace(cast(Any, self.task), last_round=rounds - 1)
+
+    def snapshot(self) -> memoryview:
+        """Return the saved state: parameters, optimiser state, round and knowledge about peers."""
+        return self._build_state().to_bytes()
+
+    def _build_state(self) -> TwinState:
+        model, shared = self.model, self.shared_model
+        return TwinState(
+            incarnation=self.incarnation,
+            completed=self.completed,
+            initial_model_id=self._initial_model_id,
+            size=len(model.initial),
+            ranges=model.ranges,
+            values=model.values,
+            shared_ranges=self.shared_ranges,
+            age=shared.age,
+            mass=shared.mass,
+            aggregator_state=shared.state,
+            memory=self.memory,
+            incarnations=self.mailbox.incarnations,
+            device_link=self.device_link.save_state() if self.device_link else None,
+            best_model=self.best_model,
+            private_steps=self.privacy.steps if self.privacy else 0,
+            drift=self.drift,
+        )
+
+    def restore(self, saved: bytes | memoryview, incarnation: int) -> None:
+        """Continue from a saved state.
+
+        Args:
+            saved: what `snapshot` returned
+            incarnation: number of this start of the twin, 1 for the first
+
+        Raises:
+            CheckpointError: E502 if the state is damaged or of another model, E505 if it has
+                another schema
+        """
+        self._restore_state(TwinState.from_bytes(saved), incarnation)
+        self.exchange.note_crash()
+
+    def save_checkpoint(self) -> dict[str, Any]:
+        """Return the complete state, for `load_checkpoint`.
+
+        Local training that has started is computed again: its result is a function of this state.
+        """
+        shared, started = self.shared_model, self.started_training
+        own = gather_ranges(self.vector, self.shared_ranges)
+        # Compared as bits, since 0.0 equals -0.0 and NaN nothing; equal values are saved once.
+        derived = np.array_equal(shared.vector.view(np.uint32), own.view(np.uint32))
+        return {
+            "state": self._build_state(),
+            "shared_model": replace(shared, vector=EMPTY_VECTOR) if derived else shared,
+            "started_training": started and replace(started, data=CurrentData()),
+            "mailbox": self.mailbox.save_state(),
+            "round_proofs": self.endpoint.signer.proofs.save_state(),
+            "exchange": self.exchange.save_state(),
+            "behaviour": self.behaviour.save_state(),
+            **{name: getattr(self, name) for name in LOST_IN_CRASH},
+        }
+
+    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
+        """Continue exactly where `save_checkpoint` was called.
+
+        Raises:
+            CheckpointError: E502 if the state belongs to another initial model or device
+        """
+        state, shared = saved["state"], saved["shared_model"]
+        self._restore_state(state, state.incarnation)
+        if shared.vector.size or not self.shared_model.vector.size:
+            self.shared_model = shared
+        else:
+            self.shared_model = replace(shared, vector=self.shared_model.vector)
+        for name in LOST_IN_CRASH:
+            setattr(self, name, saved[name])
+        self.exchange.load_state(saved["exchange"])
+        self.behaviour.load_state(saved["behaviour"])
+        self.mailbox.restore_state(saved["mailbox"])
+        self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
+        started = saved["started_training"]
+        self.started_training = started and replace(started, data=self.get_data())
+
+    def _restore_state(self, state: TwinState, incarnation: int) -> None:
+        if state.initial_model_id != self._initial_model_id:
+            raise CheckpointError(
+                codes.DAMAGED_STATE,
+                f"the saved state of {self.name} belongs to another initial model",
+                fix="run the scenario again",
+            )
+        if self.privacy:
+            self.privacy.restore(state.private_steps, incarnation - state.incarnation)
+        self.incarnation = incarnation
+        self.completed = state.completed
+        self.memory, self.drift = state.memory, state.drift
+        self.model = ModelDelta(self.model.initial, state.ranges, state.values)
+        self.best_model = state.best_model
+        self.shared_ranges = state.shared_ranges
+        self.shared_model = SharedModel(
+            gather_ranges(self.vector, self.shared_ranges),
+            state.age,
+            state.mass,
+            state.aggregator_state,
+        )
+        self.mailbox.incarnations.update(state.incarnations)
+        if self.device_link and state.device_link:
+            self.device_link.restore_state(state.device_link)
+
+    def _update_best_model(self, event: events.Scored, images: int) -> None:
+        metric, model = self.settings.metrics.leading, self.model
+        value: Any = event.metrics.get(metric.key)
+        peak = self.best_model.peak if self.best_model else None
+        if self.settings.keep_best and metric.replaces_best(value, peak, images):
+            peak = float(value) if metric.is_better(value, peak) else peak
+            self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
+
+    def change_shared_ranges(self, ranges: Ranges) -> None:
+        """Share the elements `ranges` of the model from now on."""
+        if ranges == self.shared_ranges:
+            return
+        self.shared_model = replace(
+            self.shared_model,
+            vector=gather_ranges(self.vector, ranges),
+            state=align_aggregator_state(
+                self.settings.aggregator,
+                self.shared_model.state,
+                self.shared_ranges,
+                ranges,
+                self.vector,
+            ),
+        )
+        self.shared_ranges = ranges
+        self.drift = self.drift and self.drift.realign(ranges, self.task.layout.size)
+
+    @cached_property
+    def _initial_model_id(self) -> str:
+        return identify_initial_model(self.model.initial, self.task.layout)
+
+    def get_round(self) -> RoundState:
+        """Return the round under way; there must be one."""
+        assert self.current_round is not None
+        return self.current_round
+
+    def get_data(self) -> CurrentData:
+        """Return the studies that the twin has now."""
+        data = self.device_link.current_data() if self.device_link else CurrentData()
+        return self.behaviour.select_data(data)
+
+    def set_shared_model(self, merged: SharedModel) -> None:
+        """Replace the shared elements of the model by the result of a merge."""
+        vector = clip_variances(merged.vector, self.task.layout, self.shared_ranges)
+        self.shared_model = replace(merged, vector=vector)
+        self.model = self.model.replace_ranges(self.shared_ranges, vector)
+
+    def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+        """Return receivers, senders and whether edges are directed, see `find_round_partners`.
+
+        A vacant seat is no sender. As a receiver it counts like a twin that is away.
+        """
+        receivers, senders, directed = find_round_partners(
+            self.topology, self.settings, self.name, round
+        )
+        return receivers, tuple(filter(self.keys.knows, senders)), directed
+
+    def find_round_limit(self, number: int, *, in_step: bool) -> int:
+        """Return the latest round that the twin may join from round `number`."""
+        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
+        limit = find_round_limit(proofs, twins, number, in_step=in_step)
+        return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run

@@ -1,0 +1,130 @@
+"""Interfaces of the exchangeable parts of a twin, which can be combined freely."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any, ClassVar, Protocol
+
+from p2pftl.core.events import Event
+from p2pftl.core.params import Vector
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.io import Receipt
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.transport.messages import MessageHeader
+
+
+class Exchange(ABC):
+    """How a twin's values reach its partners, and how theirs are aggregated.
+
+    Attributes:
+        replies_at_once: whether a received message can cause a reply, even after the last round
+    """
+
+    replies_at_once: ClassVar[bool] = False
+
+    @abstractmethod
+    def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
+        """Send this round's message to each partner; `vector` holds the shared elements, [P]."""
+
+    @abstractmethod
+    def aggregate(self, now: float) -> None:
+        """Begin to merge the updates that have arrived; end with `Twin.finish_round`."""
+
+    @abstractmethod
+    def save_state(self) -> Any:
+        """Return what `load_state` needs to continue a run from a checkpoint."""
+
+    @abstractmethod
+    def load_state(self, saved: Any) -> None:
+        """Continue with a saved state."""
+
+    @property
+    def is_aggregating(self) -> bool:
+        """Whether `aggregate` has begun and the round is not finished."""
+        return False
+
+    def finish_sharing(self, receivers: tuple[str, ...]) -> None:
+        """Take note that all messages of `share` have their receipts."""
+        return
+
+    def confirm(self, receipt: Receipt) -> None:
+        """Take the receipt of a message that was sent outside `share`."""
+        return
+
+    def check(self, update: ReceivedUpdate) -> None:
+        """Raise a MessageError for a message that this exchange cannot use."""
+        return
+
+    def receive(self, now: float, update: ReceivedUpdate) -> bool:
+        """Process a message of the exchange's own kinds; return False for any other."""
+        return False
+
+    def wake(self, now: float) -> None:
+        """React to a deadline while `is_aggregating`."""
+        return
+
+    def note_crash(self) -> None:
+        """Take note that the twin was restored, and may repeat rounds."""
+        return
+
+
+class ScannerLink(Protocol):
+    """The scanner of a twin, simulated or real, and the studies that it has made so far."""
+
+    @property
+    def device_status(self) -> DeviceStatus:
+        """Status of the scanner that peers receive."""
+
+    @property
+    def withholding_reason(self) -> str:
+        """Why the twin must not send its update in this round; empty if it may."""
+
+    def advance(self, t: float) -> list[Event]:
+        """Catch up with the scanner, and return the events to report, all with time `t`."""
+
+    def current_data(self) -> CurrentData:
+        """Return the present studies; the same object as before if nothing changed."""
+
+    def save_state(self) -> dict[str, Any]:
+        """Return the state as plain values, for `restore_state`."""
+
+    def restore_state(self, saved_state: Mapping[str, Any]) -> None:
+        """Continue with a saved state."""
+
+
+class Behaviour:
+    """Hooks on a twin's data and messages. These are the honest ones; an attacker has others."""
+
+    def start_round(self, now: float) -> None:
+        """Take note that a round starts, before its data are chosen."""
+
+    def start_training(self, vector: Vector) -> None:
+        """Take note of the shared elements before local training, [P]."""
+
+    def select_data(self, data: CurrentData) -> CurrentData:
+        """Return the data to train on."""
+        return data
+
+    def hold_until(self, now: float) -> float | None:
+        """Return when to be asked again before the round's messages are sent; None to send now."""
+        return None
+
+    def present_model(self, vector: Vector) -> Vector:
+        """Return the values to send for the shared elements `vector`, [P]."""
+        return vector
+
+    def edit_header(self, header: MessageHeader) -> MessageHeader | None:
+        """Return the header that a message carries, None to send no message."""
+        return header
+
+    def start_merge(self) -> None:
+        """Take note that the waiting updates are about to leave the mailbox."""
+
+    def save_state(self) -> Any:
+        """Return what `load_state` needs to continue a run from a checkpoint."""
+        return None
+
+    def load_state(self, saved: Any) -> None:
+        """Continue with a saved state."""

@@ -1,0 +1,192 @@
+"""Test that metrics are shown, ranked and compared according to their declarations."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from p2pftl.core import events
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.events import Event
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.experiments.comparison.analysis.run_results import collect_run_result
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.experiments.comparison.run_matrix import Variant
+from p2pftl.learning.calibration import CalibrationError
+from p2pftl.learning.metrics import compute_extra_metrics
+from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.tasks.detection.policy import Detection
+from p2pftl.learning.tasks.encoder.policy import MaskedImages, UniversalEncoder
+from p2pftl.reporting.report.pages.run_report import write_run_report
+from p2pftl.reporting.report.terminal.live import LiveDisplay
+from p2pftl.reporting.results.record import EventRecorder, compute_event_digest
+from p2pftl.reporting.results.summary import RunSummary
+from p2pftl.scenario.load import load_scenario
+from tests.experiments.comparison.analysis.test_table import make_record
+from tests.reporting.report.staged import staged
+
+DISTANCE = Metric("hd95", "boundary distance", higher_is_better=False, is_share=False)
+SEGMENTATION = MetricSet((DISTANCE, Metric("dice", "Dice"), Metric("volume_error")))
+
+
+def segmented(**options: bool) -> list[Event]:
+    """A run of a task that no list of ours knows: what was accuracy is a distance in millimetres
+    now, and `kappa` was never declared.
+    """
+
+    def score(metrics: dict[str, float]) -> dict[str, float]:
+        value = metrics["accuracy"]
+        return {"hd95": 20 - 10 * value, "dice": value, "volume_error": 0.1, "kappa": value / 2}
+
+    return [
+        replace(event, metrics=score(event.metrics))  # type: ignore[arg-type]
+        if isinstance(event, events.Scored)
+        else replace(event, metrics=tuple(SEGMENTATION.to_list()))
+        if isinstance(event, events.RunPlanned)
+        else event
+        for event in staged(**options)
+    ]
+
+
+def fold(stream: list[Event]) -> RunSummary:
+    summary = RunSummary()
+    for event in stream:
+        summary(event)
+    return summary
+
+
+def test_a_declaration_survives_being_written_down() -> None:
+    for spec in (Classification, Detection, UniversalEncoder, MaskedImages):
+        back = MetricSet.from_list(spec.metrics.to_list())
+        assert back.metrics == spec.metrics.metrics
+        assert [one["key"] for one in spec.metrics.to_list() if one["leads"]] == [back.leading.key]
+        assert len(set(back.keys)) == len(back.metrics)
+
+
+def test_an_unknown_task_is_summarized_and_reported_by_its_own_metrics(tmp_path: Path) -> None:
+    main, local_baseline = fold(segmented()), fold(segmented(exchange=False))
+    document = main.to_dict(
+        digest="", executor="local", wall_seconds=1.0, local_baseline=local_baseline
+    )
+    distances = {name: twin["test"]["hd95"] for name, twin in document["twins"].items()}
+    assert document["metric"] == "hd95"
+    assert distances[document["worst"]] == max(distances.values())
+    assert document["mean"].keys() == {"hd95", "dice", "volume_error", "kappa"}
+    assert document["local_baseline"]["margin"]["hd95"] < 0
+    for folder, exchange in ((tmp_path, True), (tmp_path / "local_baseline", False)):
+        with EventRecorder(folder / "events.msgpack") as sink:
+            for event in segmented(exchange=exchange):
+                sink(event)
+    page = write_run_report(tmp_path).read_text(encoding="utf-8")
+    for title in ("boundary distance", "Dice", "volume error", "kappa"):
+        assert f">{title}</th>" in page
+    assert "is better than local training" in page
+    mark = f"▲ {min(distances.values()):.3f}"
+    assert mark in page
+
+
+def test_the_live_view_shows_a_leading_metric_of_several_words() -> None:
+    from io import StringIO
+
+    from rich.console import Console
+
+    text = StringIO()
+    display = LiveDisplay(Console(file=text, width=160, force_terminal=True, color_system=None))
+    for event in segmented():
+        display(event)
+    display.console.print(display.draw(160, 40))
+    assert "test boundary distance" in text.getvalue()
+
+
+def test_an_unknown_task_is_compared_by_its_own_metrics(tmp_path: Path) -> None:
+    file = tmp_path / "x.yaml"
+    file.write_text("rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n")
+    scenario, runs = load_scenario(file), []
+    for name, exchange in (("base", True), ("alone", False)):
+        stream = segmented(exchange=exchange)
+        document = fold(stream).to_dict(digest="", executor="local", wall_seconds=1.0)
+        runs += [
+            collect_run_result(name, seed, make_record(document, stream)) for seed in range(1, 7)
+        ]
+    rows = [Variant("base", scenario), Variant("alone", scenario, bound="lower")]
+    results = ComparisonResults(rows, runs, "base")
+    (alone,) = [row for row in results.tables["hd95"] if row.variant == "alone"]
+    assert alone.difference is not None
+    assert alone.verdict is not None
+    assert (alone.difference.mean > 0, alone.verdict.claim) == (True, "worse")
+    assert results.runs[0].values["worst_hd95"] == max(
+        scores["hd95"] for scores in results.runs[0].test_scores.values()
+    )
+    page = render_comparison_page(
+        results, ComparisonInfo("x", "comparison", "hd95", 14, {}, {}, "")
+    )
+    for title in ("Boundary distance", "Dice", "Volume error", "Kappa"):
+        assert f"<h3>{title}</h3>" in page
+    assert "Test kappa by round" in page
+
+
+def test_how_a_metric_is_shown_changes_no_digest() -> None:
+    shown = staged()
+    plain = [
+        replace(event, metrics=()) if isinstance(event, events.RunPlanned) else event
+        for event in shown
+    ]
+    assert compute_event_digest(plain) == compute_event_digest(shown)
+
+
+def test_calibration_error_by_hand() -> None:
+    """Two bins: of three images 0.9 sure two are right, of one 0.6 sure none is."""
+    labels = np.array([0, 0, 1, 1])
+    sure = np.array([0.9, 0.9, 0.9, 0.6])
+    found = CalibrationError(bins=4).compute(labels, np.stack([sure, 1 - sure], 1))
+    assert found == pytest.approx((abs(2 - 2.7) + 0.6) / 4)
+
+
+def test_an_undefined_metric_is_none_whatever_a_policy_returns() -> None:
+    class Broken:
+        def compute(self, labels: object, probabilities: object) -> float:
+            return float("nan")
+
+    metrics = {"ece": CalibrationError(), "broken": Broken()}
+    logits, labels = torch.zeros(2, 2), torch.tensor([0, 1])
+    assert compute_extra_metrics(metrics, logits, labels) == {"ece": 0.0, "broken": None}  # type: ignore[arg-type]
+    empty = compute_extra_metrics(metrics, logits[:0], labels[:0])  # type: ignore[arg-type]
+    assert empty == {"ece": None, "broken": None}
+
+
+@pytest.mark.parametrize(
+    ("more", "code", "pattern"),
+    [
+        ("metrics: [calibration_eror]\n", "E126", "metrics.0 .*calibration_error"),
+        ("metrics: [calibration_error, calibration_error]\n", "E128", "metrics: .*twice"),
+        ("task: masked_images\nmetrics: [calibration_error]\n", "E128", "metrics: .*classifiers"),
+    ],
+)
+def test_a_metric_that_cannot_be_measured_is_refused(
+    tmp_path: Path, more: str, code: str, pattern: str
+) -> None:
+    file = tmp_path / "x.yaml"
+    base = "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"
+    file.write_text(base + more)
+    with pytest.raises(ScenarioError, match=f"^{code} .*{pattern}"):
+        load_scenario(file)
+
+
+def test_one_metric_with_several_settings_has_as_many_keys(tmp_path: Path) -> None:
+    file = tmp_path / "x.yaml"
+    file.write_text(
+        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"
+        "stop: {patience: 2, metric: calibration_error_5}\n"
+        "metrics: [{use: calibration_error, bins: 5}, {use: calibration_error, bins: 9}]\n"
+    )
+    measured = load_scenario(file).measured
+    assert measured.keys[-2:] == (
+        "calibration_error_5",
+        "calibration_error_9",
+    )
+    assert not measured["calibration_error_5"].higher_is_better

@@ -1,0 +1,81 @@
+"""A missing optional package is one error with the `pip install` command that adds it."""
+
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from p2pftl.core.errors import ScenarioError, UsageError
+from p2pftl.core.plugins.policy_files import PolicyFile, import_policy_file
+from p2pftl.core.utils.optional import list_extra_packages, require_extra, suggest_install
+from p2pftl.scenario.load import load_scenario
+
+PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+EXTRAS = {
+    "mlflow": "alembic mlflow-skinny sqlalchemy",
+    "onnx": "onnx onnxruntime onnxscript",
+    "pandas": "pandas",
+    "tensorboard": "tensorboard",
+    "volumes": "highdicom nibabel",
+    "wandb": "wandb",
+}
+
+
+@pytest.mark.parametrize(("extra", "packages"), EXTRAS.items())
+def test_a_missing_extra_is_named_by_its_packages(monkeypatch, extra, packages):
+    assert len(list_extra_packages(extra)) == len(PROJECT["optional-dependencies"][extra])
+    for package in packages.split():
+        monkeypatch.setitem(sys.modules, package.removesuffix("-skinny"), None)
+    with pytest.raises(UsageError) as caught:
+        require_extra(extra, "this")
+    assert (caught.value.code, caught.value.fix) == ("E620", f"pip install {packages}")
+
+
+@pytest.mark.parametrize(
+    ("error", "command"),
+    [
+        (ModuleNotFoundError(name="timm"), "pip install timm"),
+        (ModuleNotFoundError(name="sklearn"), "pip install scikit-learn"),
+        (ModuleNotFoundError(name="torch.nothing"), ""),
+        (ModuleNotFoundError(name="tkinter"), ""),
+        (ModuleNotFoundError(), ""),
+        (ImportError(name="torch"), ""),
+    ],
+)
+def test_only_a_missing_package_is_to_be_installed(error, command):
+    assert suggest_install(error) == command
+
+
+@pytest.mark.parametrize(("module", "is_package"), [("absent.nets", True), ("helper", False)])
+def test_a_policy_file_is_told_to_install_a_package_but_not_its_neighbour(
+    tmp_path, module, is_package
+):
+    (tmp_path / "helper.py").touch()
+    with pytest.raises(ScenarioError) as caught:
+        import_policy_file(PolicyFile(str(tmp_path / "mine.py"), f"import {module}".encode()))
+    assert caught.value.code == "E139"
+    assert ("pip install" in caught.value.fix) == is_package
+    assert ("pip install absent" in caught.value.fix) == is_package
+
+
+@pytest.mark.parametrize(
+    ("use", "fix"),
+    [
+        ("absent:create_model", "pip install absent"),
+        ("absent.networks.nets:UNet", "pip install absent"),
+        ("my_nett:Net", "my_net?"),
+        ("absent.py:Net", "put it"),
+        ("os.path:exists", "Python file"),
+    ],
+)
+def test_a_network_of_a_missing_package_is_to_be_installed(tmp_path, use, fix):
+    (tmp_path / "my_net.py").touch()
+    (tmp_path / "a.yaml").write_text(
+        f'rounds: 1\ndata: synthetic_ct\ntopology: {{use: ring, twins: 2}}\nmodel: "{use}"\n'
+    )
+    with pytest.raises(ScenarioError) as caught:
+        load_scenario(tmp_path / "a.yaml")
+    assert caught.value.code == "E139"
+    assert fix in caught.value.fix
+    assert ("pip install" in caught.value.fix) == ("pip install" in fix)

@@ -1,0 +1,64 @@
+"""Test `p2pftl.compare`."""
+
+from __future__ import annotations
+
+import html
+import os
+import signal
+from typing import Any
+
+import pytest
+
+import p2pftl
+from p2pftl.core.events import RoundDone
+from p2pftl.reporting.report.terminal.console_log import QuietDisplay
+from tests.experiments.api.conftest import SMALL, Net, make_sites, train
+
+
+def compare(**arguments: Any) -> p2pftl.Comparison:
+    return p2pftl.compare(data=make_sites(), methods=["gossip", "local"], **SMALL | arguments)
+
+
+@pytest.mark.slow
+def test_an_interrupted_comparison_of_a_module_continues_to_the_scores_of_single_runs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    module, show, sent = Net(), QuietDisplay.__call__, []
+
+    def interrupt(display: QuietDisplay, event: object) -> None:
+        show(display, event)
+        if isinstance(event, RoundDone) and not sent:
+            sent.append(os.kill(os.getpid(), signal.SIGINT))
+
+    monkeypatch.setattr(QuietDisplay, "__call__", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        compare(model=module, seeds=[4], rounds=2)
+    result = compare(model=module, seeds=[4], rounds=2)
+    losses = result.table.query("metric == 'loss'").set_index("variant")["mean"]
+    single = train(model=module, seed=4, rounds=2)
+    assert list(losses.index) == ["gossip", "local"]
+    assert losses["gossip"] == pytest.approx(single.summary["mean"]["loss"], abs=1e-5)
+
+
+def test_a_comparison_has_a_table_and_a_report() -> None:
+    result = compare(model=Net(), seeds=1)
+    assert list(result.table.query("metric == 'accuracy'")["variant"]) == ["gossip", "local"]
+    assert html.escape(result.report.read_text()) in result._repr_html_()
+    assert not list(result.path.rglob("report.html"))
+
+
+@pytest.mark.slow
+def test_a_run_that_continues_without_a_report_does_not_keep_the_old_one() -> None:
+    report = train(model=Net, out="run").path / "report.html"
+    assert report.exists()
+    assert p2pftl.run("run", model=Net, rounds=2, report=False, quiet=True).summary["rounds"] == 2
+    assert not report.exists()
+
+
+@pytest.mark.slow
+def test_other_processes_give_the_table_of_this_one() -> None:
+    there = compare(model=Net, seeds=2, out="there")
+    here = compare(model=lambda classes: Net(classes), seeds=2, out="here")
+    assert (there.path / "gossip/seed-1/code").is_dir()
+    assert set(here.table["seeds"]) == {2}
+    assert there.table["mean"].equals(here.table["mean"])

@@ -1,0 +1,117 @@
+"""Test `p2pftl.run(model=...)` with modules, classes and functions."""
+
+from __future__ import annotations
+
+import copy
+import shutil
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torchvision.models import squeezenet1_1
+
+import p2pftl
+from p2pftl.core.errors import P2pftlError
+from p2pftl.experiments.api.networks import describe_network
+from p2pftl.learning.given_network import BUILDERS
+from tests.experiments.api.conftest import Net, draw, make_sites, train
+
+IMAGES = draw(5)[0]
+
+
+def build_linear() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(256, 3))
+
+
+def test_a_module_is_the_start_stays_unchanged_and_is_needed_to_load_elsewhere() -> None:
+    module = Net()
+    module.body.requires_grad_(False)
+    start = copy.deepcopy(module.state_dict())
+    run = train(model=module, training={"lr": 1e-4, "steps": 2})
+    file = run.path / "models/north.safetensors"
+    saved = load_file(file)
+    assert all(torch.equal(tensor, start[name]) for name, tensor in module.state_dict().items())
+    assert [p.requires_grad for p in module.parameters()] == [False, False, True, True]
+    assert torch.equal(saved["body.weight"], start["body.weight"])
+    assert 0 < (saved["head.weight"] - start["head.weight"]).abs().max() < 1e-3
+    expected = run.twin("north").predict(IMAGES)
+
+    BUILDERS.clear()  # as in a new process
+    with pytest.raises(P2pftlError, match=r"E139.*load_model\(file, model="):
+        p2pftl.load_model(file)
+    for model in (Net(), Net):
+        assert p2pftl.load_model(file, model=model).predict(IMAGES).equals(expected)
+    with pytest.raises(P2pftlError, match="E502"):
+        p2pftl.load_model(file, model=nn.Sequential(nn.Flatten(), nn.Linear(256, 2)))
+
+
+@pytest.mark.slow
+def test_a_run_continues_with_its_own_network_and_data_only() -> None:
+    module = Net()
+    whole, run = train(model=module, rounds=3), train(model=module, rounds=2)
+    BUILDERS.clear()
+    with pytest.raises(P2pftlError, match="E139"):
+        p2pftl.run(run.path, rounds=3)
+    changed = copy.deepcopy(module)
+    changed.body.padding_mode = "reflect"
+    other_data = make_sites() | {"south": draw(9)}
+    for wrong in ({"model": Net()}, {"model": changed}, {"model": module, "data": other_data}):
+        with pytest.raises(P2pftlError, match="E503"):
+            p2pftl.run(run.path, rounds=3, **wrong)
+    continued = p2pftl.run(run.path, rounds=3, model=module, data=make_sites())
+    assert continued.summary["digest"] == whole.summary["digest"]
+
+
+def test_a_function_that_shares_a_backbone_does_not_change_it_and_must_stay_the_same() -> None:
+    backbone = nn.Sequential(nn.Flatten(), nn.Linear(256, 4))
+    start = backbone[1].weight.clone()
+    run = train(model=lambda n: nn.Sequential(backbone, nn.Linear(4, n)), data=make_sites(3))
+    assert run.twin("north").model()(IMAGES).shape == (12, 3)
+    assert torch.equal(backbone[1].weight, start)
+    nn.init.zeros_(backbone[1].weight)
+    with pytest.raises(P2pftlError, match="E503"):
+        p2pftl.run(run.path, rounds=2)
+
+
+@pytest.mark.parametrize("model", [{"use": partial(Net, channels=3)}, build_linear])
+def test_a_class_or_function_is_saved_with_its_run(model: Any, tmp_path: Path) -> None:
+    run = train(model=model, data=make_sites(3))
+    BUILDERS.clear()
+    expected = run.twin("south").predict(IMAGES)
+    assert len(expected.columns) == 5
+    alone = shutil.copy(run.path / "models/south.safetensors", tmp_path)
+    factory = model["use"] if isinstance(model, dict) else model
+    assert p2pftl.load_model(alone, model=factory).predict(IMAGES).equals(expected)
+
+
+def test_source_is_used_only_if_it_builds_the_same_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert describe_network(squeezenet1_1)[1]
+    assert describe_network(Net)[1]
+    monkeypatch.setattr(Net, "forward", lambda self, images: -self.head(images))
+    assert describe_network(Net)[1] is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [
+        ({"model": Net(), "executor": "ray"}, "E613"),
+        ({"model": lambda: "Net"}, "E140"),
+        ({"model": lambda width, depth: Net()}, "E140"),
+        ({"model": Net(5)}, "E140"),
+        ({"data": None}, "E613"),
+        ({"data": make_sites()["north"]}, "E613"),
+    ],
+)
+def test_an_unusable_argument_is_refused(arguments: dict[str, Any], code: str) -> None:
+    with pytest.raises(P2pftlError, match=code):
+        train(**arguments)
+
+
+@pytest.mark.slow
+def test_ray_actors_build_a_class_and_read_the_datasets() -> None:
+    digests = {train(model=Net, executor=name).summary["digest"] for name in ("local", "ray")}
+    assert len(digests) == 1

@@ -1,0 +1,468 @@
+"""Courses, tables and the page, of runs that were never trained."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+import pytest
+
+from p2pftl.core.errors import UsageError
+from p2pftl.core.events import RoundDone, Scored, TrainingFinished
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.experiments.comparison.analysis.predictions import LabelledPredictions, RunPredictions
+from p2pftl.experiments.comparison.analysis.run_results import (
+    COST_METRICS,
+    PATIENT_METRICS,
+    Evaluation,
+    RunResult,
+    TwinSelection,
+    collect_run_result,
+)
+from p2pftl.experiments.comparison.analysis.statistics import Verdict
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.analysis.targets import measure_target_times, parse_target
+from p2pftl.experiments.comparison.output.figures import build_charts, combine_curves
+from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
+from p2pftl.experiments.comparison.output.result_files import format_runs_csv, format_summary_csv
+from p2pftl.experiments.comparison.run_matrix import Variant, load_variants
+from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.reporting.results.history import build_history
+from p2pftl.reporting.results.run_record import RunRecord
+from p2pftl.reporting.results.summary import RunSummary
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.schema import Scenario
+from tests.reporting.report.pages.test_run_report import sound
+from tests.reporting.report.staged import staged
+
+TABLED = (*CLASSIFICATION_METRICS.keys, "worst_accuracy")
+SEEDS = range(1, 9)
+LEVELS = {"base": 0.8, "fedavg": 0.7, "local": 0.6, "pooled": 0.9}
+
+
+@pytest.fixture(scope="module")
+def scenario(tmp_path_factory: pytest.TempPathFactory) -> Scenario:
+    file = tmp_path_factory.mktemp("table") / "x.yaml"
+    file.write_text(
+        "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: {use: synthetic_ct}\n",
+        encoding="utf-8",
+    )
+    return load_scenario(file)
+
+
+def make_record(summary, events) -> RunRecord:
+    return RunRecord(Path(), summary, build_history((0.0, event) for event in events))
+
+
+def read_text(page: str) -> str:
+    """Return the text of a sound page, with "|" in place of its tags."""
+    return re.sub(r"(\s*<[^>]+>\s*)+", "|", " ".join(sound(page).split()))
+
+
+def make_run_result(
+    variant: str, seed: int, level: float, *, rounds: int = 4, bytes: float = 1e6
+) -> RunResult:
+    """A run whose accuracy climbs to `level`, a little better with every seed."""
+    values = dict.fromkeys(TABLED, level + 0.01 * seed) | {
+        "bytes_sent": 4 * bytes,
+        "virtual_seconds": 40.0,
+        "visits": 1000.0,
+    }
+    line = [
+        Evaluation(k, 10.0 * k, bytes * k, level + 0.01 * seed - 0.1 * (rounds - k))
+        for k in range(1, rounds + 1)
+    ]
+    return RunResult(
+        variant,
+        seed,
+        values,
+        {"accuracy": line},
+        ("clear", "ggo"),
+        ((9, 1), (2, 8)),
+        True,
+        "done",
+        20,
+        CLASSIFICATION_METRICS,
+    )
+
+
+def results(
+    scenario: Scenario, chosen: Sequence[int] = SEEDS, bounds: bool = True
+) -> ComparisonResults:
+    bound = {"local": "lower", "pooled": "upper"} if bounds else {}
+    rows = [Variant(name, scenario, f"about {name}", bound.get(name, "")) for name in LEVELS]  # type: ignore[arg-type]
+    cells = [
+        make_run_result(name, seed, level, bytes=0 if name in bound else 1e6)
+        for name, level in LEVELS.items()
+        for seed in chosen
+    ]
+    return ComparisonResults(rows, cells, "base")
+
+
+ABOUT = ComparisonInfo(
+    "night <shift>",
+    "comparison",
+    "accuracy",
+    0.74,
+    {"fedavg": ["does 3 rounds instead of 4"]},
+    {},
+    "p2pftl compare x.yaml",
+)
+
+
+# ------------------------------------------------------------------ a course
+
+
+def test_a_course_is_the_fold_of_a_runs_events_and_summary() -> None:
+    events = staged(twins=4, rounds=6)
+    whole = RunSummary()
+    for event in events:
+        whole(event)
+    document = whole.to_dict(digest="", executor="local", wall_seconds=0.0)
+    found = collect_run_result("base", 3, make_record(document, events))
+    assert (found.variant, found.seed, len(found.test_scores), found.synthetic) == (
+        "base",
+        3,
+        4,
+        True,
+    )
+    assert found.values["accuracy"] == document["mean"]["accuracy"]
+    assert (
+        found.values["worst_accuracy"] == document["twins"][document["worst"]]["test"]["accuracy"]
+    )
+    assert found.values["visits"] == sum(
+        event.samples for event in events if isinstance(event, TrainingFinished)
+    )
+    line = found.evaluations["accuracy"]
+    assert [one.round for one in line] == sorted({one.round for one in line})
+    assert [one.t for one in line] == sorted(one.t for one in line)
+    assert [one.bytes for one in line] == sorted(one.bytes for one in line)
+    last = {
+        event.twin: event for event in events if isinstance(event, Scored) and event.split == "test"
+    }
+    assert line[-1].value == pytest.approx(
+        sum(event.metrics["accuracy"] for event in last.values()) / 4
+    )
+    assert line[-1].t <= max(event.t for event in events if isinstance(event, RoundDone))
+    cells = [
+        cell
+        for twin in document["twins"].values()
+        for row in twin["test"]["confusion"]
+        for cell in row
+    ]
+    assert sum(map(sum, found.confusion)) == pytest.approx(sum(cells) / 4)  # each image once
+
+
+def test_a_target_is_reached_when_it_is_held_and_not_by_one_lucky_evaluation() -> None:
+    line = [
+        Evaluation(k, float(k), 0.0, value)
+        for k, value in enumerate([0.1, 0.8, 0.3, 0.8, 0.9, 0.95], 1)
+    ]
+    found = replace(make_run_result("base", 1, 0.5), evaluations={"accuracy": line})
+    assert found.find_target_round("accuracy", 0.8) == line[3]
+    assert found.find_target_round("accuracy", 0.9) == line[4]
+    assert found.find_target_round("accuracy", 0.95) is None  # the last one alone
+    assert found.find_target_round("f1", 0.1) is None
+    assert found.get_best_value("accuracy") == 0.95
+
+
+# ------------------------------------------------------------------ the table
+
+
+def test_differences_are_paired_by_seed_and_the_interval_of_means_is_not(
+    scenario: Scenario,
+) -> None:
+    table = {row.variant: row for row in results(scenario).tables["accuracy"]}
+    fedavg = table["fedavg"].difference
+    assert fedavg is not None
+    assert fedavg.mean == pytest.approx(-0.1)
+    assert fedavg.interval is None  # the differences are equal
+    limits = table["base"].interval
+    assert limits is not None
+    assert limits[1] - limits[0] > 0.01
+    assert table["base"].difference is None
+
+
+def test_with_eight_seeds_of_one_sign_three_rows_are_decided(scenario: Scenario) -> None:
+    table = {row.variant: row for row in results(scenario).tables["accuracy"]}
+    assert [table[name].verdict.claim for name in ("fedavg", "local", "pooled")] == [
+        "worse",
+        "worse",
+        "better",
+    ]  # type: ignore[union-attr]
+    assert table["pooled"].p_value == pytest.approx(3 * 2 / 2**8)
+
+
+def test_five_equal_differences_decide_nothing(scenario: Scenario) -> None:
+    for row in results(scenario, range(1, 6)).tables["accuracy"]:
+        assert (row.verdict, row.p_value) in ((None, None), (Verdict("undecided"), 0.1875))
+
+
+def test_less_of_a_cost_is_better(scenario: Scenario) -> None:
+    table = {row.variant: row for row in results(scenario).tables["bytes_sent"]}
+    assert table["local"].verdict is not None
+    assert table["local"].verdict.claim == "better"
+
+
+def test_the_gap_is_that_between_the_bounds(scenario: Scenario) -> None:
+    found = results(scenario)
+    assert {name: gap.share for name, gap in found.compute_gaps().items()} == {
+        "base": pytest.approx(2 / 3),
+        "fedavg": pytest.approx(1 / 3),
+    }
+    assert results(scenario, bounds=False).compute_gaps() == {}
+
+
+def test_a_missing_run_leaves_its_seed_out_of_the_pairs_only(scenario: Scenario) -> None:
+    whole = results(scenario)
+    rest = [one for one in whole.runs if (one.variant, one.seed) != ("fedavg", 8)]
+    table = {
+        row.variant: row
+        for row in ComparisonResults(whole.variants, rest, "base").tables["accuracy"]
+    }
+    assert len(table["base"].values) == 8
+    assert table["fedavg"].difference is not None
+    assert table["fedavg"].difference.seed_count == 7
+
+
+def test_arrivals_count_who_did_not_arrive(scenario: Scenario) -> None:
+    found = {
+        (one.variant, one.target): one
+        for one in measure_target_times(results(scenario), "accuracy", 0.74)
+    }
+    base, local = found["base", "0.74"], found["local", "0.74"]
+    assert (base.reached, base.runs, base.rounds) == (5, 8, 3)
+    assert base.seconds == 30.0
+    assert (local.reached, local.rounds, local.max_rounds) == (0, None, 4)
+    assert len(found) == 8
+
+
+def test_images_seen_are_told_as_a_share(scenario: Scenario) -> None:
+    assert set(results(scenario).compare_images_seen().values()) == {1.0}
+
+
+def test_csv_is_tidy_and_complete(scenario: Scenario) -> None:
+    found = results(scenario)
+    rows = list(csv.DictReader(io.StringIO(format_runs_csv(found))))
+    assert len(rows) == 4 * 8 * len((*TABLED, *COST_METRICS))
+    assert [
+        row["value"]
+        for row in rows
+        if row["variant"] == "base" and row["metric"] == "f1" and row["seed"] == "2"
+    ] == ["0.82"]
+    lines = {
+        (row["metric"], row["variant"]): row
+        for row in csv.DictReader(io.StringIO(format_summary_csv(found)))
+    }
+    pooled = lines["accuracy", "pooled"]
+    assert (pooled["seeds"], pooled["verdict"], pooled["baseline"], pooled["p"]) == (
+        "8",
+        "better",
+        "base",
+        "0.0078125",
+    )
+    assert lines["accuracy", "base"]["gap_closed"].startswith("0.666")
+    assert lines["accuracy", "base"]["difference"] == ""
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [(None, ("accuracy", None)), ("f1=0.9", ("f1", 0.9)), ("auroc", ("auroc", None))],
+)
+def test_targets_are_read(text: str | None, expected: tuple[str, float | None]) -> None:
+    assert parse_target(text, CLASSIFICATION_METRICS) == expected
+
+
+@pytest.mark.parametrize("text", ["acc=0.9", "accuracy=x", "accuracy=90", "accuracy=nan", "=0.9"])
+def test_targets_that_are_none_are_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="E613"):
+        parse_target(text, CLASSIFICATION_METRICS)
+
+
+# ------------------------------------------------------------------ the page
+
+
+def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
+    text = sound(render_comparison_page(results(scenario), ABOUT))
+    assert "night &lt;shift&gt;" in text
+    for said in (
+        "synthetic data",
+        "base closes 67 % of the gap",
+        ">worse<",
+        "does 3 rounds instead of 4",
+        "5 of 8",
+        "not in 4",
+        "nothing here is a claim about real ones",
+        "p2pftl compare x.yaml",
+    ):
+        assert said in text, said
+    assert text.count('role="img"') == 1 + 2 + 4  # means, curves, matrices
+    first_screen = text[text.index("<main>") : text.index("<nav")]
+    assert (first_screen.count("<dt>"), first_screen.count("<svg")) == (4, 1)
+    assert "fedavg and local are worse; pooled is better." in read_text(text)
+    assert {f'id="{link[1:]}"' in text for link in re.findall('<a href="([^"]*)', text)} == {True}
+    assert "p2pftl report base/seed-1" in text
+    assert len(re.findall(r'aria-label="Confusion matrix of ', text)) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.charts
+def test_the_charts_of_the_page_are_drawn(scenario: Scenario) -> None:
+    page = render_comparison_page(results(scenario, (1, 2, 3)), ABOUT)
+    texts = {text.strip() for text in re.findall("<text[^>]*>([^<]*)", page)}
+    assert texts >= {"95 % interval", "lowest to highest seed", "predicted class", *LEVELS}
+
+
+def test_the_page_says_who_attacked_and_who_was_suspected(scenario: Scenario) -> None:
+    assert "Attackers and privacy" not in render_comparison_page(results(scenario, [1]), ABOUT)
+    noisy = "{update_filter: false, attacks: [{use: noise, twins: [ct-01]}]}"
+    variants = f"variants={{base: {{}}, noisy: {noisy}}}"
+    file = Path(__file__).parents[4] / "scenarios" / "private.yaml"
+    rows = load_variants(file, [variants])
+    runs = [make_run_result(row.name, seed, 0.7) for row in rows for seed in (1, 2)]
+    runs[1] = replace(runs[1], epsilon=7.5)
+    runs[3] = replace(runs[3], suspects=frozenset({"ct-01", "ct-03"}), status="degraded")
+    text = read_text(render_comparison_page(ComparisonResults(rows, runs, "base"), ABOUT))
+    assert (
+        "|base|none|update filter, weighted_mean|0 of 0|0|epsilon 7.5 per patient|0 of 2|" in text
+    )
+    assert re.search(
+        r"\|noisy\|ct-01 attacks with noise[^|]*\|weighted_mean\|1 of 2\|1\|.*1 of 2", text
+    )
+    assert "|update_filter: false, attacks: [noise (twins [ct-01])]|" in text
+
+
+def test_the_page_stands_with_one_seed_without_bounds_and_with_failures(scenario: Scenario) -> None:
+    text = sound(
+        render_comparison_page(
+            results(scenario, [1], bounds=False),
+            replace(ABOUT, target=None, failed={"base seed 2": "E304 <too few>"}),
+        )
+    )
+    assert "one seed" in text
+    assert "1 seed cannot show it" in text
+    assert "E304 &lt;too few&gt;" in text
+    assert "No difference to it is shown for" in text
+
+
+def answered(variant: str, seed: int, share: float) -> RunResult:
+    """A run whose one twin is right on a share of 24 patients with two images each."""
+    patients = np.repeat(np.arange(24), 2)
+    right = make_generator(seed, variant).random(24) < share
+    images = LabelledPredictions(
+        patients,
+        patients % 2,
+        np.where(right[patients], patients % 2, 1 - patients % 2)[None],
+        24,
+        2,
+    )
+    persons = LabelledPredictions(
+        np.arange(24),
+        np.arange(24) % 2,
+        np.where(right, np.arange(24) % 2, 1 - np.arange(24) % 2)[None],
+        24,
+        2,
+    )
+    values = {
+        **dict.fromkeys((*TABLED, *PATIENT_METRICS), float(right.mean())),
+        **dict.fromkeys(COST_METRICS, 1.0),
+    }
+    return replace(
+        make_run_result(variant, seed, share),
+        values=values,
+        predictions=RunPredictions(
+            images,
+            persons,
+            0,
+            b"same",
+            (0,) * images.patient_count,
+            (None,) * len(images.predicted_classes),
+        ),
+    )
+
+
+def test_patients_and_chosen_twins_are_on_the_page_and_in_the_table(
+    scenario: Scenario,
+) -> None:
+    rows = [Variant(name, scenario) for name in ("base", "unguarded", "calm")]
+    cells = [
+        answered(row.name, seed, share)
+        for row, share in zip(rows, (0.95, 0.5, 1.0), strict=True)
+        for seed in SEEDS
+    ]
+    found = ComparisonResults(rows, cells, "base", TwinSelection(("ct-01",), exclude=True))
+    table = {row.variant: row for row in found.tables["patient_accuracy"]}
+    against = table["unguarded"]
+    assert against.varied == "seeds and patients"
+    assert against.difference is not None
+    assert against.difference.interval is not None
+    assert (
+        against.difference.interval[0]
+        < against.difference.mean
+        < against.difference.interval[1]
+        < 0
+    )
+    assert against.interval is not None
+    assert against.interval[0] < fmean(against.values) < against.interval[1]
+    text = sound(render_comparison_page(found, ABOUT))
+    for said in (
+        "all twins except ct-01",
+        "Accuracy by patient",
+        "interval over seeds and patients",
+    ):
+        assert said in text, said
+    lines = {
+        (row["metric"], row["variant"]): row
+        for row in csv.DictReader(io.StringIO(format_summary_csv(found)))
+    }
+    assert lines["f1", "base"]["resampled"] == "seeds and patients"
+    assert lines["auroc", "base"]["resampled"] == "seeds"
+
+
+def test_undefined_metrics_leave_a_page(scenario: Scenario) -> None:
+    whole = results(scenario)
+    bare = [
+        replace(one, values={**one.values, "auroc": None}, evaluations={"accuracy": ()})
+        for one in whole.runs
+    ]
+    assert "Undefined for every run" in sound(
+        render_comparison_page(ComparisonResults(whole.variants, bare, "base"), ABOUT)
+    )
+
+
+def test_a_bundle_holds_the_last_value_of_every_seed() -> None:
+    one, two = make_run_result("base", 1, 0.5), make_run_result("base", 2, 0.5)
+    later = replace(
+        two,
+        evaluations={"accuracy": [replace(at, t=at.t + 5) for at in two.evaluations["accuracy"]]},
+    )
+    points = combine_curves([one, later], "accuracy", lambda at: at.t)
+    assert [point[0] for point in points] == [15, 20, 25, 30, 35, 40, 45]
+    assert points[0][2:] == pytest.approx((0.21, 0.22))
+    assert points[-1][2:] == pytest.approx((0.51, 0.52))
+    assert combine_curves([], "accuracy", lambda at: at.t) == []
+
+
+def test_who_sends_nothing_is_a_level_line_at_its_end(scenario: Scenario) -> None:
+    figure = build_charts(results(scenario, [1]), "accuracy").curves["accuracy_by_bytes"]
+    (line,) = [line for line in figure.draw().axes[0].lines if line.get_label() == " local"]
+    assert line.get_ydata() == pytest.approx([0.61, 0.61])
+
+
+def test_three_seeds_have_students_interval_which_ends_at_1(scenario: Scenario) -> None:
+    runs = [make_run_result("base", seed, level) for seed, level in enumerate((0.8, 0.89, 0.98))]
+    found = ComparisonResults([Variant("base", scenario)], runs, "base")
+    assert found.tables["accuracy"][0].interval == pytest.approx((0.9 - 0.24841, 1.0), abs=1e-5)
+
+
+def test_the_interval_of_a_difference_of_shares_ends_at_1(scenario: Scenario) -> None:
+    levels = {"base": (0.2, 0.6), "other": (0.7, 0.5)}
+    runs = [make_run_result(name, seed, levels[name][seed]) for name in levels for seed in (0, 1)]
+    found = ComparisonResults([Variant(name, scenario) for name in levels], runs, "base")
+    assert found.tables["accuracy"][1].difference.interval == (-1.0, 1.0)

@@ -1,0 +1,85 @@
+"""A sweep over several axes is shown as a grid: every point once, in its row and column, and a few
+curves in each drawing.
+"""
+
+from __future__ import annotations
+
+from itertools import product
+from pathlib import Path
+
+from p2pftl.experiments.comparison.analysis.run_results import Evaluation, RunResult
+from p2pftl.experiments.comparison.analysis.table import ComparisonResults
+from p2pftl.experiments.comparison.output.figures import MAX_CURVES, build_charts
+from p2pftl.experiments.comparison.output.tables import build_grid_table
+from p2pftl.experiments.comparison.run_matrix import Variant, expand_grid
+from p2pftl.learning.config import CLASSIFICATION_METRICS
+from tests.experiments.comparison.test_run_matrix import TINY
+
+AXES = [
+    "data.split=iid,{use: dirichlet, alpha: 0.5}",
+    "rounds,training.epochs=[4,1],[2,2]",
+    "topology.twins=3,4,5,6",
+]
+
+
+def course(row: Variant, seed: int, value: float) -> RunResult:
+    line = tuple(Evaluation(number, float(number), 1000 * number, value) for number in (1, 2, 3))
+    return RunResult(
+        row.name,
+        seed,
+        {"accuracy": value},
+        {"accuracy": line},
+        ("a", "b"),
+        None,
+        True,
+        "done",
+        8,
+        CLASSIFICATION_METRICS,
+    )
+
+
+def swept(folder: Path, axes: list[str]) -> tuple[list[Variant], ComparisonResults]:
+    file = folder / "tiny.yaml"
+    file.write_text(TINY, encoding="utf-8")
+    rows = expand_grid(file, (), axes)
+    courses = [
+        course(row, seed, 0.5 + at / 100 + seed / 1000)
+        for at, row in enumerate(rows)
+        for seed in (1, 3)
+    ]
+    return rows, ComparisonResults(rows, courses, rows[0].name)
+
+
+def test_every_point_stands_in_its_row_and_column(tmp_path: Path) -> None:
+    rows, results = swept(tmp_path, AXES)
+    cells = [[cell.text for cell in line] for line in build_grid_table(results).iterate_cells()]
+    assert [line[:2] for line in cells] == [
+        list(pair) for pair in product(["iid", "dirichlet, alpha 0.5"], ["4 and 1", "2 and 2"])
+    ]
+    shown = [cell.split()[0] for line in cells for cell in line[2:]]
+    assert shown == [f"{0.5 + at / 100 + 0.002:.3f}" for at in range(len(rows))]
+
+
+def test_each_value_of_the_first_axis_has_a_drawing_of_its_own(tmp_path: Path) -> None:
+    rows, results = swept(tmp_path, AXES)
+    assert len(rows) > MAX_CURVES
+    curves = build_charts(results, "accuracy").curves
+    assert list(curves) == ["accuracy_at_iid", "accuracy_at_dirichlet, alpha 0.5"]
+    first, second = ([line[:2] for line in figure.chart.curves] for figure in curves.values())
+    assert first == second  # a colour means the same in both
+    assert first[0] == (0, "rounds and training.epochs 4 and 1, topology.twins 3")
+
+
+def test_results_are_drawn_over_the_size_of_a_fault(tmp_path: Path) -> None:
+    _, results = swept(tmp_path, ["transfer=full,head", "links.loss=0,0.1,0.3"])
+    figure = build_charts(results, "accuracy").grid
+    assert figure.title == "Test accuracy by links.loss"
+    assert [row[:2] for row in figure.to_table().rows] == list(
+        product(["transfer full", "transfer head"], [0, 0.1, 0.3])
+    )
+
+
+def test_one_axis_is_no_grid(tmp_path: Path) -> None:
+    _, results = swept(tmp_path, AXES[:1])
+    assert not build_grid_table(results)
+    assert build_charts(results, "accuracy").grid is None

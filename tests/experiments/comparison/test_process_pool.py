@@ -1,0 +1,284 @@
+"""Cells in processes of their own: they end, fail, are stopped and go on.
+
+And whole comparisons, as a user meets them.
+"""
+
+from __future__ import annotations
+
+import csv
+import fcntl
+import json
+import re
+import signal
+import threading
+import time
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.experiments.comparison.compare import COMPARISON_FILE
+from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
+from p2pftl.experiments.comparison.process_pool import FinishedProcess, RunProcessPool
+from p2pftl.experiments.comparison.run_matrix import Cell
+from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import Plan, compile_plan
+from tests.cli.test_main import plain
+from tests.experiments.comparison.test_run_matrix import TINY
+from tests.experiments.runner.end_to_end.test_two_stage import base
+from tests.runs import write_scenario
+
+QUICK = """
+name: quick
+seed: 4
+rounds: 2
+topology: {use: complete, twins: 2}
+data: {use: synthetic_ct, patients: 16, slices: 1}
+training: {batch: 8, steps: 2}
+variants:
+  fedavg: {partners: none, cloud: {use: fedavg, every: 1}}
+seeds: [1, 2]
+"""
+
+
+def run_pool_command(*arguments: object) -> tuple[int, str, str]:
+    result = CliRunner().invoke(app, [*map(str, arguments)])
+    return result.exit_code, result.stdout, plain(result.stderr)
+
+
+@pytest.fixture
+def bad(tmp_path: Path) -> list[Cell]:
+    """Runs that fail at once."""
+    file = tmp_path / "tiny.yaml"
+    file.write_text(TINY, encoding="utf-8")
+    scenario = load_scenario(file)
+    return [
+        Cell(
+            "gossip",
+            seed,
+            scenario,
+            f"rouds: {seed}\n",
+            tmp_path / "out" / "gossip" / f"seed-{seed}",
+        )
+        for seed in (1, 2)
+    ]
+
+
+@pytest.mark.slow
+def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
+    bad: list[Cell], tmp_path: Path
+) -> None:
+    ended: list[FinishedProcess] = []
+    most = 0
+
+    def tell(running: object, one: FinishedProcess | None) -> None:
+        nonlocal most
+        most = max(most, len(running))  # type: ignore[arg-type]
+        ended.extend([one] if one else [])
+
+    with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
+        RunProcessPool("local", 2, lock.fileno()).run_cells(bad, interrupts, tell)
+    assert most == 2
+    assert sorted((one.cell.seed, one.exit_code) for one in ended) == [(1, 2), (2, 2)]
+    assert all("E109" in one.reason and "rouds: unknown key" in one.reason for one in ended)
+
+
+def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
+    bad: list[Cell], tmp_path: Path
+) -> None:
+    with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
+        works = RunProcessPool("local", 2, lock.fileno())
+        processes = []
+
+        def tell(running: object, ended: FinishedProcess | None) -> None:
+            processes.extend(one.process for one in works.running if one.process not in processes)
+            if len(processes) == 2:
+                signal.raise_signal(signal.SIGINT)
+
+        with pytest.raises(KeyboardInterrupt):
+            works.run_cells(bad, interrupts, tell)
+        assert interrupts.exit_code == 130
+    assert len(processes) == 2
+    assert all(process.poll() is not None for process in processes)
+    with (tmp_path / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_lines_say_what_ended(bad: list[Cell], capsys: pytest.CaptureFixture[str]) -> None:
+    with ComparisonProgress(bad, 1, quiet=False) as screen:
+        screen(bad[:1], None)
+        screen(bad[1:], FinishedProcess(bad[0], 2, "E109 no such key", 3.0))
+    assert capsys.readouterr().out.splitlines() == [
+        "2 runs, 1 at a time",
+        "[1/2] gossip seed 1: failed, E109 no such key, 0:03",
+    ]
+
+
+def test_a_terminal_shows_a_table(bad: list[Cell]) -> None:
+    from rich.console import Console
+
+    console = Console(force_terminal=True, width=80, record=True, _environ={})
+    screen = ComparisonProgress(bad, 1, quiet=False, console=console, now=lambda: 7.0)
+    screen(bad[:1], None)
+    screen(bad[1:], FinishedProcess(bad[0], 0, "", 3.0))
+    console.print(screen._render_table())
+    shown = console.export_text()
+    assert re.search(r"gossip +- +● 0:00", shown)
+    assert "1 of 2 runs, 0:00, about 0:03 left" in " ".join(shown.split())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [
+        (["--baseline", "fedag"], "E613 --baseline fedag"),
+        (["--seeds", "x"], "E613"),
+        (["--twins", "ct-01,ct-99"], "E613 --twins ct-99"),
+        (["--twins", "ct-01", "--except", "ct-02"], "E613 --twins and --except"),
+        (["--target", "accuracy=7"], "E613"),
+        (["--set", "variants={}"], "E613"),
+        (["--methods", "gossip,fedawg"], "E126 --methods"),
+        (["--methods", "gossip,local", "--variants", "fedavg"], "E613 --methods"),
+        (["--set", "data.patients=4"], "E304"),
+        (["--out", "."], "E602"),
+        (["--out", "tiny.yaml"], "E60"),
+        (["--out", "taken"], "E601"),
+    ],
+)
+def test_what_cannot_be_compared_is_one_line_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], code: str
+) -> None:
+    (tmp_path / "tiny.yaml").write_text(TINY, encoding="utf-8")
+    (tmp_path / "taken").mkdir()
+    (tmp_path / "taken" / "mine.txt").write_text("x")
+    monkeypatch.chdir(tmp_path)
+    found, out, err = run_pool_command("compare", "tiny.yaml", *arguments)
+    assert (found, out, len(err.splitlines())) == (2, "", 1)
+    assert err.startswith(code)
+    assert sorted(entry.name for entry in tmp_path.rglob("*")) == sorted(
+        ["mine.txt", "taken", "tiny.yaml", *left(tmp_path)]
+    )
+
+
+def left(folder: Path) -> list[str]:
+    """`runs` itself may stay; it is where runs go."""
+    return ["runs"] if (folder / "runs").is_dir() and not any((folder / "runs").iterdir()) else []
+
+
+def test_two_comparisons_do_not_share_a_folder(tmp_path: Path) -> None:
+    (tmp_path / "tiny.yaml").write_text(TINY, encoding="utf-8")
+    out = tmp_path / "out"
+    out.mkdir()
+    with (out / COMPARISON_FILE).open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        code, _, err = run_pool_command("compare", tmp_path / "tiny.yaml", "--out", out)
+    assert (code, err[:4]) == (2, "E616")
+
+
+@pytest.mark.slow
+def test_a_comparison_runs_goes_on_and_is_the_same_again(tmp_path: Path) -> None:
+    file, out = tmp_path / "quick.yaml", tmp_path / "out"
+    file.write_text(QUICK, encoding="utf-8")
+    code, text, err = run_pool_command(
+        "compare",
+        file,
+        "--out",
+        out,
+        "--bounds",
+        "--target",
+        "accuracy=0.5",
+        "--seeds",
+        1,
+        "--jobs",
+        2,
+    )
+    assert (code, err) == (0, "")
+    assert "4 runs, 2 at a time" in text
+    first = (out / "gossip" / "seed-1" / "events.msgpack").stat().st_mtime_ns
+    code, text, _ = run_pool_command(
+        "compare",
+        file,
+        "--out",
+        out,
+        "--bounds",
+        "--jobs",
+        2,
+        "--except",
+        "ct-01",
+    )
+    assert "8 runs, 4 of them done before, 2 at a time" in text
+    assert (out / "gossip" / "seed-1" / "events.msgpack").stat().st_mtime_ns == first
+    page = (out / "compare.html").read_text(encoding="utf-8")
+    assert "synthetic data" in page
+    table = list(csv.DictReader((out / "summary.csv").read_text(encoding="utf-8").splitlines()))
+    assert "| variant |" in (out / "summary.md").read_text(encoding="utf-8")
+    assert r"\toprule" in (out / "summary.tex").read_text(encoding="utf-8")
+    assert {row["resampled"] for row in table if row["low"]} == {"seeds"}  # each has new patients
+    rows = list(csv.DictReader((out / "compare.csv").read_text(encoding="utf-8").splitlines()))
+    assert {(row["variant"], row["seed"]) for row in rows} == {
+        (name, seed) for name in ("gossip", "fedavg", "local", "pooled") for seed in "12"
+    }  # fmt: skip
+    made = {
+        name: compile_plan(load_scenario(out / name / "seed-1" / "scenario.yaml")).prepare_data(
+            lambda done, of: None
+        )
+        for name in ("gossip", "pooled")
+    }
+    test, train = (
+        {name: files(plan, part) for name, plan in made.items()} for part in ("test", "train")
+    )
+    assert test["gossip"] == test["pooled"]
+    assert train["gossip"] == train["pooled"]
+    assert len(made["pooled"].shards) == 1
+
+
+def files(plan: Plan, part: str) -> set[str]:
+    """The very files, scanned by whoever holds them."""
+    return {sample.file for shard in plan.shards.values() for sample in getattr(shard, part)}
+
+
+@pytest.mark.slow
+def test_a_comparison_that_is_interrupted_keeps_what_is_done(tmp_path: Path) -> None:
+    file, out = tmp_path / "quick.yaml", tmp_path / "out"
+    file.write_text(QUICK, encoding="utf-8")
+
+    def later() -> None:
+        while not (out / "gossip" / "seed-1" / "summary.json").is_file():
+            time.sleep(0.05)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    threading.Thread(target=later, daemon=True).start()
+    code, text, _ = run_pool_command("compare", file, "--out", out, "--jobs", 1)
+    assert code == 128 + signal.SIGTERM
+    assert re.search(r"interrupted: [23] of 4 runs are left", text)
+    assert json.loads((out / COMPARISON_FILE).read_text())["seeds"] == [1, 2]
+    code, text, _ = run_pool_command("compare", file, "--out", out, "--jobs", 2)
+    assert code == 0
+    assert re.search(r"4 runs, [12] of them done before", text)
+
+
+@pytest.mark.slow
+def test_a_comparison_with_other_rounds_is_run_again(tmp_path: Path) -> None:
+    changes = {"models": "all", "variants": {"alone": {"partners": "none"}}}
+    file = write_scenario(tmp_path, base(tmp_path, "small"), seed=1, **changes)
+    for rounds in (2, 3):
+        code, _, err = run_pool_command(
+            *("compare", file, "--seeds", 1, "--executor", "local"),
+            *("--set", f"rounds={rounds}", "--out", tmp_path / "out"),
+        )
+        assert (code, err) == (0, "")
+        summary = json.loads((tmp_path / "out" / "alone" / "seed-1" / "summary.json").read_text())
+        assert summary["rounds"] == rounds
+
+
+@pytest.mark.slow
+def test_a_sweep_compares_the_points_of_a_grid(tmp_path: Path) -> None:
+    file, out = tmp_path / "quick.yaml", tmp_path / "out"
+    file.write_text(QUICK, encoding="utf-8")
+    code, text, err = run_pool_command(
+        "sweep", file, "--grid", "training.lr=0.01,0.1", "--seeds", 1, "--out", out
+    )
+    assert (code, err) == (0, "")
+    assert "difference to lr-0.01" in text
+    assert sorted(entry.name for entry in out.iterdir() if entry.is_dir()) == ["lr-0.01", "lr-0.1"]

@@ -1,0 +1,164 @@
+"""Test the Python API, also from a notebook."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import p2pftl
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.events import RoundDone
+from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.reporting.report.terminal.console_log import QuietDisplay
+from p2pftl.scenario.notebook_code import write_module
+from tests.experiments.inference.conftest import describe_pictures, train
+from tests.runs import here
+
+ROOT = Path(__file__).parents[3]
+WIDTH = 3
+GENERATOR = np.random.default_rng(0)
+
+
+def make_block(width: int) -> nn.Module:
+    return nn.Sequential(nn.Conv2d(1, width, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten())
+
+
+class Net(nn.Module):
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.body, self.head = make_block(WIDTH), nn.Linear(WIDTH, classes)
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        return self.head(self.body(images))
+
+
+@dataclass(frozen=True)
+class Mean(WeightedMean):
+    """The usual mean under another name."""
+
+
+def test_a_run_from_python_is_that_of_the_command_and_its_curves_end_in_the_summary(
+    pictures: Path, tmp_path: Path
+) -> None:
+    torch.set_num_threads(2)
+    torch.set_deterministic_debug_mode("default")
+    classes = {"MyNet": Net, "Mean": Mean}
+    settings = {
+        "model": "MyNet",
+        "aggregator": "Mean",
+        "rounds": 2,
+        "training": {"lr": np.float64(1e-5)},
+    }
+    run = train(tmp_path / "a", describe_pictures(pictures), classes=classes, **settings)
+    assert (torch.get_num_threads(), torch.get_deterministic_debug_mode()) == (2, 0)
+    assert (
+        here(run.path / "scenario.yaml", out=tmp_path / "b").summary["digest"]
+        == run.summary["digest"]
+    )
+    last = run.curves.query("split == 'test' and metric == 'loss' and round == 2")
+    assert dict(zip(last.twin, last.value, strict=True)) == {
+        name: pytest.approx(twin["test"]["loss"]) for name, twin in run.summary["twins"].items()
+    }
+    assert not run.twin("ct-01").model().training
+    assert not run.compare(p2pftl.open(tmp_path / "b"))["difference"].any()
+    assert list(run.compare(tmp_path / "b").columns) == ["a", "b", "difference"]
+    assert "ct-02" in run._repr_html_()
+
+
+@pytest.mark.slow
+def test_ctrl_c_saves_the_run_and_it_continues_to_the_same_end(
+    pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole = train(tmp_path / "whole", describe_pictures(pictures), rounds=4)
+    show, sent = QuietDisplay.__call__, []
+
+    def interrupt(display: QuietDisplay, event: object) -> None:
+        show(display, event)
+        if isinstance(event, RoundDone) and not sent:
+            sent.append(os.kill(os.getpid(), signal.SIGINT))
+
+    monkeypatch.setattr(QuietDisplay, "__call__", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        train(tmp_path / "cut", describe_pictures(pictures), rounds=4)
+    assert p2pftl.open(tmp_path / "cut").summary["status"] == "interrupted"
+    assert p2pftl.run(tmp_path / "cut", quiet=True).summary["digest"] == whole.summary["digest"]
+
+
+def test_code_of_a_notebook_takes_along_what_it_names_or_says_what_it_cannot() -> None:
+    namespace: dict[str, object] = {}
+    exec(write_module({"Other": Net}), namespace)
+    assert namespace["Other"](2).head.in_features == WIDTH
+
+    def add_noise(images: torch.Tensor) -> torch.Tensor:
+        return images + GENERATOR.random()
+
+    with pytest.raises(P2pftlError, match=r"E139.*uses GENERATOR, a Generator"):
+        write_module({"add_noise": add_noise})
+
+
+def test_a_bad_setting_is_named(pictures: Path, tmp_path: Path) -> None:
+    with pytest.raises(P2pftlError, match=r"E109.* rounds"):
+        train(tmp_path, describe_pictures(pictures), round=2)
+    with pytest.raises(P2pftlError, match=r"E613.*classes="):
+        train(tmp_path, describe_pictures(pictures), aggregator=Mean)
+    with pytest.raises(P2pftlError, match="E501"):
+        p2pftl.open(tmp_path)
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Scenario and folder of each call of `run`, which computes nothing."""
+    calls: list[Any] = []
+    monkeypatch.setattr(
+        "p2pftl.experiments.runner.run.run_scenario",
+        lambda s, out, **_: calls.append((s, out)) or 0,
+    )
+    monkeypatch.setattr("p2pftl.experiments.api.running.open", lambda folder: None)
+    return calls
+
+
+def test_a_variant_wins_over_a_mapping_and_its_classes_and_a_setting_over_both(
+    started: list[Any], pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    scenario = {
+        "rounds": 2,
+        "topology": {"use": "line", "twins": 2},
+        "data": describe_pictures(pictures),
+        "model": "Net",
+        "variants": {"b": {"rounds": 7, "model": "compact", "training": {"lr": 0.5}}},
+    }
+    p2pftl.run(scenario, variant="b", classes={"Net": Net, "Mean": Mean}, training={"lr": 1e-5})
+    ((checked, _),) = started
+    assert (checked.rounds, checked.model.backbone, checked.training.lr) == (7, "compact", 1e-5)
+    assert capsys.readouterr().out.startswith("note Mean")
+
+
+def test_out_may_begin_at_home_and_is_never_the_folder_of_the_scenario(
+    started: list[Any], tmp_path: Path
+) -> None:
+    file = Path(shutil.copy(ROOT / "scenarios/quickstart.yaml", tmp_path))
+    with pytest.raises(P2pftlError, match="E602"):
+        p2pftl.run(file, out=tmp_path, force=True)
+    p2pftl.run(file, out="~/run")
+    assert started[0][1] == Path.home() / "run"
+
+
+@pytest.mark.slow
+def test_the_example_notebook_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nbclient, nbformat = pytest.importorskip("nbclient"), pytest.importorskip("nbformat")
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    notebook = nbformat.read(ROOT / "examples/notebook.ipynb", 4)
+    assert len(notebook.cells) <= 12
+    nbclient.execute(notebook, cwd=tmp_path, timeout=300)
+    assert "round" in str([cell.get("outputs") for cell in notebook.cells])
+    assert {file.suffix for file in tmp_path.iterdir()} >= {".pdf", ".pt2"}

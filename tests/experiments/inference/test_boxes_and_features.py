@@ -1,0 +1,152 @@
+"""Test inference with detectors and encoders."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+import p2pftl
+from p2pftl.experiments.inference.prediction import BOX_COLUMNS, predict_files
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.learning.tasks.detection.model import Detector
+from p2pftl.learning.tasks.detection.policy import Detection
+from p2pftl.learning.tasks.interfaces import DataShape
+from tests.data.hospital import make_slice, save, write_studies
+from tests.data.sources.test_hospital_files import lay_patient
+from tests.experiments.inference.conftest import describe_pictures, train
+
+EDGES = list(BOX_COLUMNS[2:])
+
+
+def find_bright_box(images: torch.Tensor) -> torch.Tensor:
+    """Stand for a detector: return the box around what is bright, and one that scores too low."""
+    table = torch.zeros(len(images), 100, 6)
+    for rows, (image,) in zip(table, images, strict=True):
+        rows[1] = torch.tensor([1, 1, 30, 30, 0.04, 1])
+        if len(bright := torch.nonzero(image > 0.6).flip(1)):
+            rows[0] = torch.tensor([*bright.amin(0), *bright.amax(0) + 1, 0.9, 1])
+    return table
+
+
+def predict_bright_boxes(run: p2pftl.Run, folder: Path, **images: object) -> list[dict]:
+    model = load_model(run.path / "models/ct-01.safetensors")
+    model = replace(model, card={**model.card, "input": model.card["input"] | images})
+    vars(model)["network"] = find_bright_box
+    return sorted(predict_files(model, [folder], folder).rows, key=lambda row: row["file"])
+
+
+def test_boxes_are_in_the_pixels_of_a_picture_as_it_is_shown(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
+    pixels, exif = np.zeros((128, 256), np.uint8), Image.Exif()
+    pixels[20:60, 160:200], exif[0x0112] = 255, 6  # to be turned a quarter clockwise
+    Image.fromarray(pixels).save(tmp_path / "a.png")
+    Image.fromarray(np.rot90(pixels)).save(tmp_path / "b.png", exif=exif)
+    Image.fromarray(pixels // 4).save(tmp_path / "c.png")
+    plain, turned, empty = predict_bright_boxes(detector, tmp_path)
+    for row in (plain, turned):
+        assert [row[key] for key in ("class", *EDGES)] == ["spot", 160, 20, 200, 60]
+    assert empty == {"file": str(tmp_path / "c.png"), **dict.fromkeys(BOX_COLUMNS)}
+
+
+def test_zipped_pictures_get_the_same_answers(detector: p2pftl.Run, tmp_path: Path) -> None:
+    pixels, plain, packed = np.zeros((128, 256), np.uint8), tmp_path / "plain", tmp_path / "packed"
+    pixels[20:60, 160:200] = 255
+    (plain / "day").mkdir(parents=True)
+    Image.fromarray(pixels).save(plain / "day" / "a.png")
+    archive = Path(shutil.make_archive(str(packed / "all"), "zip", plain))
+    (packed / "cut.zip").write_bytes(archive.read_bytes()[:40])
+    (expected,) = predict_bright_boxes(detector, plain)
+    for path in (archive, archive / "day", packed):
+        rows = predict_bright_boxes(detector, path)
+        assert rows == [expected | {"file": str(archive / "day" / "a.png")}]
+    notes = predict_files(load_model(detector.path / "models/ct-01.safetensors"), [packed], packed)
+    assert any("1 of 2" in note and "zip file" in note for note in notes.notes)
+
+
+def test_boxes_are_in_the_stored_pixels_of_a_slice_however_the_patient_lay(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
+    hu, expected = np.full((64, 128), -1000), []
+    hu[8:20, 80:100] = 1000
+    for number, (turns, mirrored) in enumerate(product(range(4), (False, True))):
+        stored, tags = lay_patient(hu, turns, mirrored)
+        save(make_slice(stored, number, 1, **tags), tmp_path / f"{number}.dcm")
+        bright = np.argwhere(stored > 0)[:, ::-1]
+        expected.append([*bright.min(0), *bright.max(0) + 1])
+    rows = predict_bright_boxes(detector, tmp_path, unit="HU", window=[0, 2000])
+    assert [[row[key] for key in EDGES] for row in rows] == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "size"),
+    [
+        ({"backbone": "squeezenet1_1", "fine": True, "anchor": 0.5}, 72),
+        pytest.param({"stages": 1, "repeats": 2, "proposals": 4000}, 64, marks=pytest.mark.slow),
+        pytest.param({"backbone": "resnet18", "weights": "any"}, 200, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_the_saved_detector_finds_the_boxes_of_the_twins(settings: dict, size: int) -> None:
+    task = Detection(**{"channels": 8, "hidden": 8, "proposals": 32, **settings})
+    generator = np.random.default_rng(0)
+    twins = Detector(replace(task, weights=None), 3, 0)
+    if task.weights:  # frozen BatchNorm, without a file
+        start, twins = twins.layout.unflatten(twins.to_vector()), Detector(task, 3, 0, np.zeros(1))
+        shapes = zip(twins.layout.names, twins.layout.shapes, strict=True)
+        ones = {name: np.full(shape, "var" in name, np.float32) for name, shape in shapes}
+        twins.load(twins.layout.flatten(ones | start))
+    state = twins.network.state_dict()
+    shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
+    saved = task.build_saved_network(DataShape(("nothing", "a", "b"), size), shapes)
+    saved.load_state_dict(state)
+    images = torch.from_numpy(generator.random((2, 1, size, size), np.float32))
+    with torch.no_grad():
+        tables = saved.eval()(images)
+    with pytest.raises(ValueError, match=f"1, {size}, {size}"):
+        saved(images[..., 8:, 8:])
+    for rows, image in zip(tables, images, strict=True):
+        (found,) = twins.detect(image[None])
+        expected = torch.column_stack((found.boxes, found.scores, found.kinds))
+        assert len(expected) > 8
+        assert not rows[len(expected) :].any()
+        assert (expected[:, None] - rows).abs().amax(2).amin(1).max() < 1e-3
+
+
+@pytest.mark.slow
+def test_each_twin_of_an_encoder_takes_its_own_kind_of_files_and_names_its_own_classes(
+    pictures: Path, tmp_path: Path
+) -> None:
+    root = write_studies(tmp_path / "d", 12)
+    lines = [f"{k},{'abc'[k % 3]},{'test' * (k < 4)}" for k in range(1, 13)]
+    (root / "t.csv").write_text("\n".join(["file,label,split", *lines]))
+    dicom = {"use": "dicom", "path": root, "manifest": root / "t.csv", "size": 48}
+    domains = {
+        "ct-01": dicom | {"window": [0, 99]},
+        "ct-02": describe_pictures(pictures, stretch=False),
+        "ct-03": {"use": "synthetic_ct", "patients": 8},
+    }
+    data = {"use": "domains", "size": 24, "domains": domains, "left_out": "ct-03"}
+    settings = {"task": "universal", "transfer": "fedper", "topology.twins": 3}
+    run = train(tmp_path / "run", data, **settings)
+    clear, lesion = (
+        [pictures / name / f"{k + 2 * n}.png" for n in range(4)]
+        for k, name in enumerate(("clear", "lesion"))
+    )
+    for twin, files, truth in [
+        ("ct-01", [root / str(k) for k in (1, 2, 3)], "bca"),
+        ("ct-02", clear + lesion, ["clear"] * 4 + ["lesion"] * 4),
+    ]:
+        table = run.twin(twin).predict(files)
+        loss = -np.mean([np.log(table[f"p({name})"][k]) for k, name in enumerate(truth)])
+        assert loss == pytest.approx(run.summary["twins"][twin]["test"]["loss"], abs=1e-5)
+        assert table.columns[-1] == "feature 128"
+    untrained_head = run.twin("ct-03").predict(root / "1")
+    assert list(untrained_head.columns[:5]) == ["file", "frame", "study", "series", "feature 1"]

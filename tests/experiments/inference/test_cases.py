@@ -1,0 +1,190 @@
+"""Test the flag for unfamiliar input, answers by series and study, and the pages of cases."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+from torch import Tensor, nn
+from typer.testing import CliRunner
+
+import p2pftl
+from p2pftl.cli.main import app
+from p2pftl.core.errors import P2pftlError
+from p2pftl.experiments.inference.card_checks import check_card
+from p2pftl.experiments.inference.prediction import MAX_EXAMPLES, predict_files
+from p2pftl.experiments.inference.series import UNFAMILIAR, join_rows
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.experiments.runner.run_folder import RunFolder
+from p2pftl.learning.tasks.familiarity import compute_histogram, fit_reference, measure_distances
+from tests.data.hospital import write_studies
+from tests.experiments.inference.conftest import describe_pictures, list_test_files, train
+
+ALONE = {"topology.twins": 1, "training.own_prior": False}  # so that it has enough patients
+
+
+@pytest.fixture(scope="module")
+def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
+    return train(tmp_path_factory.mktemp("run"), describe_pictures(pictures), **ALONE)
+
+
+def test_the_limit_holds_for_new_patients_although_the_images_of_one_are_alike() -> None:
+    generator, patients = np.random.default_rng(0), np.repeat(np.arange(12), 20)
+    embeddings = generator.normal(size=(12, 50))[patients] + generator.normal(0, 0.01, (240, 50))
+    reference = fit_reference(embeddings, patients)
+    assert reference is not None
+    new = generator.normal(size=(500, 50))
+    assert (measure_distances(reference, new) > reference["limit"]).mean() < 0.05
+    assert (measure_distances(reference, new + 2) > reference["limit"]).mean() > 0.95
+
+
+def test_a_patient_with_many_images_does_not_decide_the_mean() -> None:
+    patients = np.array([0] * 91 + [*range(1, 10)])
+    reference = fit_reference(patients[:, None] ** 2.0, patients)
+    assert reference is not None
+    assert reference["mean"] == [28.5]
+    assert fit_reference(np.ones((100, 3)), patients) is None
+
+
+def test_the_histogram_of_a_volume_is_that_of_the_window_without_the_air_around_it() -> None:
+    volume = np.array([[[45, -1000, 45, 3000]]], np.int16)
+    shares = compute_histogram(np.pad(volume, 3, constant_values=-1000), (40, 320)) ** 2
+    assert shares[[0, 16, 31]] == pytest.approx([0.25, 0.5, 0.25])
+
+
+def test_stray_voxels_beside_the_patient_do_not_change_the_histogram() -> None:
+    volume = np.pad(np.full((10, 10, 10), 45, np.int16), 5, constant_values=-1000)
+    volume[0, 0, 0] = volume[-1, -1, -1] = 0
+    assert compute_histogram(volume, (40, 320))[16] == 1
+    assert compute_histogram(np.full_like(volume, -1000), (40, 320))[0] == 1
+
+
+class TwoViews(nn.Module):
+    """Answers for an image and for its negative, so that its head runs twice."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.features, self.head = nn.Conv2d(1, 8, 3), nn.Linear(8, classes)
+
+    def forward(self, images: Tensor) -> Any:
+        views = (self.features(view).relu().mean((2, 3)) for view in (-images, images))
+        return sum(map(self.head, views))
+
+
+def test_a_network_whose_head_runs_twice_knows_its_images(pictures: Path, tmp_path: Path) -> None:
+    run = train(
+        tmp_path / "run", describe_pictures(pictures), model=f"{__name__}:TwoViews", **ALONE
+    )
+    table = run.twin("ct-01", trust=True).predict(list_test_files(pictures))
+    assert table[UNFAMILIAR].tolist() == [False] * 8
+
+
+def test_other_images_are_flagged_with_one_warning(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    stripes = np.tile(np.arange(48) // 4 % 2 * 255, (40, 1)).astype(np.uint8)
+    Image.fromarray(stripes).save(tmp_path / "stripes.png")
+    table = run.twin("ct-01").predict(list_test_files(pictures), tmp_path)
+    assert table[UNFAMILIAR].tolist() == [False] * 8 + [True]
+    assert capsys.readouterr().out.count("warning 1 of 9") == 1
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        ALONE | {"knowledge": {"use": "lda", "min_patients": 20}},
+        pytest.param(ALONE | {"privacy": {"epsilon": 8}}, marks=pytest.mark.slow),
+    ],
+    ids=["few patients", "min_patients", "privacy"],
+)
+def test_where_statistics_would_tell_of_patients_nothing_is_checked_and_predict_says_so(
+    settings: dict[str, Any], pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = train(tmp_path, describe_pictures(pictures), **settings).twin("ct-01")
+    assert not model.card.get("familiar")
+    assert UNFAMILIAR not in model.predict(pictures)
+    assert "could not check" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("change", [{"std": [1.0]}, {"limit": 0.0}, {"mean": "x"}], ids=str)
+def test_a_damaged_reference_is_refused(run: p2pftl.Run, change: dict[str, Any]) -> None:
+    card = run.twin("ct-01").card
+    with pytest.raises(P2pftlError, match=r"E502.*familiar"):
+        check_card({**card, "familiar": card["familiar"] | change}, "file")
+
+
+def test_a_series_gets_the_mean_of_its_slices_and_the_flag_of_most(run: p2pftl.Run) -> None:
+    model = load_model(run.path / "models/ct-01.safetensors")
+    slices = [("a", 0.4, True), ("a", 0.4, True), ("b", 0.1, False), ("a", 1.0, False)]
+    rows = [
+        {"study": "s", "series": series, "p(clear)": 1 - p, "p(lesion)": p, UNFAMILIAR: flag}
+        for series, p, flag in slices
+    ]
+    columns = ("images", "prediction", "p(lesion)", UNFAMILIAR)
+    found = [*join_rows(model, rows, "series"), *join_rows(model, rows, "study")]
+    assert [[row[key] for key in columns] for row in found] == [
+        [3, "lesion", pytest.approx(0.6), True],
+        [1, "clear", pytest.approx(0.1), False],
+        [4, "clear", pytest.approx(0.475), False],
+    ]
+
+
+def test_dicom_rows_name_study_and_series_and_pictures_have_none(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    root = write_studies(tmp_path / "d", 10)
+    (root / "t.csv").write_text("\n".join(["file,label", *(f"{k},{k % 2}" for k in range(1, 11))]))
+    data = {"use": "dicom", "path": root, "manifest": root / "t.csv", "size": 32}
+    model = train(tmp_path / "run", data).twin("ct-01")
+    slices, studies = model.predict(root), model.predict(root, by="study").set_index("study")
+    assert len(studies) == slices["series"].nunique() == 10
+    means = slices.groupby("study", sort=False)["p(1)"].mean()
+    assert studies["p(1)"].tolist() == pytest.approx(means.tolist())
+    assert slices["study prediction"].tolist() == studies["prediction"][slices["study"]].tolist()
+    assert slices["study"][0] not in capsys.readouterr().out
+    with pytest.raises(P2pftlError, match="E613"):
+        run.twin("ct-01").predict(pictures, by="series")
+
+
+def test_examples_come_in_even_steps_from_all_images(run: p2pftl.Run, pictures: Path) -> None:
+    model = load_model(run.path / "models/ct-01.safetensors")
+    found = predict_files(model, [pictures] * 3, Path(), with_examples=True)
+    assert found.images == 72 > MAX_EXAMPLES
+    assert [example.number for example in found.examples] == [*range(1, 73, 2)]
+    assert all(example.row is found.rows[example.number - 1] for example in found.examples)
+
+
+@pytest.mark.slow
+def test_explain_writes_a_private_page(run: p2pftl.Run, pictures: Path, tmp_path: Path) -> None:
+    files = [run.path / "models/ct-01.safetensors", *list_test_files(pictures)]
+    arguments = ["predict", *map(str, files), "--explain", "--out", str(tmp_path / "a.csv")]
+    assert CliRunner().invoke(app, arguments).exit_code == 0
+    page = tmp_path / "a-cases.html"
+    assert page.stat().st_mode & 0o777 == 0o600
+    assert page.read_text().count("Saliency map of") == 8
+
+
+@pytest.mark.slow
+def test_the_cases_of_a_run_have_its_errors_and_go_with_it(run: p2pftl.Run, tmp_path: Path) -> None:
+    copy = shutil.copytree(run.path, tmp_path / "run")
+    page = copy / "cases.html"
+    assert not page.exists()
+    assert CliRunner().invoke(app, ["report", str(copy), "--images"]).exit_code == 0
+    assert page.stat().st_mode & 0o777 == 0o600
+    shown = re.findall(r"true class <b>(\w+)</b><br>\s*Answer <b>(\w+)", page.read_text())
+    errors = round(8 * (1 - run.summary["twins"]["ct-01"]["test"]["accuracy"]))
+    assert errors
+    assert [a != b for a, b in shown] == [True] * errors + [False] * (8 - errors)
+    folder = RunFolder(copy, "run", force=True)
+    folder.remove_derived_files()
+    assert not page.exists()
+    page.touch()
+    folder.write_scenario("")
+    folder.close()
+    assert not page.exists()

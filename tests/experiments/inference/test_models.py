@@ -1,0 +1,356 @@
+"""Test that a loaded or exported model predicts as it did in its run."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torchvision
+from PIL import Image
+from pydicom import dcmread
+from safetensors.torch import load_file, save_file
+from typer.testing import CliRunner
+
+import p2pftl
+from p2pftl.cli.main import app
+from p2pftl.core.errors import P2pftlError
+from p2pftl.experiments.inference.prediction import predict_files
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.scenario.load import load_scenario
+from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
+from tests.data.hospital import make_slice, save, write_studies
+from tests.data.sources.test_hospital_files import lay_patient
+from tests.experiments.inference.conftest import describe_pictures, list_test_files, train
+
+ROOT = Path(__file__).parents[3]
+
+
+def extract_recipe() -> str:
+    """Return the lines of docs/how-to/predict.md that use a model without p2pftl."""
+    return (
+        (ROOT / "docs/how-to/predict.md").read_text().split("```python alone\n")[1].split("```")[0]
+    )
+
+
+def measure_loss(table: Any, truth: list[str]) -> float:
+    return float(-np.mean([np.log(table[f"p({name})"][k]) for k, name in enumerate(truth)]))
+
+
+@pytest.fixture(scope="module")
+def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
+    return train(tmp_path_factory.mktemp("run"), describe_pictures(pictures))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"data.stretch": False},
+        {"model": {"embedding": "all"}, "knowledge": "lda"},
+        {"model": "torchvision.models:squeezenet1_0"},
+        {"data.permuted_labels": ["ct-01"]},
+    ],
+    ids=str,
+)
+@pytest.mark.slow_after_first
+def test_predictions_from_files_have_the_loss_that_the_run_scored(
+    pictures: Path, tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    run = train(tmp_path, describe_pictures(pictures), **settings)
+    files = list_test_files(pictures)
+    loss = measure_loss(run.twin("ct-01").predict(files), [file.parent.name for file in files])
+    assert loss == pytest.approx(run.summary["twins"]["ct-01"]["test"]["loss"], rel=1e-3)
+
+
+def test_an_estimate_comes_in_the_unit_of_the_table(pictures: Path, tmp_path: Path) -> None:
+    run = train(tmp_path, describe_pictures(pictures, targets=["mm"]), task="regression")
+    estimates = run.twin("ct-02").predict(*list_test_files(pictures))["mm"]
+    error = np.abs(estimates - np.arange(100, 108)).mean()
+    assert error == pytest.approx(run.summary["twins"]["ct-02"]["test"]["mae"], abs=1e-3)
+
+
+def test_dicom_gets_the_window_of_the_training_and_scouts_are_counted(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    root = write_studies(tmp_path / "d", 10)
+    lines = [f"{k},{'ab'[k % 2]},{'test' * (k < 5)}" for k in range(1, 11)]
+    (root / "t.csv").write_text("\n".join(["file,label,split", *lines]))
+    data = {"use": "dicom", "path": root, "manifest": root / "t.csv", "size": 32, "window": [0, 99]}
+    run = train(tmp_path / "run", data)
+    save(make_slice(np.eye(16), 1, 9, ImageType=["ORIGINAL", "PRIMARY", "LOCALIZER"]), root / "1/s")
+    table = run.twin("ct-01").predict(*(root / str(k) for k in range(1, 5)))
+    expected = run.summary["twins"]["ct-01"]["test"]["loss"]
+    assert measure_loss(table, list("baba")) == pytest.approx(expected, abs=1e-4)
+    assert "scouts" in capsys.readouterr().out
+
+
+def test_whole_volumes_get_the_box_of_the_training(tmp_path: Path) -> None:
+    pytest.importorskip("nibabel")
+    lines = ["file,a,b,split"]
+    for k in range(10):
+        write_nifti(tmp_path / "d" / f"{k}.nii", make_volume(k)[0] + 30 * k)
+        lines.append(f"d/{k}.nii,{k % 2},{int(k % 4 > 1)},{'test' * (k < 4)}")
+    (tmp_path / "t.csv").write_text("\n".join(lines))
+    box = {"spacing": [4, 3, 3], "slices": 8, "size": 32, "window": [40, 400]}
+    data = {"use": "labelled_volumes", "manifest": tmp_path / "t.csv", "targets": ["a", "b"], **box}
+    run = train(tmp_path / "run", data, task="multilabel")
+    twin, source = run.twin("ct-01"), load_scenario(run.path / "scenario.yaml").data.source
+    images = torch.from_numpy(source.read(source.list_samples({}, 0).samples).images())
+    expected = twin.model()(images).sigmoid().detach()
+    np.testing.assert_allclose(twin.predict(tmp_path / "d")[["p(a)", "p(b)"]], expected, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_volumes_are_compared_with_those_of_the_training_and_never_cached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for k in range(8):
+        write_nifti(tmp_path / "d" / f"{k}.nii", make_volume(k)[0] + 1024)
+    (tmp_path / "t.csv").write_text(
+        "file,label" + "".join(f"\nd/{k}.nii,{k % 2}" for k in range(8))
+    )
+    box = {"slices": 8, "size": 16, "window": [474, 1500]}  # which could be for HU as well
+    data = {"use": "labelled_volumes", "manifest": tmp_path / "t.csv", **box}
+    model = load_model(train(tmp_path / "run", data).path / "models" / "ct-01.safetensors")
+    hu = make_volume()[0]
+    write_series(tmp_path / "new" / "series", hu)
+    write_nifti(tmp_path / "new" / "ct 1.nii", (hu + 1024) / 4096)
+    write_nifti(tmp_path / "new" / "ct 2.nii", hu + 1024)
+    monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "empty"))
+    answers = predict_files(model, [tmp_path / "new"], tmp_path / "masks")
+    assert [Path(row["file"]).name for row in answers.rows] == ["ct 2.nii"]
+    assert [note[:11] for note in answers.notes[:-1]] == ["E320 1 of 8", "E320 6 of 6"]
+    assert not (tmp_path / "empty").exists()
+
+
+def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path) -> None:
+    highdicom, nibabel = pytest.importorskip("highdicom"), pytest.importorskip("nibabel")
+    for seed in range(6):
+        hu, mask = make_volume(seed)
+        write_nifti(tmp_path / f"d/{seed}/ct.nii", hu)
+        write_nifti(tmp_path / f"d/{seed}/liver.nii", np.minimum(mask, 1))
+    data = {"use": "volumes", "path": tmp_path / "d", "structures": {"liver": "liver"}}
+    training = {"optimizer": "adam", "steps": 25}
+    task = {"use": "segmentation", "patch": [16, 16]}
+    run = train(
+        tmp_path / "run",
+        data | {"spacing": [SLICE_MM, PIXEL_MM, PIXEL_MM]},
+        task=task,
+        training=training,
+    )
+    write_nifti(tmp_path / "new.nii.gz", hu, "PIR")
+    write_nifti(tmp_path / "truth.nii.gz", np.minimum(mask, 1), "PIR")
+    for k, image in enumerate(hu):
+        turned, tags = lay_patient(image, 1, False)
+        tags["ImagePositionPatient"][2] = k * SLICE_MM
+        tags["SpecificCharacterSet"] = ""  # as anonymizers leave it
+        save(make_slice(turned, 1, 1, k, **tags), tmp_path / "series" / f"{9 - k}.dcm")
+    table = run.twin("ct-01").predict(
+        tmp_path / "new.nii.gz", tmp_path / "series", masks=tmp_path / "m"
+    )
+    first, second, truth = map(nibabel.load, (*table["mask"], tmp_path / "truth.nii.gz"))
+    np.testing.assert_allclose(first.affine, truth.affine)
+    assert (first.get_fdata() != truth.get_fdata()).sum() < 0.1 * truth.get_fdata().sum()
+    answer, from_dicom = map(nibabel.as_closest_canonical, (first, second))
+    np.testing.assert_array_equal(from_dicom.get_fdata(), answer.get_fdata())
+    np.testing.assert_allclose(from_dicom.affine, answer.affine)
+    assert list(table["liver ml"]) == [pytest.approx(answer.get_fdata().sum() * 0.02)] * 2
+    uids = [dcmread(tmp_path / "series" / f"{9 - k}.dcm").SOPInstanceUID for k in range(len(hu))]
+    frames = highdicom.seg.segread(table["dicom_seg"][1]).get_pixels_by_source_instance(
+        uids, combine_segments=True, assert_missing_frames_are_empty=True
+    )
+    np.testing.assert_array_equal(np.rot90(frames, -1, (1, 2)), second.get_fdata().T)
+
+
+@pytest.mark.parametrize(
+    "backbone",
+    ["squeezenet1_1", "mobilenet_v3_small", pytest.param("resnet18", marks=pytest.mark.slow)],
+)
+@pytest.mark.slow_after_first
+def test_a_network_of_torchvisions_name_answers_the_same_there(
+    pictures: Path, tmp_path: Path, backbone: str
+) -> None:
+    twin = train(
+        tmp_path, describe_pictures(pictures), model=backbone, **{"training.steps": 1}
+    ).twin("ct-01")
+    theirs = torchvision.models.get_model(**twin.card["torchvision"]).eval()
+    theirs.load_state_dict(load_file(tmp_path / "models/ct-01.safetensors"))
+    mean, std = (torch.tensor(twin.card["input"][key]).view(3, 1, 1) for key in ("mean", "std"))
+    images = torch.rand(4, 1, 32, 32, generator=torch.Generator().manual_seed(0))
+    with torch.no_grad():
+        torch.testing.assert_close(
+            twin.model()(images), theirs((images - mean) / std), atol=1e-5, rtol=0
+        )
+
+
+@pytest.mark.slow
+def test_the_recipe_of_the_page_works_in_a_process_without_p2pftl(
+    pictures: Path, tmp_path: Path
+) -> None:
+    data = describe_pictures(pictures)
+    twin = train(tmp_path / "runs/first", data, model="squeezenet1_1").twin("ct-01")
+    shutil.copy(pictures / "clear/0.png", tmp_path / "slice.png")
+    program = f"import sys; sys.modules['p2pftl'] = None\n{extract_recipe()}"
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True
+    )
+    ours = twin.predict(tmp_path / "slice.png")
+    theirs = json.loads(done.stdout.replace("'", '"'))
+    assert theirs == {n: pytest.approx(ours[f"p({n})"][0], abs=1e-5) for n in ("clear", "lesion")}
+
+
+@pytest.mark.filterwarnings(
+    "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::UserWarning"
+)
+@pytest.mark.parametrize(
+    "format", ["torch", "torchscript", pytest.param("onnx", marks=pytest.mark.slow)]
+)
+def test_an_exported_file_answers_the_same_and_names_its_classes(
+    run: p2pftl.Run, tmp_path: Path, format: str
+) -> None:
+    arguments = ["export", str(run.path), "--format", format, "--twin", "ct-02", "--out", tmp_path]
+    result = CliRunner().invoke(app, list(map(str, arguments)))
+    assert result.exit_code == 0, result.output
+    (file,), images, extra = tmp_path.iterdir(), torch.rand(5, 1, 32, 32), {"p2pftl.json": ""}
+    if format == "onnx":
+        session = pytest.importorskip("onnxruntime").InferenceSession(file)
+        answers = torch.from_numpy(session.run(["outputs"], {"images": images.numpy()})[0])
+        extra["p2pftl.json"] = session.get_modelmeta().custom_metadata_map["p2pftl"]
+    elif format == "torch":
+        answers = torch.export.load(file, extra_files=extra).module()(images)
+    else:
+        answers = torch.jit.load(file, _extra_files=extra)(images)
+    torch.testing.assert_close(answers, run.twin("ct-02").model()(images), atol=1e-5, rtol=0)
+    assert json.loads(extra["p2pftl.json"])["classes"] == ["clear", "lesion"]
+
+
+class Moody(torch.nn.Module):
+    """A network that tracing gets wrong: it keeps the branch of the traced batch."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.head = torch.nn.Linear(32 * 32, classes)
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        return self.head(images.flatten(1)) * (1 if len(images) == 2 else 2)
+
+
+def test_an_export_that_would_answer_otherwise_is_not_written(
+    pictures: Path, tmp_path: Path
+) -> None:
+    run = train(tmp_path, describe_pictures(pictures), classes={"Moody": Moody}, model="Moody")
+    with pytest.raises(P2pftlError, match=r"E620.*would answer otherwise"):
+        run.twin("ct-01").export("torchscript")
+    assert not list(tmp_path.rglob("*.pt"))
+    alone = shutil.copy(
+        tmp_path / "models/ct-01.safetensors", tmp_path.parent / "alone.safetensors"
+    )
+    with pytest.raises(P2pftlError, match=r"E139.*alone.safetensors.*notebook.py"):
+        p2pftl.load_model(alone)
+
+
+def test_the_command_writes_a_table_and_overwrites_nothing_unasked(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path
+) -> None:
+    model, table = run.path / "models/best/ct-01.safetensors", tmp_path / "answers.csv"
+    arguments = ["predict", str(model), str(pictures), "--out", str(table)]
+    check, note, result = CliRunner().invoke(app, arguments).output.splitlines()
+    assert "could not check" in note
+    assert "3 probe images" in check
+    assert result == f"table {table} (24 lines)"
+    assert table.read_text().startswith("file,prediction,p(clear),p(lesion)\n")
+    assert CliRunner().invoke(app, arguments).exit_code == 2
+    (masks := tmp_path / "answers-masks").mkdir()
+    for name in ("0001.dcm", "0002.nii.gz", "mine.dcm"):
+        (masks / name).touch()
+    assert CliRunner().invoke(app, [*arguments, "--force"]).exit_code == 0
+    assert [file.name for file in masks.iterdir()] == ["mine.dcm"]
+
+
+def test_pictures_in_a_zip_file_get_the_answers_of_their_folder(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path
+) -> None:
+    model, packed = run.twin("ct-01"), shutil.make_archive(str(tmp_path / "a"), "zip", pictures)
+    for place in (packed, tmp_path):
+        assert model.predict(place)["p(clear)"].equals(model.predict(pictures)["p(clear)"])
+
+
+def test_a_bad_model_or_input_gets_one_error(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path
+) -> None:
+    content = (run.path / "models/ct-01.safetensors").read_bytes()
+    (tmp_path / "flipped").write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+    partial = train(tmp_path / "r", describe_pictures(pictures), transfer="head", models="trained")
+    for attempt, says in [
+        (lambda: p2pftl.load_model(tmp_path / "flipped"), "E502.*digest"),
+        (lambda: p2pftl.load_model(pictures / "table.csv"), "E501"),
+        (lambda: run.twin("ct-1"), "E501.*did you mean ct-01"),
+        (lambda: run.twin(1), "E501.*no model of a twin 1"),
+        (lambda: partial.twin("ct-01").model(), "E502.*models: all"),
+        (lambda: run.twin("ct-01").predict(write_studies(tmp_path / "d")), "E301.*trained on"),
+    ]:
+        with pytest.raises(P2pftlError, match=says):
+            attempt()
+
+
+def forge_card(run: p2pftl.Run, file: Path, **changes: Any) -> Path:
+    card = json.dumps({**run.twin("ct-01").card, **changes})
+    save_file(load_file(run.path / "models/ct-01.safetensors"), file, {"p2pftl": card})
+    return file
+
+
+def test_a_damaged_card_gets_one_error(run: p2pftl.Run, tmp_path: Path) -> None:
+    images = run.twin("ct-01").card["input"]
+    damages = [{"size": "32"}, {"size": None}, {"size": 10**6}, {"unit": "HU"}, {"slices": 4}]
+    for changes in [
+        *({key: None} for key in ("input", "classes", "seed", "caveats", "task")),
+        *({"input": images | damage} for damage in damages),
+        {"task": {"use": "regression"}},
+    ]:
+        with pytest.raises(P2pftlError, match=r"E502.*card"):
+            p2pftl.load_model(forge_card(run, tmp_path / "m", **changes))
+
+
+def test_a_card_runs_no_code_unannounced(
+    run: p2pftl.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hostile = {"use": "numpy.testing:runstring", "astr": "print('ran')", "dict": {}}
+    with pytest.raises(P2pftlError, match=r"E139.*numpy.testing:runstring.*--trust"):
+        p2pftl.load_model(forge_card(run, tmp_path / "m", model=hostile, answers=None))
+    assert p2pftl.load_model(tmp_path / "m", trust=True)
+    (tmp_path / "code").mkdir()  # of someone else: the model is not in a run
+    (tmp_path / "here").mkdir()
+    (tmp_path / "here/own.py").write_text("print('ran'); raise SystemExit")
+    with pytest.raises(P2pftlError, match="E139"):
+        p2pftl.load_model(forge_card(run, tmp_path / "here/m", task={"use": "own:Task"}))
+    first, second = capsys.readouterr().out.splitlines()
+    assert (first.startswith("this model runs code"), second) == (True, "ran")
+
+
+def make_frozen_body(classes: int) -> torch.nn.Module:
+    body = torch.nn.Linear(32 * 32, 4).requires_grad_(False)
+    return torch.nn.Sequential(torch.nn.Flatten(), body, torch.nn.Linear(4, classes))
+
+
+def test_a_frozen_pretrained_body_leaves_with_the_model(pictures: Path, tmp_path: Path) -> None:
+    weights, files = tmp_path / "w.safetensors", list_test_files(pictures)
+    save_file({k: 5 * v for k, v in make_frozen_body(2).state_dict().items()}, weights)
+    settings = {"classes": {"Net": make_frozen_body}, "model": {"use": "Net", "weights": weights}}
+    run = train(tmp_path / "run", describe_pictures(pictures), **settings)
+    weights.unlink()
+    loss = measure_loss(run.twin("ct-01").predict(*files), [file.parent.name for file in files])
+    assert loss == pytest.approx(run.summary["twins"]["ct-01"]["test"]["loss"], rel=1e-3)
+
+
+def test_a_deep_picture_that_turns_black_is_noted(
+    run: p2pftl.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Image.fromarray(np.arange(1600, dtype=np.uint16).reshape(40, 40)).save(tmp_path / "deep.png")
+    run.twin("ct-01").predict(tmp_path)
+    assert "E330 1 of 1" in capsys.readouterr().out

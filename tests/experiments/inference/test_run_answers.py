@@ -1,0 +1,249 @@
+"""Test saved and exported models of every task against the outputs of their run."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from safetensors.numpy import load_file, save_file
+from torch import Tensor, nn
+
+import p2pftl
+from p2pftl.core.errors import P2pftlError
+from p2pftl.learning.networks.model_file import encode_card
+from p2pftl.learning.tasks.detection.cascade import MIN_SCORE, Detections
+from p2pftl.learning.tasks.detection.metrics import compute_detection_metrics
+from p2pftl.learning.tasks.detection.policy import Detection
+from p2pftl.learning.tasks.detection.task import get_ground_truth
+from p2pftl.learning.tasks.encoder.linear_probe import ridge_scores
+from p2pftl.learning.tasks.interfaces import DataShape
+from p2pftl.learning.tasks.probes import measure_difference, select_answers
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
+from tests.experiments.inference.conftest import (
+    SMALL_DETECTOR,
+    describe_pictures,
+    train,
+    write_coco,
+)
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::UserWarning"
+)
+
+
+@pytest.fixture(scope="module")
+def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
+    return train(tmp_path_factory.mktemp("run"), describe_pictures(pictures), rounds=3)
+
+
+def forge_model(file: Path, out: Path, factor: float = 1.0, **changes: Any) -> Path:
+    """Copy a model with its last layers scaled and its card changed, under a valid digest."""
+    tensors = {
+        name: tensor * np.float32(factor if "head" in name else 1)
+        for name, tensor in load_file(file).items()
+    }
+    save_file(tensors, out, encode_card({**p2pftl.load_model(file).card, **changes}, tensors))
+    return out
+
+
+def test_last_and_best_models_name_their_run_and_answer_as_there(run: p2pftl.Run) -> None:
+    models = [run.twin(name, best=best) for name in run.twins for best in (False, True)]
+    assert {model.card["run_digest"] for model in models} == {run.summary["digest"]}
+    assert all("probe images are those" in repr(model) for model in models)
+    # No fall is significant on so few validation images, so the best model is the last.
+    assert models[0].card["answers"] == models[1].card["answers"]
+
+
+def test_an_earlier_best_model_has_answers_of_its_own(
+    pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pftl.core.metrics.Metric.is_significantly_worse", lambda *_: True)
+    run = train(tmp_path, describe_pictures(pictures), rounds=2)
+    assert run.twin("ct-01").card["answers"] != run.twin("ct-01", best=True).card["answers"]
+
+
+def test_changed_parameters_fail_although_their_digest_is_right(
+    run: p2pftl.Run, tmp_path: Path
+) -> None:
+    file = run.path / "models/ct-01.safetensors"
+    p2pftl.load_model(forge_model(file, tmp_path / "m"))
+    for changes in ({"factor": 1.01}, {"answers": [[0.0], []]}):
+        with pytest.raises(P2pftlError, match=r"E502.*otherwise.*allowed 0.0001"):
+            p2pftl.load_model(forge_model(file, tmp_path / "m", **changes))
+
+
+def test_a_network_that_is_rebuilt_wrongly_fails(
+    run: p2pftl.Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "p2pftl.learning.networks.inputs.Normalise.forward", lambda _, images: images
+    )
+    with pytest.raises(P2pftlError, match=r"E502.*otherwise"):
+        run.twin("ct-01")
+
+
+def test_an_export_is_compared_with_the_run_and_not_with_its_own_network(
+    run: p2pftl.Run, tmp_path: Path
+) -> None:
+    twin = run.twin("ct-01")
+    next(twin.model().parameters()).data *= 2
+    with pytest.raises(P2pftlError, match=r"E620.*would answer otherwise"):
+        twin.export("torchscript", tmp_path)
+
+
+class Sampling(nn.Module):
+    """Monte Carlo dropout: it is random outside training too."""
+
+    def __init__(self, classes: int) -> None:
+        super().__init__()
+        self.head = nn.Linear(32 * 32, classes)
+
+    def forward(self, images: Tensor) -> Tensor:
+        return self.head(nn.functional.dropout(images.flatten(1), training=True))
+
+
+def test_a_random_network_loads_and_is_called_unchecked(pictures: Path, tmp_path: Path) -> None:
+    run = train(tmp_path, describe_pictures(pictures), classes={"Net": Sampling}, model="Net")
+    assert run.twin("ct-01").check.startswith("not checked")
+
+
+def test_a_folder_that_cannot_be_written_is_named(run: p2pftl.Run, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(P2pftlError, match=r"E510.*file/below"):
+        run.twin("ct-01").export("torchscript", tmp_path / "file/below")
+
+
+def test_a_foreign_or_broken_summary_gets_one_error_whose_cure_works(
+    run: p2pftl.Run, tmp_path: Path
+) -> None:
+    folder = shutil.copytree(run.path, tmp_path / "copy")
+    damages = [{"twins": 3}, {"twins": {"a": {}}}, {"mean": {"accuracy": "x"}}, {"metrics": 3}]
+    texts = [json.dumps({**run.summary, **damage}) for damage in damages]
+    for text in (*texts, '{"loss": 1}', '{"name": "cut', "[" * 10**5, "null", "[]"):
+        (folder / "summary.json").write_text(text)
+        with pytest.raises(P2pftlError, match=r"E502.*damaged.*--resume"):
+            p2pftl.open(folder)
+    assert p2pftl.run(folder, quiet=True).summary["digest"] == run.summary["digest"]
+
+
+def test_a_detector_with_other_anchors_or_weights_fails(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
+    file, task = detector.path / "models/ct-01.safetensors", detector.twin("ct-01").card["task"]
+    for changes in ({"factor": 1.01}, {"task": task | {"anchor": 3.1}}):
+        with pytest.raises(P2pftlError, match=r"E502.*otherwise"):
+            p2pftl.load_model(forge_model(file, tmp_path / "m", **changes))
+
+
+@pytest.mark.parametrize("count", [0, 1, 2])
+def test_the_padding_of_a_detector_with_few_boxes_hides_no_difference(count: int) -> None:
+    task, data = Detection(), DataShape(("nothing", "spot"), 64)
+    table = torch.zeros(3, 100, 6)
+    table[:, :count] = torch.tensor([8, 8, 24, 24, 0.9, 1])
+    recorded = select_answers(task, [table])
+    assert measure_difference(task, data, recorded, [table]) == 0
+    table[:, :2] = torch.tensor([30, 30, 50, 50, 0.9, 1])
+    assert measure_difference(task, data, recorded, [table]) > 0.1
+
+
+# ------------------------------------------------------------------ exported files and test scores
+
+
+def describe_task(task: str, pictures: Path, folder: Path) -> dict[str, Any]:
+    """Return the data and the other keys of a small run."""
+    domains = {
+        "ct-01": {"use": "synthetic_ct", "patients": 12},
+        "ct-02": describe_pictures(pictures),
+    }
+    encoder = {"data": {"use": "domains", "size": 32, "domains": domains}, "task": task}
+    if task == "detection":
+        training = {"optimizer": "adam", "lr": 0.003, "batch": 2, "steps": 40}
+        return {
+            "data": write_coco(folder),
+            "task": SMALL_DETECTOR | {"stages": 3, "anchor": 4},
+            "training": training,
+        }
+    return {
+        "classification": {"data": describe_pictures(pictures)},
+        "regression": {"data": describe_pictures(pictures, targets=["mm"]), "task": task},
+        "multilabel": {"data": describe_pictures(pictures, targets=["odd", "late"]), "task": task},
+        "segmentation": {
+            "data": {"use": "synthetic_volumes", "patients": 8, "size": 32, "slices": 16},
+            "task": {"use": task, "patch": [32, 32]},
+            "training": {"optimizer": "adam", "steps": 25},
+        },
+        "universal": encoder | {"transfer": "fedper"},
+        "masked_images": encoder,
+    }[task]
+
+
+def load_export(file: Path) -> Callable[[Tensor], Any]:
+    """Return an exported file as a function, as docs/how-to/predict.md loads it."""
+    if file.suffix == ".pt2":
+        return torch.export.load(file).module()
+    if file.suffix == ".pt":
+        return torch.jit.load(file)
+    session = pytest.importorskip("onnxruntime").InferenceSession(file)
+
+    def answer(images: Tensor) -> Any:
+        outputs = [*map(torch.from_numpy, session.run(None, {"images": images.numpy()}))]
+        return outputs if len(outputs) > 1 else outputs[0]
+
+    return answer
+
+
+@torch.no_grad()
+def score_export(task: str, run: p2pftl.Run, network: Callable[[Tensor], Any]) -> dict[str, Any]:
+    """Return the scores of a network on the test images of ct-02."""
+    scenario = load_scenario(run.path / "scenario.yaml")
+    shard = build_federation(scenario).prepare_data(lambda *_: None).shards["ct-02"]
+    test, card = scenario.data.source.read(shard.test), run.twin("ct-02").card
+    if task in ("regression", "multilabel", "segmentation"):
+        return dict(replace(scenario.task, **card["outputs"]).score(network, test))
+    images, labels = torch.from_numpy(test.images()), torch.from_numpy(test.labels)
+    if task == "detection":
+        tables = [rows[rows[:, 4] > MIN_SCORE] for image in images for rows in network(image[None])]
+        found = [Detections(rows[:, :4], rows[:, 4], rows[:, 5].long()) for rows in tables]
+        truth = [get_ground_truth(test, row) for row in range(len(test))]
+        return compute_detection_metrics(found, truth, len(card["classes"]))
+    if task == "masked_images":
+        training = scenario.data.source.read(shard.train)
+        known, new = (
+            network(torch.from_numpy(c.images())).double().numpy() for c in (training, test)
+        )
+        hits = ridge_scores(known, training.labels, new, 2).argmax(1) == test.labels
+        return {"probe": np.mean([hits[test.labels == kind].mean() for kind in (0, 1)])}
+    logits = network(images)[1] if task == "universal" else network(images)
+    return {"loss": nn.functional.cross_entropy(logits, labels).item()}
+
+
+SCORES = {
+    "classification": "loss",
+    "regression": "mae",
+    "multilabel": "average_precision",
+    "segmentation": "dice",
+    "detection": "map",
+    "universal": "loss",
+    "masked_images": "probe",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", SCORES)
+def test_every_exported_file_has_the_test_score_of_its_run(
+    task: str, pictures: Path, tmp_path: Path
+) -> None:
+    run = train(tmp_path / "run", **describe_task(task, pictures, tmp_path))
+    expected = run.summary["twins"]["ct-02"]["test"][SCORES[task]]
+    assert expected > 0.05
+    for format in ("torchscript", "torch", "onnx"):
+        scores = score_export(task, run, load_export(run.twin("ct-02").export(format)))
+        assert scores[SCORES[task]] == pytest.approx(expected, abs=1e-4), format

@@ -1,0 +1,81 @@
+"""Test that methods and their baselines are evaluated under equal conditions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.data.cohort import Shard
+from p2pftl.experiments.comparison.analysis.run_results import collect_run_result
+from p2pftl.reporting.results.run_record import load_run
+from tests.runs import Ran, here, write_scenario
+
+SKEWED: dict[str, Any] = {
+    "seed": 3,
+    "rounds": 2,
+    "topology": {"use": "complete", "twins": 3},
+    "data": {
+        "use": "synthetic_ct",
+        "patients": 24,
+        "slices": 1,
+        "test": 0.3,
+        "split": {"use": "dirichlet", "alpha": 0.5},
+    },
+    "training": {"lr": 0.001, "steps": 1},
+    "transfer": "head",
+}
+HEAD = {"use": "lda", "min_images_per_class": 1}
+
+
+def run_skewed(folder: Path, **changes: Any) -> Ran:
+    ran = here(write_scenario(folder, SKEWED, **changes), out=folder / "run")
+    assert ran.code == 0, ran.err
+    return ran
+
+
+@pytest.mark.slow
+def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> None:
+    local_baseline = run_skewed(
+        tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
+    ).summary["local_baseline"]
+    alone = run_skewed(
+        tmp_path / "alone", knowledge={**HEAD, "min_images_per_class": 99}, partners="none"
+    ).summary
+    trained = run_skewed(tmp_path / "trained", partners="none").summary
+    assert local_baseline["mean"]["loss"] == pytest.approx(alone["mean"]["loss"])
+    assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
+
+
+@pytest.mark.parametrize("knowledge", [HEAD, "scaffold"])
+@pytest.mark.slow_after_first
+def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
+    knowledge: Any, tmp_path: Path
+) -> None:
+    summary = run_skewed(tmp_path, knowledge=knowledge, partners="none", cloud="fedavg").summary
+    assert summary["cloud"]["test"]["loss"] == pytest.approx(summary["mean"]["loss"], rel=1e-4)
+
+
+@pytest.mark.slow
+def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
+    tmp_path: Path,
+) -> None:
+    ran = run_skewed(tmp_path, training={**SKEWED["training"], "own_prior": True})
+    reported = ran.summary["mean"]["own_accuracy"]
+    assert reported > run_skewed(tmp_path / "plain").summary["mean"]["own_accuracy"]
+    predictions = collect_run_result("base", 3, load_run(ran.folder)).predictions
+    assert predictions is not None
+    everyone_once = np.ones((1, predictions.by_image.patient_count))
+    assert predictions.compute_own_metrics(everyone_once)["accuracy"] == pytest.approx([reported])
+
+
+@pytest.mark.slow
+def test_own_patients_score_the_same_among_all_as_apart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changes = {"knowledge": HEAD, "training": {**SKEWED["training"], "own_prior": True}}
+    among_all = run_skewed(tmp_path / "all", **changes)
+    monkeypatch.setattr(Shard, "find_own_test_rows", lambda _: ())
+    assert run_skewed(tmp_path / "apart", **changes).digest == among_all.digest

@@ -1,0 +1,210 @@
+"""Test LDA and SCAFFOLD, which extend the parameter vector, in whole runs."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core import events
+from p2pftl.core.errors import ScenarioError
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.torch_setup import prepare_torch
+from p2pftl.learning.transfer import Full, Transfer
+from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.policies.partners import AllNeighbours, NoPartners
+from p2pftl.scenario.load import load_scenario
+from p2pftl.topology.incidents import Crash
+from p2pftl.topology.topologies import Complete
+from tests.experiments.runner.end_to_end.test_distillation import MODEL, NAMES, Teach
+from tests.history import check_history
+from tests.learning import unfreezing
+from tests.runs import Ran, finished, here, write_scenario
+from tests.toys import Toy, play, toy
+
+prepare_torch()
+
+
+@dataclass(frozen=True)
+class Extended(Teach):
+    """The same for a policy that keeps entries behind the model's."""
+
+    def __call__(self, name: str, seed: int, rate: float) -> Any:
+        task, policy = replace(super().__call__(name, seed, rate), knowledge=None), self.knowledge
+        layout = extend_layout(MODEL.layout, ModelSpec(), policy)
+        return LdaTask(task, policy, layout)
+
+
+def behind(
+    knowledge: Any, transfer: Transfer = Full(), names: tuple[str, ...] = NAMES, **more: Any
+) -> Toy:
+    chosen = {"rounds": 3, "partners": AllNeighbours()} | more
+    return toy(
+        Complete(names=names).build(1),
+        task=Extended(knowledge, transfer),
+        knowledge=knowledge,
+        **chosen,
+    )
+
+
+EXTENSIONS: dict[str, Any] = {
+    "lda": (LdaHead(min_images_per_class=1), {}),
+}
+
+
+@pytest.mark.parametrize("what", EXTENSIONS)
+@pytest.mark.slow
+def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
+    what: str, tmp_path: Path
+) -> None:
+    knowledge, policies = EXTENSIONS[what]
+    run = behind(knowledge, **policies, incidents=[Crash("ct-02", 2.5, 0.5)])
+    one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)
+    assert one.digest == other.digest
+    check_history(one, run)
+    alone = play(behind(knowledge, **policies | {"partners": NoPartners()}), tmp_path / "c")
+    size = MODEL.layout.size
+    assert all((one.vectors[name][:size] != alone.vectors[name][:size]).any() for name in NAMES)
+
+
+def test_on_a_complete_graph_moments_are_soon_those_of_all_images(tmp_path: Path) -> None:
+    """Four twins with equal weights hold a quarter of everybody's sum after each merge, whatever
+    they hold themselves.
+    """
+    policy = LdaHead(min_images_per_class=1)
+    outcome = play(behind(policy, rounds=1), tmp_path)
+    size = MODEL.layout.size
+    tasks = [Extended(policy)(name, 1, 0.0) for name in NAMES]
+    own = [
+        task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
+        .vector[size:]
+        .astype(np.float64)
+        for task in tasks
+    ]
+    for name in NAMES:
+        assert np.allclose(outcome.vectors[name][size:], sum(own) / 4, rtol=1e-4, atol=1e-4)
+
+
+# ---------------------------------------------------------------------- through the program
+
+TINY: dict[str, Any] = {
+    "name": "behind",
+    "seed": 5,
+    "rounds": 2,
+    "topology": {"use": "complete", "twins": 4},
+    "data": {"use": "synthetic_ct", "patients": 16, "slices": 1},
+    "training": {"steps": 2, "batch": 4, "lr": 0.05},
+}
+WAYS: dict[str, dict[str, Any]] = {
+    "lda": {"knowledge": "lda"},
+    "scaffold": {"knowledge": "scaffold"},
+}
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dict[str, Ran]:
+    place = tmp_path_factory.mktemp("behind")
+    data = {**TINY["data"], "cache": str(synthetic_cache)}
+    return {
+        way: here(
+            write_scenario(place / way, TINY, data=data, **changes),
+            out=place / way / "out",
+        )
+        for way, changes in WAYS.items()
+    }
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_every_way_runs_to_its_end_and_sends_as_much_as_planned(
+    way: str, runs: dict[str, Ran]
+) -> None:
+    ran = runs[way]
+    assert ran.code == 0, ran.out + ran.err
+    plan = ran.of(events.RunPlanned)[0].facts
+    assert plan["policies"]["knowledge"] == way
+    assert plan["model"]["parameters"] == MODEL.layout.size
+    assert plan["model"]["behind"] > 0
+    assert f"{MODEL.layout.size:,} parameters)" in ran.page
+    assert ran.summary["bytes_sent"] == pytest.approx(plan["predicted"]["bytes"], rel=0.02)
+    assert ran.summary["virtual_seconds"] == pytest.approx(
+        plan["predicted"]["virtual_seconds"], rel=0.1
+    )
+    assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
+
+
+def test_a_run_that_starts_from_the_file_of_a_twin_starts_from_the_head_that_was_scored(
+    runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path
+) -> None:
+    file = runs["lda"].folder / "models" / "ct-02.safetensors"
+    shutil.copy(unfreezing.__file__, tmp_path)
+    still: dict[str, Any] = {
+        "rounds": 1,
+        "partners": "none",
+        "transfer": "unfreezing:FrozenStatistics",
+        "training": {"steps": 1, "batch": 4, "lr": 1e-12},
+    }
+    data, model = (
+        {**TINY["data"], "cache": str(synthetic_cache)},
+        {"weights": str(file), "head": True},
+    )
+    again = here(
+        write_scenario(tmp_path, TINY, data=data, model=model, **still), out=tmp_path / "out"
+    )
+    scored, first = (ran.summary["twins"]["ct-02"]["test"] for ran in (runs["lda"], again))
+    assert first["accuracy"] == scored["accuracy"]
+    assert first["auroc"] == pytest.approx(scored["auroc"])
+    assert first["loss"] == pytest.approx(scored["loss"], rel=1e-4)
+
+
+@pytest.fixture
+def temporary() -> Iterator[Path]:
+    """A TMPDIR of our own, short because Ray's sockets lie below it."""
+    folder = Path(f"/tmp/b{os.getpid()}")
+    folder.mkdir()
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+@pytest.mark.parametrize("way", ["scaffold"])
+def test_ray_gives_the_same_digest(
+    way: str, runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path, temporary: Path
+) -> None:
+    data = {**TINY["data"], "cache": str(synthetic_cache)}
+    ran = finished(
+        write_scenario(tmp_path, TINY, data=data, **WAYS[way]),
+        "--workers",
+        "2",
+        "--quiet",
+        out=tmp_path / "out",
+        temporary=temporary,
+    )
+    assert ran.code == 0
+    assert ran.digest == runs[way].digest
+
+
+@pytest.mark.parametrize(
+    ("changes", "says"),
+    [
+        ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
+        ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "use optimizer: sgd"),
+        ({"knowledge": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
+        ({"knowledge": "lda", "aggregator": "keep_own"}, "needs merged updates"),
+    ],
+)
+def test_what_does_not_go_with_entries_behind_the_model_is_refused(
+    changes: dict[str, Any], says: str, tmp_path: Path
+) -> None:
+    with pytest.raises(ScenarioError, match=re.escape(says)) as refused:
+        load_scenario(write_scenario(tmp_path, TINY, **changes))
+    assert refused.value.code == "E128"

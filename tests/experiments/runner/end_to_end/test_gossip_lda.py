@@ -1,0 +1,111 @@
+"""`method: gossip_lda` through the command line."""
+
+from __future__ import annotations
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.core import codes, events
+from p2pftl.core.errors import ScenarioError
+from p2pftl.reporting.results.own_prior import summarize_own_prior
+from p2pftl.scenario.load import load_scenario
+from tests.live.nodes import write_pictures
+from tests.runs import Ran, here, write_scenario
+
+SCENARIO: dict[str, Any] = {
+    "name": "lda",
+    "seed": 3,
+    "rounds": 1,
+    "method": "gossip_lda",
+    "topology": {"use": "line", "twins": 4},
+    "model": {"backbone": "compact", "embedding": "all"},
+    "data": {"use": "images", "path": "ct", "size": 16, "split": {"use": "dirichlet", "alpha": 1}},
+}
+
+
+def run(folder: Path, *options: str, learnable: bool = True, **changes: Any) -> Ran:
+    write_pictures(folder / "ct", 1, ("a", "b", "c"), learnable=learnable)
+    return here(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
+
+
+def test_all_twins_answer_as_the_pooled_twin_does(tmp_path: Path) -> None:
+    ran, pooled = run(tmp_path / "gossip"), run(tmp_path / "pooled", "--method=pooled")
+    assert (ran.code, pooled.code) == (0, 0), ran.err + pooled.err
+    assert len({twin["model"] for twin in ran.summary["twins"].values()}) == 1
+    (expected,) = (twin["test"]["confusion"] for twin in pooled.summary["twins"].values())
+    assert ran.summary["twins"]["ct-01"]["test"]["confusion"] == expected
+    own = ran.summary["own_prior"]
+    assert own["with"]["accuracy"] == pytest.approx(ran.summary["mean"]["own_accuracy"])
+    assert own["without"]["accuracy_over_images"] == pytest.approx(ran.summary["mean"]["accuracy"])
+    assert "class prior" in (tmp_path / "gossip/run/report.html").read_text()
+    model, table = tmp_path / "gossip/run/models/ct-01.safetensors", tmp_path / "answers.csv"
+    words = ["predict", str(model), str(tmp_path / "gossip/ct/a"), "--out", str(table)]
+    assert CliRunner().invoke(app, words).exit_code == 0
+    assert {row["with site prior"] for row in csv.DictReader(table.read_text().splitlines())} <= {
+        *"abc"
+    }
+
+
+def test_gossip_lda_gives_one_model_with_simulated_scanners(tmp_path: Path) -> None:
+    twins = run(tmp_path, "--no-report", device={"history": 1}).summary["twins"].values()
+    assert len({twin["model"] for twin in twins}) == 1
+    assert {twin["device"]["status"] for twin in twins} == {"pass"}
+
+
+def test_a_run_that_ends_without_all_records_is_degraded(tmp_path: Path) -> None:
+    ran = run(tmp_path, links={"latency": 1.0}, pace={"use": "synchronous", "deadline": 4})
+    assert ran.summary["status"] == "degraded"
+    assert "ct-04" in ran.summary["records"]["ct-01"]["missing"]
+
+
+def test_one_round_at_chance_is_degraded(tmp_path: Path) -> None:
+    assert run(tmp_path, learnable=False).summary["status"] == "degraded"
+
+
+def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
+    assert run(tmp_path, knowledge={"min_patients": 1000}).summary["status"] == "degraded"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"transfer": "full"},
+        {"knowledge": "distil"},
+        {"aggregator": "median"},
+        {"secure_aggregation": {}},
+        {"codec": "half"},
+        {"pace": "asynchronous"},
+        {"partners": "pairs"},
+    ],
+    ids=str,
+)
+def test_what_records_would_ignore_is_refused(change: dict[str, Any], tmp_path: Path) -> None:
+    with pytest.raises(ScenarioError, match=codes.CONFLICTING_SETTINGS):
+        load_scenario(write_scenario(tmp_path, SCENARIO, **change))
+
+
+def test_the_prior_is_summarised_over_twins_and_over_images() -> None:
+    def compare(without: Any, with_prior: Any, frequent: int) -> events.OwnPriorCompared:
+        return events.OwnPriorCompared(
+            t=0,
+            round=0,
+            confusions=(without, with_prior),
+            losses=(1.0, frequent),
+            frequent=frequent,
+        )
+
+    summary = summarize_own_prior(
+        [
+            compare([[4, 2], [0, 2]], [[6, 0], [1, 1]], 0),
+            compare([[1, 0], [1, 0]], [[0, 1], [0, 1]], 1),
+        ]
+    )
+    keys = ("accuracy", "accuracy_over_images", "rare_sensitivity", "loss")
+    assert [summary["without"][key] for key in keys] == pytest.approx([5 / 8, 0.7, 1, 1])
+    assert [summary["with"][key] for key in keys] == pytest.approx([11 / 16, 0.8, 1 / 3, 0.2])
+    assert [summary["most_frequent"][key] for key in keys] == [5 / 8, 0.7, 0, None]

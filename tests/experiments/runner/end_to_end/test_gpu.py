@@ -1,0 +1,176 @@
+"""Run every task on a stand-in for a GPU, and compare with the CPU."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import nibabel
+import numpy as np
+import pytest
+from PIL import Image
+from pydicom.data import get_testdata_file
+from safetensors.numpy import load
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from tests.hub import save_timm_model
+from tests.learning.tasks.encoder.shapes import stripes
+from tests.runs import Ran, here, keep_fast, write_scenario
+from tests.stand_in_gpu import use_stand_in_gpu
+
+NETWORK = """
+from torch import nn
+
+def build(classes=2):
+    return nn.Sequential(
+        nn.Conv2d(1, 4, 3, 2), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 4, 3, 2), nn.ReLU(),
+        nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(0.2), nn.Linear(4, classes),
+    )
+"""
+PICTURES = {"use": "npz", "path": "a.npz", "size": 32}
+DOMAINS = {
+    "use": "domains",
+    "size": 32,
+    "test": 0.3,
+    "domains": {"ct-01": PICTURES, "ct-02": PICTURES | {"path": "b.npz"}},
+}
+SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
+VOLUMES = SLICES | {"use": "synthetic_volumes"}
+SGD = {"lr": 0.01, "batch": 4, "steps": 2}
+ADAM = SGD | {"optimizer": "adam", "lr": 0.001, "reset_optimizer": False}
+BASE = {
+    "name": "device",
+    "seed": 1,
+    "rounds": 2,
+    "topology": {"use": "complete", "twins": 2},
+    "data": PICTURES,
+    "training": SGD,
+}
+OWN = {"model": {"use": "network.py:build"}}
+PRIVATE = {"privacy": {"epsilon": 8}}
+MULTILABEL = {"task": "multilabel", "data": SLICES | {"contoured": 0.6}}
+SEGMENTATION = {"task": {"use": "segmentation", "patch": [32, 32]}, "data": VOLUMES}
+CASES: dict[str, dict[str, Any]] = {
+    "full": {},
+    "head": {"transfer": "head"},
+    "head-of-all-depths": {"transfer": "head", "model": {"embedding": "all"}},
+    "head-uncached": {"transfer": "head", "feature_cache": {"memory": 0}},
+    "pretrained-head": {"model": "./tiny", "transfer": "head"},
+    "pretrained-lora": {"model": "./tiny", "transfer": "lora", "training": ADAM},
+    "pretrained-windows": MULTILABEL
+    | {"model": {"use": "./tiny", "windows": ["lung", "brain", "bone"]}, "transfer": "last_blocks"},
+    "fedprox": {"transfer": "fedprox"},
+    "mobilenet": {"model": "mobilenet_v3_small", "transfer": "fedbn"},
+    "adam": {"training": ADAM},
+    "balanced": {"training": SGD | {"loss": "balanced", "flip": True}},
+    "own-prior": {"training": SGD | {"loss": "balanced", "own_prior": True}},
+    "own-network": OWN,
+    "own-network-head": OWN | {"transfer": "head"},
+    "dp-sgd": PRIVATE,
+    "dp-sgd-head": PRIVATE | {"transfer": "head"},
+    "dp-sgd-own-network": PRIVATE | OWN,
+    **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
+    "lda": {"knowledge": "lda", "transfer": "head"},
+    "multilabel": MULTILABEL,
+    "multilabel-head": MULTILABEL | {"transfer": "head"},
+    "multilabel-dp-sgd": MULTILABEL | PRIVATE,
+    "regression": {"task": "regression", "data": SLICES | {"targets": ["affected_lung"]}},
+    "segmentation": SEGMENTATION | {"training": ADAM},
+    "segmentation-3d": SEGMENTATION
+    | {"task": {"use": "segmentation", "dimensions": 3, "patch": [8, 32, 32]}},
+    "segmentation-mutual": SEGMENTATION | {"knowledge": "mutual"},
+    "segmentation-dp-sgd": SEGMENTATION | PRIVATE,
+    "masked_images": {"task": {"use": "masked_images", "width": 8}, "data": DOMAINS},
+    "universal": {
+        "task": {"use": "universal", "width": 8},
+        "data": DOMAINS,
+        "transfer": "fedper",
+        "partners": "none",
+        "cloud": {
+            "use": "universal",
+            "steps": 2,
+            "batch": 8,
+            "images": PICTURES | {"path": "c.npz"},
+        },
+    },
+}
+
+
+@pytest.fixture
+def folder(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder with the files that the cases name."""
+    monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
+    for seed, name in enumerate("abc"):
+        images = stripes(40, 2, size=32, seed=seed)
+        np.savez(tmp_path / f"{name}.npz", train_images=images.pixels, train_labels=images.labels)
+    (tmp_path / "network.py").write_text(NETWORK)
+    return tmp_path
+
+
+def run_on(device: str, folder: Path, changes: dict[str, Any]) -> Ran:
+    file = write_scenario(folder, BASE, **changes, compute={"device": device})
+    ran = here(file, "-q", out=folder / device)
+    assert ran.code == 0, ran.out + ran.err
+    return ran
+
+
+def predict(ran: Ran, images: Path) -> list[float]:
+    """Return all numbers of the table that `p2pftl predict` writes."""
+    model, table = ran.folder / "models" / "ct-01.safetensors", ran.folder / "table.csv"
+    result = CliRunner().invoke(app, ["predict", str(model), str(images), "--out", str(table)])
+    assert result.exit_code == 0, result.output
+    cells = re.split(r"[,\n]", table.read_text())
+    return [float(cell) for cell in cells if re.fullmatch(r"-?\d+(\.\d+)?(e-?\d+)?", cell)]
+
+
+def write_new_image(folder: Path, data: dict[str, Any]) -> Path:
+    """Return a file of the kind that a model of these data takes."""
+    if data["use"] == "synthetic_slices":
+        return Path(get_testdata_file("CT_small.dcm"))
+    pixels = stripes(8, 2, size=32, seed=9).pixels
+    if data["use"] == "synthetic_volumes":
+        volume = nibabel.Nifti1Image(pixels.T.astype(np.int16) * 5 - 1000, np.diag([9, 9, 9, 1]))
+        nibabel.save(volume, folder / "new.nii.gz")
+        return folder / "new.nii.gz"
+    Image.fromarray(pixels[0]).save(folder / "new.png")
+    return folder / "new.png"
+
+
+@pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))
+def test_a_run_on_the_gpu_gives_the_results_of_the_cpu(folder: Path, case: str) -> None:
+    if case.startswith("pretrained"):
+        save_timm_model(folder / "tiny")
+    expected = run_on("cpu", folder, CASES[case])
+    image = write_new_image(folder, (BASE | CASES[case])["data"])
+    with use_stand_in_gpu() as gpu:
+        found = run_on("cuda", folder, CASES[case])
+        answers = predict(found, image)
+    assert answers
+    assert answers == pytest.approx(predict(expected, image), abs=1e-4)
+    assert gpu.backward_passes or case == "lda"
+    assert found.models.keys() == expected.models.keys() != set()
+    for name, file in expected.models.items():
+        tensors = load(found.models[name])
+        for key, values in load(file).items():
+            np.testing.assert_allclose(tensors[key], values, atol=1e-6, err_msg=f"{name} {key}")
+    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5)
+
+
+@pytest.mark.slow
+def test_a_run_on_the_gpu_can_be_continued_and_audited(folder: Path) -> None:
+    expected = run_on("cpu", folder, {"training": ADAM, "rounds": 3})
+    with use_stand_in_gpu():
+        out = run_on("cuda", folder, {"training": ADAM}).folder
+        found = here(out, "--resume", "--set", "rounds=3", out=out)
+        audit = CliRunner().invoke(app, ["audit", str(out), "--shadows", "4"])
+    assert (found.code, audit.exit_code) == (0, 0), found.err + audit.output
+    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5)
+
+
+@pytest.mark.slow
+def test_a_layer_without_a_deterministic_gradient_trains_with_a_warning(folder: Path) -> None:
+    (folder / "network.py").write_text(NETWORK.replace("AdaptiveAvgPool2d", "AdaptiveMaxPool2d"))
+    with use_stand_in_gpu(), pytest.warns(UserWarning, match="deterministic"):
+        run_on("cuda", folder, OWN)

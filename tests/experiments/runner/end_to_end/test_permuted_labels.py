@@ -1,0 +1,96 @@
+"""Test Def-KT against averaging on two groups of twins with contradictory labels."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.interfaces import DistillationPolicy
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.transfer import Head
+from p2pftl.policies.aggregators import KeepOwn
+from p2pftl.policies.knowledge.mutual import Mutual
+from p2pftl.policies.partners import AllNeighbours, DisjointPairs
+from p2pftl.topology.topologies import Complete
+from tests.learning.classifiers import build_classifier, score_model
+from tests.policies.server.test_clustered_synthetic import NAMES, PLANTED, cohorts, model, start
+from tests.toys import play, toy
+
+__all__ = ["cohorts", "model", "start"]  # fixtures
+
+
+@dataclass(frozen=True)
+class Contradicted:
+    """Makes the tasks of a run: heads on features from a first stage on other patients."""
+
+    cohorts: dict[str, Cohort]
+    model: FlatModule
+    start: Vector
+    knowledge: DistillationPolicy | None
+
+    def __call__(self, name: str, seed: int, rate: float) -> ClassificationTask:
+        own = self.cohorts[name]
+        none = replace(own, pixels=own.pixels[:0], labels=own.labels[:0])
+        cohorts = {"train": own, "validation": none, "test": own}
+        mate = build_model(ModelSpec(), 2, 3)
+        return build_classifier(
+            name,
+            self.model,
+            self.start,
+            cohorts,
+            Recipe(lr=0.02, batch=8, epochs=2),
+            Head(),
+            3,
+            2,
+            None,
+            self.knowledge,
+            mate,
+        )
+
+
+@pytest.mark.slow
+def test_def_kt_is_right_in_both_groups_where_averaging_is_as_good_as_a_coin(
+    tmp_path: Path, cohorts: dict[str, Cohort], model: FlatModule, start: Vector
+) -> None:
+    """Every twin's model is asked for the slices of the two others of its group, none of which it
+    had as its own.
+    """
+
+    def right(knowledge: DistillationPolicy | None, **policies: Any) -> float:
+        make = Contradicted(cohorts, model, start, knowledge)
+        vectors = play(
+            toy(
+                Complete(names=NAMES).build(1),
+                task=make,
+                knowledge=knowledge,
+                rounds=15,
+                **policies,
+            ),
+            tmp_path,
+        ).vectors
+        asked = [
+            (name, peer) for group in PLANTED for name in group for peer in group if peer != name
+        ]
+        return float(
+            np.mean(
+                [
+                    score_model(model, vectors[name], cohorts[peer], 2)["accuracy"]
+                    for name, peer in asked
+                ]
+            )
+        )
+
+    averaged = right(None, partners=AllNeighbours())
+    mutual = right(Mutual(), partners=DisjointPairs(), aggregator=KeepOwn())
+    print(f"averaging {averaged:.3f}, Def-KT {mutual:.3f}")
+    assert averaged < 0.6
+    assert mutual > 0.8

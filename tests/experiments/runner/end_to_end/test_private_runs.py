@@ -1,0 +1,192 @@
+"""Test DP-SGD in whole runs: budget, reporting and invalid settings."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from safetensors import safe_open
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.events import PrivacySpent, TrainingFinished
+from p2pftl.learning.privacy import dp_sgd
+from p2pftl.learning.privacy.accounting import compute_epsilon
+from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from tests.learning import unfreezing
+from tests.private_data import write_private_scenario
+from tests.runs import ROOT, Ran, here, write_scenario
+
+
+def run(tmp_path: Path, **changes: Any) -> Ran:
+    return here(write_private_scenario(tmp_path / "in", **changes), out=tmp_path / "run")
+
+
+def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None:
+    ran = run(tmp_path)
+    spent = ran.summary["privacy"]
+    assert ran.code == 0
+    assert 7.95 < spent["epsilon"] <= 8
+    for name, twin in spent["twins"].items():
+        assert (twin["units"], twin["sampling_rate"]) == (11, 8 / 22)  # two images a patient
+        assert twin["steps"] == sum(event.steps for event in ran.of(TrainingFinished, name)) == 6
+        epsilon = compute_epsilon(8 / 22, twin["noise"], 6, 1e-5)
+        assert epsilon <= twin["epsilon"] <= epsilon + 0.001
+    said = f"epsilon {spent['epsilon']:g} per patient, delta 1e-05"
+    assert said in ran.out
+    assert said in ran.page
+    assert f", epsilon {spent['epsilon']:.3g}, " in ran.out  # in the line of the last round
+    top = ran.page.partition("<nav")[0]
+    assert f"epsilon {spent['epsilon']:g}" in top
+    assert "best model" not in ran.page
+    assert ran.out.count("E169") == 2  # at the start and at the end
+    with safe_open(ran.folder / "models" / "ct-01.safetensors", "np") as file:
+        card = json.loads(file.metadata()["p2pftl"])["privacy"]
+    assert (card["epsilon"], card["unit"]) == (spent["epsilon"], "patient")
+    assert not (ran.folder / "models" / "best").exists()  # validation patients would choose them
+    plan = CliRunner().invoke(app, ["plan", str(ran.folder / "scenario.yaml")]).stdout
+    assert "per patient" in plan
+    assert "from the seed" in plan
+    more = here("--resume", ran.folder, "--set", "rounds=4", out=ran.folder)
+    assert (more.code, more.err[:4]) == (2, "E168")
+
+
+def test_the_plan_warns_only_if_the_noise_outweighs_the_patients(tmp_path: Path) -> None:
+    # 2 twins with 11 patients, all in each of 8 steps; 514 parameters: noise x sqrt(514 / 16) / 11
+    file = write_private_scenario(tmp_path, rounds=4, training={"batch": 22, "steps": 2})
+    for noise, warning in ((1.9, ""), (4, "E169 the noise is 2.06 times")):
+        plan = CliRunner().invoke(app, ["plan", str(file), "--set", f"privacy={{noise: {noise}}}"])
+        assert (plan.exit_code, "E169" in plan.stdout) == (0, bool(warning))
+        assert warning in plan.stdout
+
+
+def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys, begin = [], dp_sgd.NoiseSource.__init__
+    monkeypatch.setattr(
+        dp_sgd.NoiseSource, "__init__", lambda self, key: keys.append(key) or begin(self, key)
+    )
+    crash = {"kind": "crash", "twin": "ct-01", "at": 1.2, "revive_after": 0.1}
+    ran = run(tmp_path, incidents=[crash], checkpoint={"every": 2}, pace="asynchronous")
+    twins, fits = ran.summary["privacy"]["twins"], ran.of(TrainingFinished, "ct-01")
+    assert [event.round for event in fits] == [0, 0, 1, 2]
+    assert [event.steps for event in ran.of(PrivacySpent, "ct-01")] == [2, 6, 8, 10]
+    assert twins["ct-01"]["noise"] > twins["ct-02"]["noise"]
+    assert twins["ct-01"]["epsilon"] <= 8
+    assert len(set(keys)) == len(keys) == 7
+
+
+@pytest.mark.slow
+def test_more_rounds_train_only_while_the_budget_lasts(tmp_path: Path) -> None:
+    budget = compute_epsilon(8 / 22, 2.0, 9, 1e-5)
+    first = run(tmp_path, privacy={"noise": 2, "epsilon": budget})
+    ran = here("--resume", first.folder, "--set", "rounds=6", out=first.folder)
+    assert [event.round for event in ran.of(TrainingFinished, "ct-01")] == [0, 1, 2, 3]
+    assert ran.summary["twins"]["ct-01"]["rounds"] == 6
+    assert ran.summary["privacy"]["epsilon"] <= budget
+    assert "2 twins ran out" in ran.out
+    whole = run(tmp_path / "whole", privacy={"noise": 2, "epsilon": budget}, rounds=6)
+    assert whole.digest == ran.digest
+
+
+def test_with_noise_of_the_system_repeated_rounds_count_again(tmp_path: Path) -> None:
+    first = run(tmp_path, privacy={"noise": 2, "randomness": "system"})
+    assert "operating system" in first.out
+    assert "same digest" not in first.page
+    before = first.of(TrainingFinished, "ct-01")
+    ran = here("--resume", first.folder, "--set", "rounds=4", out=first.folder)
+    new = [event for event in ran.of(TrainingFinished, "ct-01") if event not in before]
+    assert len(new) > 1  # it went on from a checkpoint before the last round
+    assert ran.summary["privacy"]["twins"]["ct-01"]["steps"] == 2 * (len(before) + len(new))
+    (ran.folder / "privacy" / "ct-01.steps").write_text("?")
+    assert "E511" in here("--resume", ran.folder, "--set", "rounds=5", out=ran.folder).err
+
+
+VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
+
+
+@pytest.mark.parametrize(
+    ("changes", "code", "says"),
+    [
+        ({"privacy": {}}, "E129", "neither"),
+        ({"privacy": {"epsilon": 0}}, "E118", "privacy.epsilon"),
+        ({"privacy": {"epsilon": 1e-4}}, "E129", "even with noise"),
+        ({"privacy": {"epsilon": 1, "noise": 0.5}}, "E129", "first round"),
+        ({"privacy": {"epsilon": 8, "delta": 0.1}}, "E129", "11 patients"),
+        ({"knowledge": "scaffold"}, "E165", "knowledge: null"),
+        ({"knowledge": "lda"}, "E165", "knowledge: null"),
+        ({"training": {"loss": "balanced"}}, "E165", "classes"),
+        ({"task": "regression", "data": VALUES}, "E165", "task.mean and task.deviation"),
+        ({"stop": {"metric": "loss", "patience": 2}}, "E165", "run ends"),
+        ({"device": {}}, "E165", "device: null"),
+        ({"arrivals": {}}, "E165", "arrivals: null"),
+    ],
+)
+def test_what_the_noise_does_not_cover_is_refused(
+    changes: dict[str, Any], code: str, says: str, tmp_path: Path
+) -> None:
+    with pytest.raises(P2pftlError, match=says) as caught:
+        compile_plan(load_scenario(write_private_scenario(tmp_path, **changes))).facts()
+    assert caught.value.code == code
+
+
+def test_a_task_with_local_training_of_its_own_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ClassificationTask, "train_locally", lambda *_: None)
+    ran = run(tmp_path)
+    assert (ran.code, ran.err[:4]) == (2, "E166")
+
+
+SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
+SYNTHETIC = {"use": "synthetic_ct", "patients": 10, "slices": 2}
+TASKS: dict[str, dict[str, Any]] = {
+    "multilabel": {"task": "multilabel", "data": SLICES, "transfer": "head"},
+    "regression": {
+        "task": {"use": "regression", "mean": 5, "deviation": 10},
+        "data": {**SLICES, **VALUES},
+    },
+    "segmentation": {
+        "task": {"use": "segmentation", "patch": [32, 32]},
+        "data": {**SLICES, "use": "synthetic_volumes"},
+    },
+    "detection": {
+        "task": {"use": "detection", "stages": 1, "proposals": 16, "sampled": 16},
+        "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 128},
+    },
+    "masked images": {"task": "masked_images", "data": SYNTHETIC},
+    "universal": {"task": "universal", "data": SYNTHETIC, "transfer": "fedper"},
+    "own task": {"task": "own_task:TissueShare", "data": SYNTHETIC},
+    "own functions": {
+        "data": SYNTHETIC,
+        "transfer": "unfreezing:HeadThenBody",
+        "privacy": {"noise": 1, "unit": "image"},
+        "training": {
+            "loss": "own_functions:focal",
+            "augment": "own_functions:add_noise",
+        },
+    },
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", TASKS)
+def test_every_task_trains_privately_and_can_be_audited(task: str, tmp_path: Path) -> None:
+    base = {"seed": 1, "rounds": 1, "topology": {"use": "complete", "twins": 2}}
+    base |= {"training": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}
+    shutil.copytree(ROOT / "examples", tmp_path / "in")
+    shutil.copy(unfreezing.__file__, tmp_path / "in")
+    ran = here(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
+    assert ran.code == 0, ran.err
+    assert all(event.loss > 0 and event.steps == 2 for event in ran.of(TrainingFinished))
+    assert len(ran.of(PrivacySpent)) == len(ran.of(TrainingFinished)) == 2
+    audit = CliRunner().invoke(app, ["audit", str(ran.folder), "--shadows", "4"])
+    assert audit.exit_code == 0, audit.stderr
+    assert "likelihood ratio" in audit.stdout

@@ -1,0 +1,431 @@
+"""Test two-stage transfer learning (`source:`) from scenario to report."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save
+
+from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
+from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.experiments.runner import run as runner
+from p2pftl.experiments.runner.source_task import SourceStage
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.model_file import CARD_FORMAT, encode_card
+from p2pftl.scenario.federation import Federation
+from p2pftl.scenario.load import load_scenario, load_source_task
+from p2pftl.scenario.plan import Plan, add_network, compile_plan
+from p2pftl.scenario.serialize import dump_scenario
+from tests.cli.test_main import plain
+from tests.project.test_docs import rows, section
+from tests.runs import Ran, Watched, finished, here, write_scenario
+
+
+def archive(path: Path, name: str, train: int = 24, test: int = 8, classes: int = 2) -> Path:
+    labels = {
+        part: np.arange(count) % classes
+        for part, count in (("train", train), ("val", test), ("test", test))
+    }
+    arrays = {f"{part}_labels": label[:, None].astype(np.uint8) for part, label in labels.items()}
+    for part, label in labels.items():
+        noise = make_generator(1, name, part).integers(0, 80, (len(label), 28, 28))
+        arrays[f"{part}_images"] = (noise + (120 // (classes - 1)) * label[:, None, None]).astype(
+            np.uint8
+        )
+    np.savez(path, **arrays)
+    return path
+
+
+def base(folder: Path, name: str, **data: Any) -> dict[str, Any]:
+    """A small scenario over an archive of its own."""
+    if not (file := folder / f"{name}.npz").exists():
+        archive(file, name)
+    return {
+        "name": name,
+        "rounds": 2,
+        "topology": {"use": "complete", "twins": 3},
+        "training": {"lr": 0.05, "batch": 4, "steps": 2},
+        "data": {"use": "npz", "path": str(file), "size": 28, **data},
+    }
+
+
+def pair(folder: Path, *, stage: dict[str, Any] | None = None, **target: Any) -> Path:
+    """Write stage-1.yaml and target.yaml, which starts from it; return the latter."""
+    folder.mkdir(parents=True, exist_ok=True)
+    write_scenario(folder, base(folder, "stage-1"), **(stage or {}))
+    return write_scenario(
+        folder,
+        {**base(folder, "target"), "seed": 4, "source": {"scenario": "stage-1.yaml"}},
+        **target,
+    )
+
+
+def catch_load_error(path: Path) -> P2pftlError:
+    with pytest.raises(P2pftlError) as caught:
+        SourceStage.from_target(compile_plan(load_scenario(path)))
+    assert "\n" not in str(caught.value)
+    return caught.value
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("two")
+
+
+@pytest.fixture(scope="module")
+def target(place: Path) -> Path:
+    return pair(place)
+
+
+@pytest.fixture(scope="module")
+def run_target(place: Path, target: Path) -> Ran:
+    return here(target, out=place / "out")
+
+
+# ---------------------------------------------------------------------- a run
+
+
+def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
+    target: Path, run_target: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt_target(federation: Federation, *arguments: Any) -> Plan:
+        if federation.scenario.name == "target":
+            raise KeyboardInterrupt
+        return add_network(federation, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(runner, "add_network", interrupt_target)
+        ended = here(target, out=tmp_path / "run")
+    assert f"p2pftl run --resume {ended.folder}" in ended.out
+    resumed = here("--resume", ended.folder, out=ended.folder)
+    assert "source task: digest" not in resumed.out  # it is not run again
+    assert resumed.digest == run_target.digest
+
+
+def test_the_source_has_a_run_of_its_own_and_both_say_so(run_target: Ran) -> None:
+    assert (run_target.code, run_target.err) == (0, "")
+    source = json.loads((run_target.folder / "source" / "summary.json").read_text())
+    told = run_target.summary["source"]
+    assert (source["status"], source["name"], source["seed"]) == (
+        "done",
+        "stage-1",
+        derive_seed(4, "source"),
+    )
+    assert (told["digest"], told["value"]) == (source["digest"], source["mean"]["accuracy"])
+    assert f"source task: digest {source['digest']}" in run_target.out
+    assert "source task stage-1" in run_target.out.splitlines()[0]
+    assert 'href="source/report.html"' in run_target.page
+    assert "models of stage-1" in run_target.page
+    assert (
+        f"scenario: {run_target.folder.parent}/stage-1.yaml"
+        in (run_target.folder / "scenario.yaml").read_text()
+    )
+
+
+def test_the_page_names_every_key_that_the_summary_has_of_a_source(run_target: Ran) -> None:
+    (row,) = (
+        row
+        for row in rows(section("docs/reference/run-folder.md", "summary.json"))
+        if row[0] == "`source`"
+    )
+    assert set(re.findall(r"`(\w+)`", row[2])) == run_target.summary["source"].keys()
+
+
+def test_every_twin_starts_from_the_mean_body_of_the_source_and_a_new_head(
+    run_target: Ran, target: Path
+) -> None:
+    models = [
+        load_file(file)
+        for file in sorted((run_target.folder / "source/models").glob("*.safetensors"))
+    ]
+    scenario = load_scenario(target)
+    file = min((run_target.folder / "source" / "start").glob("mean-*.safetensors"))
+    layout = compile_plan(scenario).layout
+    begun = layout.unflatten(
+        build_model(ModelSpec(weights=str(file)), 2, scenario.seed).to_vector()
+    )
+    fresh = layout.unflatten(build_model(scenario.model, 2, scenario.seed).to_vector())
+    head = set(layout.names_in_groups(layout.depth - 1))
+    for name in layout.names:
+        mean = np.mean([model[name].astype(np.float64) for model in models], axis=0).astype(
+            np.float32
+        )
+        np.testing.assert_array_equal(begun[name], fresh[name] if name in head else mean)
+    assert len(models) == 3
+
+
+@pytest.mark.slow
+def test_the_folder_can_be_run_again_and_gives_the_same(run_target: Ran, place: Path) -> None:
+    again = here(run_target.folder / "scenario.yaml", out=place / "again")
+    assert (again.digest, again.models) == (run_target.digest, run_target.models)
+
+
+def test_a_source_that_is_done_is_not_run_again(run_target: Ran, target: Path, place: Path) -> None:
+    again = here(
+        target, "--set", f"source.folder={run_target.folder / 'source'}", out=place / "reused"
+    )
+    assert (again.digest, again.models) == (run_target.digest, run_target.models)
+    assert not (again.folder / "source").exists()
+
+
+@pytest.mark.slow
+def test_an_earlier_run_is_written_over_with_its_source(
+    run_target: Ran, target: Path, place: Path
+) -> None:
+    first = here(
+        target, "--set", "source.model=ct-02", "--set", "source.head=true", out=place / "over"
+    )
+    assert first.digest != run_target.digest
+    assert here(target, "--force", out=place / "over").digest == run_target.digest
+
+
+def test_with_its_head_a_twin_starts_as_that_twin_ended(target: Path, run_target: Ran) -> None:
+    changes = [
+        "source.model=ct-02",
+        "source.head=true",
+        f"source.folder={run_target.folder / 'source'}",
+    ]
+    plan = SourceStage.from_target(compile_plan(load_scenario(target, changes))).load_target(
+        run_target.folder / "source"
+    )
+    begun = plan.layout.unflatten(build_model(plan.scenario.model, 2, 4).to_vector())
+    for name, tensor in load_file(
+        run_target.folder / "source" / "models" / "ct-02.safetensors"
+    ).items():
+        np.testing.assert_array_equal(begun[name], tensor)
+
+
+def test_the_plan_says_what_is_run_first(target: Path) -> None:
+    from typer.testing import CliRunner
+
+    from p2pftl.cli.main import app
+
+    said = " ".join(plain(CliRunner().invoke(app, ["plan", str(target)]).stdout).split())
+    assert "stage-1 (3 twins, 40 images of 0, 1, 2 rounds" in said
+    assert "weights of the source task" in said
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+def test_ray_gives_the_same_digest_in_both_stages(
+    run_target: Ran, target: Path, place: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    temporary = Path(tmp_path_factory.mktemp("t"))
+    other = finished(target, out=place / "ray", temporary=temporary)
+    assert len([line for line in other.commands if "/raylet/raylet " in line]) == 1, "one cluster"
+    assert (other.code, other.digest, other.models) == (0, run_target.digest, run_target.models)
+    assert other.summary["source"] == run_target.summary["source"]
+
+
+@pytest.mark.slow
+def test_a_source_that_is_not_simply_done_ends_the_run_with_its_code(place: Path) -> None:
+    path = pair(
+        place / "diverges",
+        stage={"training": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},
+    )
+    ended = here(path, out=place / "diverges" / "out")
+    assert ended.code == 3
+    assert "nothing starts" in ended.out
+    assert not (ended.folder / "events.msgpack").exists()
+    assert (
+        json.loads((ended.folder / "source" / "summary.json").read_text())["status"] == "degraded"
+    )
+    assert here(path, "--force", "--set", "source=null", out=ended.folder).code == 0
+    assert not (ended.folder / "source").exists()
+
+
+@pytest.mark.slow
+def test_ctrl_c_in_the_source_ends_all(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    path = pair(tmp_path, stage={"rounds": 5000})
+    temporary = tmp_path_factory.mktemp("t")
+    with Watched(path, "--executor", "local", out=tmp_path / "out", temporary=temporary) as run:
+        run.until("round 2/5000")
+        run.signal(signal.SIGINT)
+        assert run.ended() == 128 + signal.SIGINT
+        assert "nothing starts" in run.said
+    assert (
+        json.loads((tmp_path / "out" / "source" / "summary.json").read_text())["status"]
+        == "interrupted"
+    )
+    assert not (tmp_path / "out" / "events.msgpack").exists()
+
+
+# ---------------------------------------------------------------------- seeds and studies
+
+
+def test_the_seed_of_the_source_follows_from_the_targets_and_is_another(target: Path) -> None:
+    seeds = {load_source_task(load_scenario(target, [f"seed={seed}"])).seed for seed in (4, 5)}
+    assert seeds == {derive_seed(4, "source"), derive_seed(5, "source")}
+    assert load_source_task(load_scenario(target, ["source.overlap=true"])).seed == 4
+
+
+def test_phantom_patients_of_the_source_are_others(tmp_path: Path) -> None:
+    data = {"use": "synthetic_ct", "patients": 16, "slices": 1}
+    write_scenario(tmp_path, {**base(tmp_path, "stage-1"), "data": data})
+    path = write_scenario(
+        tmp_path,
+        {
+            **base(tmp_path, "target"),
+            "data": data,
+            "seed": 3,
+            "source": {"scenario": "stage-1.yaml"},
+        },
+    )
+    stage = SourceStage.from_target(compile_plan(load_scenario(path)))
+    assert stage.scenario.seed != stage.target.scenario.seed
+    assert (
+        SourceStage.from_target(
+            compile_plan(load_scenario(path, ["source.overlap=true"]))
+        ).scenario.seed
+        == 3
+    )
+
+
+def test_studies_in_both_are_refused_unless_only_training_studies_are_shared(
+    tmp_path: Path,
+) -> None:
+    path = pair(tmp_path, stage={"data": base(tmp_path, "target")["data"]})
+    error = catch_load_error(path)
+    assert error.code == "E136"
+    assert "40 studies" in error.problem
+    SourceStage.from_target(compile_plan(load_scenario(path, ["source.overlap=true"])))
+
+
+def test_a_source_that_trains_on_test_studies_is_refused_even_then(tmp_path: Path) -> None:
+    from PIL import Image
+
+    for label in ("a", "b"):
+        (tmp_path / "all" / label).mkdir(parents=True)
+        for image in range(12):
+            Image.fromarray(
+                make_generator(image, label).integers(0, 255, (32, 32)).astype(np.uint8)
+            ).save(tmp_path / "all" / label / f"{image}.png")
+    data = {"use": "images", "path": str(tmp_path / "all"), "size": 32}
+    write_scenario(tmp_path, {**base(tmp_path, "stage-1"), "data": {**data, "test": 0.1}})
+    text = {**base(tmp_path, "target"), "data": {**data, "test": 0.4}, "seed": 3}
+    path = write_scenario(
+        tmp_path, {**text, "source": {"scenario": "stage-1.yaml", "overlap": True}}
+    )
+    error = catch_load_error(path)
+    assert (error.code, "tested" in error.problem) == ("E136", True)
+
+
+# ---------------------------------------------------------------------- what cannot be
+
+
+@pytest.mark.parametrize(
+    ("stage", "target", "code", "says"),
+    [
+        (
+            {"model": {"backbone": "resnet18"}},
+            {},
+            "E128",
+            "resnet18",
+        ),
+        ({"source": {"scenario": "target.yaml"}}, {}, "E128", "itself"),
+        ({"source": {"scenario": "stage-1.yaml"}}, {}, "E128", "itself"),
+        ({}, {"model": {"weights": "x.safetensors"}}, "E127", "no such file"),
+        ({}, {"source": {"scenario": "stag-1.yaml"}}, "E101", "source task"),
+        (
+            {},
+            {"source": {"scenario": "stage-1.yaml", "model": "ct-09"}},
+            "E120",
+            "ct-09",
+        ),
+        (
+            {},
+            {"source": {"scenario": "stage-1.yaml", "modle": "mean"}},
+            "E109",
+            "source.modle: unknown key",
+        ),
+        ({"rounds": 0}, {}, "E118", "source task: rounds = 0"),
+        (
+            {},
+            {"model": {"head": True}, "source": None},
+            "E128",
+            "model.weights",
+        ),
+    ],
+)
+def test_what_cannot_be_a_source_is_refused_with_the_reason(
+    stage: dict[str, Any], target: dict[str, Any], code: str, says: str, tmp_path: Path
+) -> None:
+    error = catch_load_error(pair(tmp_path, stage=stage, **target))
+    assert error.code.startswith(code)
+    assert says in str(error)
+
+
+def test_weights_beside_a_source_are_refused(tmp_path: Path, run_target: Ran) -> None:
+    file = min((run_target.folder / "source" / "start").iterdir())
+    error = catch_load_error(pair(tmp_path, model={"weights": str(file)}))
+    assert (
+        error.code,
+        "already" in error.problem,
+    ) == (
+        "E128",
+        True,
+    )
+
+
+def test_a_head_is_taken_only_where_the_classes_are_the_same(tmp_path: Path) -> None:
+    archive(tmp_path / "three.npz", "three", classes=3)
+    data = {"use": "npz", "path": str(tmp_path / "three.npz"), "size": 28}
+    error = catch_load_error(
+        pair(tmp_path, stage={"data": data}, source={"scenario": "stage-1.yaml", "head": True})
+    )
+    assert isinstance(error, ScenarioError)
+    assert "0, 1, 2" in error.problem
+
+
+def test_a_folder_with_another_run_is_refused(
+    target: Path, run_target: Ran, tmp_path: Path
+) -> None:
+    plan = compile_plan(
+        load_scenario(target, ["seed=5", f"source.folder={run_target.folder / 'source'}"])
+    )
+    with pytest.raises(UsageError, match=r"E619.*stage-1.*seed"):
+        SourceStage.from_target(plan).load_target(run_target.folder / "source")
+    with pytest.raises(UsageError, match=r"E619.*complete"):
+        SourceStage.from_target(plan).load_target(tmp_path)
+
+
+def test_what_the_source_has_more_is_left_and_what_it_lacks_is_an_error(
+    target: Path, run_target: Ran, tmp_path: Path
+) -> None:
+    def save_file(tensors: dict[str, np.ndarray], file: Path) -> None:
+        file.write_bytes(save(tensors, encode_card({"format": CARD_FORMAT}, tensors)))
+
+    stage = SourceStage.from_target(compile_plan(load_scenario(target)))
+    source = tmp_path / "source"
+    (source / "models").mkdir(parents=True)
+    for name in ("summary.json", "scenario.yaml"):
+        (source / name).write_bytes((run_target.folder / "source" / name).read_bytes())
+    model = load_file(run_target.folder / "source" / "models" / "ct-01.safetensors")
+    save_file(
+        {**model, "decoder.weight": np.ones(3, np.float32)}, source / "models" / "ct-01.safetensors"
+    )
+    assert "decoder.weight" not in load_file(str(stage.load_target(source).scenario.model.weights))
+    for file in (source / "start").iterdir():
+        file.unlink()
+    lacks = min(model)
+    save_file(
+        {name: tensor for name, tensor in model.items() if name != lacks},
+        source / "models" / "ct-01.safetensors",
+    )
+    with pytest.raises(ScenarioError, match=rf"E127.*stage-1 lacks {lacks}"):
+        stage.load_target(source)
+
+
+def test_the_resolved_scenario_keeps_its_source(target: Path, tmp_path: Path) -> None:
+    scenario = load_scenario(target)
+    (tmp_path / "again.yaml").write_text(dump_scenario(scenario), encoding="utf-8")
+    assert load_scenario(tmp_path / "again.yaml") == scenario

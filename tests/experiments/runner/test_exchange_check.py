@@ -1,0 +1,129 @@
+"""Test that a run whose model exchange failed is degraded."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core.events import Event, MessageReceived, MessageRefused, MessageSent, RunPlanned
+from p2pftl.experiments.runner.exchange_check import ExchangeCheck
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.simulation.local import LocalExecutor
+from p2pftl.topology.device_incidents import HuDrift
+from p2pftl.topology.incidents import Incident, SlowScanner
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Star
+from tests.runs import STORM, here, write_scenario
+from tests.toys import Toy, conduct, storm, toy
+
+BROKEN = ("E412", "header key closes has an impossible value")
+LATE = ("E409", "no round left to merge it in")
+DUPLICATE = ("E407", "duplicate")
+
+
+def received(twin: str, times: int = 1) -> list[Event]:
+    return [MessageReceived(t=1.0, twin=twin, sender="x", round=0, bytes=9, staleness=0.1)] * times
+
+
+def refused(twin: str, kind: tuple[str, str], times: int = 1, sender: str = "ct-09") -> list[Event]:
+    code, reason = kind
+    return [
+        MessageRefused(t=1.0, twin=twin, sender=sender, round=0, code=code, reason=reason)
+    ] * times
+
+
+def check(
+    events: Sequence[Event], *, lockstep: bool = True, incidents: Sequence[Incident] = ()
+) -> list[str]:
+    fold = ExchangeCheck(lockstep=lockstep, incidents=incidents)
+    plan = RunPlanned(t=0.0, name="x", seed=1, rounds=3, classes=(), synthetic=True)
+    for event in (plan, *events):
+        fold(event)
+    return fold.reasons
+
+
+def test_it_is_said_who_what_and_why() -> None:
+    (reason,) = check([*refused("a", BROKEN, 3), *refused("b", BROKEN, 2), *received("c", 5)])
+    assert re.match("a, b .* 5 messages .*E412", reason)
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [],
+        received("a", 3),
+        [*received("a", 8), *refused("a", BROKEN, 3), *received("a", 1)],
+        [*received("a", 8), *refused("a", BROKEN, 3)],
+        [*refused("a", DUPLICATE, 3), *refused("a", ("E408", "from before a revival"))],
+        [*received("a"), *refused("a", LATE, 20)],
+    ],
+    ids=["none", "all well", "some", "some at the end", "harmless", "late beside others"],
+)
+def test_what_happens_in_any_network_is_done(events: list[Event]) -> None:
+    assert check(events) == []
+
+
+def test_who_hears_nobody_any_more_is_named() -> None:
+    assert "a could use" in check([*received("a", 4), *refused("a", BROKEN, 5)])[0]
+
+
+def test_late_messages_count_where_they_were_waited_for() -> None:
+    late = refused("a", LATE, 4)
+    assert "pace.deadline" in check(late)[0]
+    assert check([*late, *received("b")], lockstep=False) == []
+    answers = refused("a", LATE, sender="cloud")
+    assert "cloud.wait" in check([*answers, *received("b")], lockstep=False)[0]
+
+
+def test_who_waits_for_lost_messages_may_be_late() -> None:
+    lost = MessageSent(t=0.0, twin="b", to="c", round=0, bytes=9, arrives=None, lost="loss")
+    assert check([lost, *refused("a", LATE), *received("b")]) == []
+    assert check([lost, *refused("a", LATE), *refused("b", LATE)])
+
+
+def test_a_scripted_delay_explains_late_messages_but_no_broken_ones() -> None:
+    slow = SlowScanner(twin="ct-09", at=0.0)
+    assert check(refused("a", LATE, 4), incidents=[slow]) == []
+    assert check(refused("a", BROKEN, 4), incidents=[slow])
+    assert check(refused("a", LATE, 4), incidents=[HuDrift(twin="ct-09", at=0.0, rate=1.0)])
+
+
+def test_without_a_barrier_only_messages_of_the_last_round_may_all_be_late() -> None:
+    def sent(round: int) -> list[Event]:
+        return [MessageSent(t=0.0, twin="ct-09", to="a", round=round, bytes=9, arrives=1.0)]
+
+    late = refused("a", LATE)
+    assert check([*sent(2), *late], lockstep=False) == []
+    assert "try faster links" in check([*sent(1), *sent(2), *late, *late], lockstep=False)[0]
+
+
+@pytest.mark.parametrize("pace", [Synchronous(), Asynchronous()])
+@pytest.mark.parametrize(
+    "run", [storm, partial(toy, Star(twins=6).build(1), link=Link(loss=0.3, timeout=0))]
+)
+def test_no_scripted_storm_is_a_failure(tmp_path: Path, run: Callable[..., Toy], pace: Any) -> None:
+    made = run(pace=pace)
+    fold = ExchangeCheck(lockstep=pace.lockstep, incidents=made.world.incidents)
+    outcome = conduct(made, LocalExecutor(), tmp_path, watch=fold)
+    assert outcome.of(MessageRefused)
+    assert fold.reasons == []
+
+
+def test_a_run_without_any_exchange_that_was_asked_for_is_degraded(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
+    scenario = write_scenario(
+        tmp_path, STORM, data={**STORM["data"], "cache": str(synthetic_cache)},
+        links={"latency": 500},
+        rounds=2, cloud=None, incidents=None, local_baseline=None,
+    )  # fmt: skip
+    ran = here(scenario, out=tmp_path / "out")
+    assert ran.code == 3
+    assert ran.summary["status"] == "degraded"
+    (reason,) = ran.summary["reasons"]
+    assert re.match("ct-01, ct-02, ct-03 .* 12 messages .*E409.*pace.deadline", reason)

@@ -1,0 +1,382 @@
+"""Test that `p2pftl run --resume` gives the result of an uninterrupted run."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.events import Event, RunFinished, TwinDone
+from p2pftl.core.utils import state_codec
+from p2pftl.core.utils.state_codec import pack_state
+from p2pftl.experiments.runner.event_sinks import DivergedRounds
+from p2pftl.experiments.runner.run_folder import STATE_FOLDER
+from p2pftl.experiments.runner.signals import TIME_LIMIT_EXIT_CODE
+from p2pftl.reporting.results.record import EventRecorder
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, write_state_file
+from p2pftl.simulation.local import LocalExecutor
+from tests.runs import (
+    COMMAND,
+    STORM,
+    Ran,
+    Watched,
+    finished,
+    here,
+    run_in_new_process,
+    write_scenario,
+)
+
+SHAPES: dict[str, Any] = {
+    **STORM,
+    "rounds": 12,
+    "topology": {"use": "complete", "twins": 4},
+    "links": {"latency": 0.1, "bandwidth": 2e6, "jitter": 0.02, "loss": 0.1, "duplication": 0.1},
+    "pace": "asynchronous",
+    "device": {"day_s": 0.5},
+    "incidents": [
+        {"kind": "outage", "twin": "cloud", "at": 0.2, "until": 0.6},
+        {"kind": "outage", "twin": "ct-04", "at": 1.0, "until": 2.5},
+        {"kind": "crash", "twin": "ct-02", "at": 1.5, "revive_after": 0.3},
+        {"kind": "hu_step", "twin": "ct-01", "day": 2, "hu": 9},
+    ],
+    "checkpoint": {"seconds": 0},
+    "local_baseline": None,
+}
+
+
+@pytest.fixture(scope="module")
+def scenario(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Path:
+    data = {**STORM["data"], "cache": str(synthetic_cache)}
+    return write_scenario(tmp_path_factory.mktemp("resume"), SHAPES, data=data)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(scenario: Path) -> Ran:
+    return here(scenario, out=scenario.parent / "undisturbed")
+
+
+@pytest.fixture
+def short() -> Iterator[Path]:
+    """A TMPDIR with a short path, because Ray's sockets lie below it."""
+    folder = Path(tempfile.mkdtemp(prefix="i", dir="/tmp"))
+    yield folder
+    shutil.rmtree(folder)
+
+
+def stop_at(
+    share: float, number: int, scenario: Path, executor: str, out: Path, short: Path, whole: Ran
+) -> None:
+    """Run a scenario, and send a signal once `share` of all events is recorded."""
+    size = share * (whole.folder / "events.msgpack").stat().st_size
+    events = out / "events.msgpack"
+    with Watched(scenario, "--executor", executor, out=out, temporary=short) as run:
+        run.until(lambda: events.exists() and events.stat().st_size >= size)
+        run.signal(number)
+        run.ended()
+
+
+MOMENTS = [
+    ("local", "local", signal.SIGKILL, 0.6),
+    pytest.param("ray", "local", signal.SIGKILL, 0.6, marks=pytest.mark.slow),
+    pytest.param("local", "ray", signal.SIGINT, 0.8, marks=pytest.mark.slow),
+]
+DRAWN = np.random.default_rng(18).uniform(size=30)
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "number", "share"),
+    [
+        *MOMENTS,
+        *(
+            pytest.param(
+                ("local", "ray")[k % 2],
+                ("local", "ray")[k // 2 % 2],
+                (signal.SIGKILL, signal.SIGTERM)[k // 4 % 2],
+                float(share),
+                marks=pytest.mark.slow,
+            )
+            for k, share in enumerate(DRAWN)
+        ),
+    ],
+)
+@pytest.mark.slow
+def test_a_run_stopped_at_any_moment_continues_to_the_same_result(
+    first: str,
+    then: str,
+    number: int,
+    share: float,
+    scenario: Path,
+    undisturbed: Ran,
+    short: Path,
+    tmp_path: Path,
+) -> None:
+    out = tmp_path / "run"
+    stop_at(share, number, scenario, first, out, short, undisturbed)
+    if share > 0.5 and number != signal.SIGKILL:  # it had time to save itself
+        assert list((out / STATE_FOLDER).glob("checkpoint-*/contents.state"))
+    shutil.rmtree(short)
+    short.mkdir()
+    if first == then == "local":
+        resumed = here(scenario, "--resume", out=out)
+    else:
+        resumed = finished(scenario, "--resume", "--executor", then, out=out, temporary=short)
+    assert resumed.code == undisturbed.code, resumed.out
+    assert resumed.digest == undisturbed.digest
+    assert resumed.models == undisturbed.models
+    assert resumed.summary["twins"] == undisturbed.summary["twins"]
+
+
+# ---------------------------------------------------------------------- what may change
+
+
+@pytest.fixture(scope="module")
+def short_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Ran:
+    """Three rounds of three twins, done."""
+    folder = tmp_path_factory.mktemp("short")
+    data = {**STORM["data"], "cache": str(synthetic_cache)}
+    file = write_scenario(folder, data=data, cloud=None, incidents=None, local_baseline=None)
+    return here(file, out=folder / "run")
+
+
+def copy_run(run: Ran, target: Path) -> Path:
+    shutil.copytree(run.folder, target)
+    return target
+
+
+def test_a_finished_run_gets_more_rounds_as_if_it_had_them_from_the_start(
+    short_run: Ran, tmp_path: Path
+) -> None:
+    file = short_run.folder.parent / "storm.yaml"
+    whole = here(file, "--set", "rounds=5", out=tmp_path / "whole")
+    copy = copy_run(short_run, tmp_path / "copy")
+    extended = here("--resume", copy, "--set", "rounds=5", out=copy)
+    assert "continuing after round" in extended.out
+    assert (extended.digest, extended.models) == (whole.digest, whole.models)
+    assert "is done" in here("--resume", copy, out=copy).out
+
+
+@pytest.mark.slow
+def test_ctrl_c_when_all_twins_are_done_costs_nothing(
+    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    last = short_run.of(TwinDone)[-1].twin
+    collect = DivergedRounds.__call__
+
+    def interrupt_after_last_twin(sink: DivergedRounds, event: Event) -> None:
+        collect(sink, event)
+        if isinstance(event, TwinDone) and event.twin == last:
+            signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr(DivergedRounds, "__call__", interrupt_after_last_twin)
+    stopped = here(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
+    assert (stopped.summary["status"], stopped.digest) == ("done", short_run.digest)
+    assert stopped.models == short_run.models
+
+
+@pytest.mark.slow
+def test_an_interrupted_pass_of_the_local_baseline_is_resumed(
+    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remove_links = Plan.without_exchange
+
+    def interrupt(plan: Plan) -> Plan:
+        signal.raise_signal(signal.SIGINT)
+        return remove_links(plan)
+
+    file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
+    with monkeypatch.context() as patch:
+        patch.setattr(Plan, "without_exchange", interrupt)
+        stopped = here(file, "--set", "local_baseline=true", out=out)
+    assert "p2pftl run --resume" in stopped.out
+    assert "local_baseline" not in stopped.summary  # no margin over half a run
+    whole = here(file, "--set", "local_baseline=true", out=tmp_path / "whole")
+    resumed = here("--resume", out, out=out)
+    assert resumed.digest == whole.digest
+    assert resumed.summary["local_baseline"] == whole.summary["local_baseline"]
+
+
+@pytest.mark.slow
+def test_more_rounds_can_be_interrupted_before_they_begin(
+    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy = copy_run(short_run, tmp_path / "copy")
+
+    def interrupt(*arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalExecutor, "start", interrupt)
+        here("--resume", copy, "--set", "rounds=5", out=copy)
+    assert "continuing after round" in here("--resume", copy, out=copy).out
+
+
+@pytest.mark.slow
+def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
+    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    collect = DivergedRounds.__call__
+
+    def interrupt_after_first_twin(sink: DivergedRounds, event: Event) -> None:
+        collect(sink, event)
+        if isinstance(event, TwinDone):
+            signal.raise_signal(signal.SIGINT)
+
+    changes = ("pace=asynchronous", "twins.ct-03.speed=0.2", "checkpoint.seconds=0")
+    arguments = [part for change in changes for part in ("--set", change)]
+    out = tmp_path / "run"
+    with monkeypatch.context() as patch:
+        patch.setattr(DivergedRounds, "__call__", interrupt_after_first_twin)
+        stopped = here(short_run.folder.parent / "storm.yaml", *arguments, out=out)
+    assert stopped.summary["status"] == "interrupted"
+    assert here("--resume", out, out=out).summary["status"] == "done"
+    assert "continuing after" in here("--resume", out, "--set", "rounds=4", out=out).out
+
+
+@pytest.mark.slow
+def test_a_run_without_checkpoints_begins_again_and_says_so(short_run: Ran, tmp_path: Path) -> None:
+    copy = copy_run(short_run, tmp_path / "copy")
+    shutil.rmtree(copy / STATE_FOLDER)
+    assert "begins again" in here("--resume", copy, "--set", "rounds=4", out=copy).out
+
+
+@pytest.mark.slow
+def test_resume_starts_a_run_where_there_is_none(short_run: Ran, tmp_path: Path) -> None:
+    """So one job script serves all jobs of a run."""
+    file = short_run.folder.parent / "storm.yaml"
+    assert here(file, "--resume", out=tmp_path / "run").digest == short_run.digest
+    assert "is done" in here(file, "--resume", out=tmp_path / "run").out
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("training.lr=0.5", "training.lr is 0.5"),
+        ("rounds=2", "3 rounds"),
+        ("data.patients=25", "data.patients is 25"),
+        ("cloud={use: fedavg}", "not set"),
+    ],
+)
+def test_what_would_change_the_past_is_refused_and_nothing_is_lost(
+    change: str, reason: str, short_run: Ran
+) -> None:
+    before = {path: path.stat().st_mtime_ns for path in short_run.folder.rglob("*")}
+    refused = here("--resume", short_run.folder, "--set", change, out=short_run.folder)
+    assert refused.code == 2
+    assert "E503" in refused.err
+    assert reason in refused.err
+    assert {path: path.stat().st_mtime_ns for path in short_run.folder.rglob("*")} == before
+
+
+def test_equal_views_of_one_array_are_saved_once_and_other_views_as_they_are() -> None:
+    whole = np.arange(1, 10_001, dtype=np.float32).reshape(100, 100)
+    same = [whole.view() for _ in range(10)]
+    assert sum(map(len, pack_state(same))) < 1.1 * whole.nbytes
+    views = [*same, whole.T, whole[:50], whole[50:], whole.view(np.int32), whole.ravel()]
+    loaded = state_codec.unpack_state(state_codec.join_pieces(pack_state(views)))
+    for before, after in zip(views, loaded, strict=True):
+        np.testing.assert_array_equal(after, before, strict=True)
+
+
+def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path) -> None:
+    history = CheckpointHistory(tmp_path)
+    for number in (1, 2):
+        folder = history.create_folder()
+        write_state_file(folder / "worker-1.state", pack_state({"ct-01": number}))
+        history.commit(Checkpoint(folder, {"ct-01": "worker-1.state"}, {"number": number}))
+    file = tmp_path / "checkpoint-000002" / "worker-1.state"
+    content = bytearray(file.read_bytes())
+    content[-1] ^= 1
+    file.write_bytes(content)
+    newest = CheckpointHistory(tmp_path)
+    found = newest.load_newest()
+    assert found is not None
+    assert found.contents == {"number": 1}
+    assert newest.damaged == ["checkpoint-000002"]
+
+
+@pytest.mark.slow
+def test_a_checkpoint_of_another_version_is_not_overwritten(
+    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy = copy_run(short_run, tmp_path / "copy")
+    with monkeypatch.context() as patch:
+        patch.setattr(state_codec, "STATE_SCHEMA", state_codec.STATE_SCHEMA + 1)
+        refused = here("--resume", copy, "--set", "rounds=4", out=copy)
+    assert refused.code == 2
+    assert "E505" in refused.err
+    assert "continuing after round" in here("--resume", copy, out=copy).out
+
+
+# ---------------------------------------------------------------------- no room, no time
+
+
+@pytest.mark.slow
+def test_a_full_disk_ends_a_run_with_what_was_saved_and_it_continues(
+    short_run: Ran, tmp_path: Path
+) -> None:
+    """`ulimit -f` refuses to write more to a file, as a full disk or a quota does."""
+    file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
+    # with small states, so that the events are the first file that is too large
+    changes = ("rounds=40", "checkpoint.seconds=0", "transfer=head", "models=trained")
+    rounds = [part for change in changes for part in ("--set", change)]
+    whole = here(file, *rounds, out=tmp_path / "whole")
+    limit = (whole.folder / "events.msgpack").stat().st_size * 2 // 3
+    largest = max(path.stat().st_size for path in (whole.folder / STATE_FOLDER).rglob("*"))
+    kilobytes = max(limit, largest + 10_000) // 1024
+    command = f'ulimit -f {kilobytes}; exec "$@"'
+    arguments = ["run", str(file), *rounds, "--executor", "local", "--out", str(out)]
+    ended = subprocess.run(
+        ["bash", "-c", command, "bash", *COMMAND, *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.returncode == 2, ended.stdout + ended.stderr
+    assert "E509" in ended.stderr
+    assert f"p2pftl run --resume {out}" in ended.stderr
+    assert len(list((out / "models").glob("*.safetensors"))) == 3
+    resumed = here("--resume", out, out=out)
+    assert (resumed.digest, resumed.models) == (whole.digest, whole.models)
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_full_for_the_last_event_costs_nothing(
+    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = EventRecorder.__call__
+
+    def refuse_last_event(recorder: EventRecorder, event: Event) -> None:
+        if isinstance(event, RunFinished):
+            raise CheckpointError("E509", "events cannot be written (the disk is full)")
+        write(recorder, event)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(EventRecorder, "__call__", refuse_last_event)
+        ended = here(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
+    assert (ended.code, ended.models) == (2, short_run.models)
+    assert f"p2pftl run --resume {ended.folder}" in ended.err
+    resumed = here("--resume", ended.folder, out=ended.folder)
+    assert (resumed.code, resumed.digest) == (0, short_run.digest)
+
+
+@pytest.mark.slow
+def test_a_time_limit_saves_the_run_and_has_an_exit_code_of_its_own(
+    short_run: Ran, tmp_path: Path
+) -> None:
+    file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
+    ended = run_in_new_process(
+        *("run", file, "--set", "rounds=100000", "--executor", "local"),
+        *("--out", out, "--time-limit", "12s"),
+    )
+    assert ended.returncode == TIME_LIMIT_EXIT_CODE, ended.stdout + ended.stderr
+    assert ended.stdout.endswith(f"p2pftl run --resume {out}\n")
+    assert list((out / STATE_FOLDER).glob("checkpoint-*/contents.state"))

@@ -1,0 +1,363 @@
+"""Test that SIGINT, SIGTERM and SIGHUP end a run promptly and cleanly at any moment."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core import events as facts
+from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.reporting.report.pages import run_report
+from p2pftl.reporting.results import record
+from p2pftl.simulation import processes
+from tests.runs import STORM, Watched, strays, write_scenario
+
+LONG: dict[str, Any] = {
+    **STORM,
+    "rounds": 400,
+    "topology": {"use": "complete", "twins": 2},
+    "incidents": [],
+    "cloud": None,
+}
+PATIENCE = 10.0  # seconds from the signal to the end
+WHILE_RAY_STARTS = 60.0  # a signal waits for Ray to be up: 10 s, more where the cores are shared
+
+
+def started(
+    folder: Path,
+    short: Path,
+    cache: Path,
+    *arguments: str,
+    terminal: int | None = None,
+    **changes: Any,
+) -> Watched:
+    file = write_scenario(folder, LONG, data={**STORM["data"], "cache": str(cache)}, **changes)
+    return Watched(file, *arguments, out=folder / "out", temporary=short, terminal=terminal)
+
+
+def check_end(run: Watched, number: int, sent: float, patience: float = PATIENCE) -> None:
+    """It ended soon, with the signal's exit code, and left nothing but its folder."""
+    code = run.ended()
+    took = time.monotonic() - sent
+    assert code in (128 + number, -number if "reading" not in run.said else 128 + number), run.said
+    assert took < patience, f"{took:.1f} s: {run.said}"
+    assert run.living() == []
+    assert strays(run.temporary) == []
+    assert "Traceback" not in run.said or "import" in run.said.split("Traceback")[1], (
+        "before its first line runs, Python answers"
+    )
+    if "report" not in run.said:
+        assert not run.out.exists()
+    else:
+        check_folder(run)
+
+
+def check_folder(run: Watched) -> None:
+    """Events, summary and report agree on what was done."""
+    events = [event for _, event in record.read_events(run.out / record.EVENTS_FILE)]
+    found = json.loads((run.out / "summary.json").read_text())
+    assert isinstance(events[0], facts.RunPlanned)
+    assert isinstance(events[-1], facts.RunFinished)
+    assert events[-1].status == found["status"]
+    assert record.compute_event_digest(events) == found["digest"]
+    assert [event.t for event in events] == sorted(event.t for event in events)
+    whole = found["status"] == "done"
+    assert whole or found["status"] == "interrupted"
+    assert whole or "was interrupted" in (run.out / "report.html").read_text()
+    assert not list(run.out.rglob(".*.part"))
+    if any(twin["rounds"] for twin in found["twins"].values()):
+        assert len(list((run.out / "models").glob("*.safetensors"))) == len(found["twins"])
+        # on Ray, a short run can finish before its first checkpoint
+        assert whole or list((run.out / "state").glob("checkpoint-*/contents.state"))
+    assert run_report.write_run_report(run.out).exists()
+
+
+# ---------------------------------------------------------------------- two moments
+
+
+@pytest.mark.parametrize(
+    "executor", ["local", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.slow])]
+)
+@pytest.mark.slow
+def test_sigterm_in_the_rounds_of_a_run(
+    executor: str, tmp_path: Path, short: Path, synthetic_cache: Path
+) -> None:
+    with started(tmp_path, short, synthetic_cache, "--executor", executor) as run:
+        run.until("round 2/400")
+        sent = time.monotonic()
+        run.signal(signal.SIGTERM)
+        if executor == "ray":  # a local run has already ended by then
+            time.sleep(0.3)
+            # a second signal does no harm; the same one, as Python orders pending ones by number
+            run.signal(signal.SIGTERM)
+        check_end(run, signal.SIGTERM, sent)
+        assert json.loads((run.out / "summary.json").read_text())["twins"]["ct-01"]["rounds"] >= 2
+
+
+@pytest.mark.slow
+def test_ctrl_c_in_a_terminal_during_a_local_run(
+    tmp_path: Path, short: Path, synthetic_cache: Path
+) -> None:
+    with in_terminal(tmp_path, short, synthetic_cache, "--executor", "local") as (run, press):
+        run.until(lambda: (tmp_path / "out" / "state").exists())
+        time.sleep(1.0)
+        sent = time.monotonic()
+        press()
+        check_end(run, signal.SIGINT, sent)
+
+
+@contextmanager
+def in_terminal(
+    folder: Path, short: Path, cache: Path, *arguments: str
+) -> Iterator[tuple[Watched, Any]]:
+    """A run in the foreground of a terminal of its own, and Ctrl-C on its keyboard."""
+    mine, terminal = pty.openpty()
+    with started(folder, short, cache, *arguments, terminal=terminal) as run:
+        import threading
+
+        reader = threading.Thread(target=run.read, args=(mine,), daemon=True)
+        reader.start()
+        os.close(terminal)
+        yield run, lambda: os.write(mine, b"\x03")
+    reader.join(5)
+    os.close(mine)
+
+
+# ---------------------------------------------------------------------- ten moments, and more
+
+
+MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
+    ("start", 0.45, signal.SIGINT, ()),
+    ("start", 0.6, signal.SIGTERM, ()),
+    ("reading the scenario", 0.1, signal.SIGINT, ()),
+    ("studies \\d+/24", 0.0, signal.SIGTERM, ("--set", "data.cache=FRESH")),
+    ("starting Ray", 0.2, signal.SIGINT, ()),
+    ("starting Ray", 1.5, signal.SIGTERM, ()),
+    ("starting Ray", 3.0, signal.SIGHUP, ()),
+    ("starting \\d actors?", 0.5, signal.SIGINT, ()),
+    ("actors have read", 0.0, signal.SIGTERM, ()),
+    ("round 1/400", 0.0, signal.SIGINT, ()),
+    ("baseline: round", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
+    ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "local_baseline=false")),
+    ("digest", 0.0, signal.SIGTERM, ("--set", "rounds=2", "--set", "local_baseline=false")),
+    ("start", 0.3, signal.SIGINT, ("--executor", "local")),
+    ("round 1/400", 0.0, signal.SIGHUP, ("--executor", "local")),
+    ("baseline: round", 0.0, signal.SIGINT, ("--executor", "local", "--set", "rounds=3")),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+@pytest.mark.parametrize(("moment", "delay", "number", "arguments"), MOMENTS)
+def test_a_signal_at_any_moment(
+    moment: str,
+    delay: float,
+    number: int,
+    arguments: tuple[str, ...],
+    tmp_path: Path,
+    short: Path,
+    synthetic_cache: Path,
+) -> None:
+    given = [argument.replace("FRESH", str(tmp_path / "fresh")) for argument in arguments]
+    with started(tmp_path, short, synthetic_cache, *given) as run:
+        if moment != "start":
+            run.until(moment)
+        time.sleep(delay)
+        sent = time.monotonic()
+        run.signal(number)
+        is_starting = moment.startswith(("reading the scenario", "starting Ray", "studies"))
+        check_end(run, number, sent, WHILE_RAY_STARTS if is_starting else PATIENCE)
+    assert not list(tmp_path.rglob("unfinished-*"))
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+@pytest.mark.parametrize("moment", ["starting Ray", "importing torch", "first state", "ct-01"])
+def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
+    moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
+) -> None:
+    with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
+        run.until((tmp_path / "out" / "state").exists if moment == "first state" else moment)
+        time.sleep(0.5)
+        sent = time.monotonic()
+        press()
+        check_end(
+            run, signal.SIGINT, sent, WHILE_RAY_STARTS if moment == "starting Ray" else PATIENCE
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+@pytest.mark.parametrize("gap", [0.02, 0.5, 1.5])
+def test_whoever_presses_ctrl_c_again_and_again_gets_out_as_cleanly(
+    gap: float, tmp_path: Path, short: Path, synthetic_cache: Path
+) -> None:
+    with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
+        run.until(lambda: (tmp_path / "out" / "state").exists())
+        sent = time.monotonic()
+        for _ in range(4):
+            if run.process.poll() is None:
+                press()
+            time.sleep(gap)
+        check_end(run, signal.SIGINT, sent)
+
+
+# ---------------------------------------------------------------------- the parts
+
+
+def raised(act: Any) -> bool:
+    try:
+        act()
+    except KeyboardInterrupt:
+        return True
+    return False
+
+
+def test_a_signal_ends_only_what_is_open_to_it() -> None:
+    with InterruptHandler() as interrupts:
+        os.kill(os.getpid(), signal.SIGTERM)
+        reached = True
+        assert reached
+        assert interrupts.exit_code == 143
+
+        def wait() -> None:
+            with interrupts.allow_interrupts():
+                raise AssertionError("a signal that came before is not forgotten")
+
+        assert raised(wait)
+        os.kill(os.getpid(), signal.SIGINT)
+        assert interrupts.exit_code == 143
+    assert interrupts.received_signals == [signal.SIGTERM, signal.SIGINT]
+
+
+def test_a_run_is_saved_first_only_if_it_goes_on() -> None:
+    def save() -> None:
+        with interrupts.save_first(), interrupts.allow_interrupts():
+            reached.append("saved")
+            os.kill(os.getpid(), signal.SIGTERM)
+            reached.append("still saved")
+
+    reached: list[str] = []
+    with InterruptHandler() as interrupts:
+        save()
+    assert reached == ["saved", "still saved"]
+    with InterruptHandler() as interrupts:
+        os.kill(os.getpid(), signal.SIGTERM)
+        assert raised(save)
+    assert len(reached) == 2
+
+
+def test_what_is_waited_for_ends_at_once() -> None:
+    def wait() -> None:
+        with interrupts.allow_interrupts():
+            os.kill(os.getpid(), signal.SIGINT)
+            time.sleep(30)
+
+    started = time.monotonic()
+    with InterruptHandler() as interrupts:
+        assert raised(wait)
+    assert time.monotonic() - started < 5
+
+
+ALONE = """
+import os, signal, subprocess, sys
+from p2pftl.experiments.runner.signals import InterruptHandler
+
+ended = []
+with InterruptHandler() as interrupts:
+    try:
+        with interrupts.delay_interrupts():
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as Ray does
+            os.kill(os.getpid(), signal.SIGTERM)
+            code = "import os, signal; os.kill(os.getpid(), signal.SIGTERM); print('deaf')"
+            child = [sys.executable, "-c", code]
+            ended.append(subprocess.run(child, capture_output=True, preexec_fn=lambda: None))
+    except KeyboardInterrupt:
+        print(*interrupts.received_signals, ended[0].returncode, ended[0].stdout)
+"""
+
+
+def test_signals_wait_while_others_answer_them_and_children_hear_them() -> None:
+    """In a process of its own: threads that other tests have left here would take the signal."""
+    import subprocess
+    import sys
+
+    done = subprocess.run(
+        [sys.executable, "-c", ALONE], capture_output=True, text=True, check=False
+    )
+    assert (done.stdout.split(), done.returncode) == (["15", "-15", "b''"], 0), done.stderr
+
+
+def test_tidying_up_is_done_once_in_peace_and_again_when_somebody_insists(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    done: list[str] = []
+
+    def tidy() -> None:
+        done.append("begun")
+        if len(done) == 1:
+            os.kill(os.getpid(), signal.SIGINT)
+        done.append("over")
+
+    with InterruptHandler() as interrupts:
+        interrupts.run_cleanup(tidy)
+    assert done == ["begun", "over"]
+
+    done.clear()
+    monkeypatch.setattr("p2pftl.experiments.runner.signals.GRACE", 0.0)
+    with InterruptHandler() as interrupts:
+        interrupts.run_cleanup(tidy)
+    assert done == ["begun", "begun", "over"]
+
+
+def test_signals_are_as_before_afterwards() -> None:
+    before = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
+    with InterruptHandler():
+        assert signal.getsignal(signal.SIGTERM) != before[1]
+    assert [
+        signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    ] == before
+
+
+def test_nohup_stays_nohup() -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with InterruptHandler():
+            assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+def test_processes_that_came_from_this_one_are_found_and_ended() -> None:
+    import subprocess
+    import sys
+
+    code = (
+        "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time;"
+        " time.sleep(60)']); time.sleep(60)"
+    )
+    others = processes.find_descendants()
+    with subprocess.Popen([sys.executable, "-c", code]) as parent:
+        end = time.monotonic() + 20
+        while (
+            len(mine := [one for one in processes.find_descendants() if one not in others]) < 2
+            and time.monotonic() < end
+        ):
+            time.sleep(0.01)
+        assert len(mine) == 2
+        assert mine[0].pid == parent.pid
+        assert all(map(processes.is_process_alive, mine))
+        started = mine[0].create_time()
+        assert processes.find_process(parent.pid, started) == mine[0]
+        assert processes.find_process(parent.pid, started - 9) is None, "another one with its pid"
+        processes.kill_processes(mine)
+        assert not any(map(processes.is_process_alive, mine))

@@ -1,0 +1,94 @@
+"""Test that custom sinks receive every event, are closed, and cannot end a run."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from p2pftl.core.events import Event, Merged
+from p2pftl.experiments.runner.run import run_scenario
+from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.scenario.load import load_scenario
+from tests.runs import ROOT, here
+
+EXAMPLE = ROOT / "examples" / "tensorboard_sink.yaml"
+SHORT = ("--set", "rounds=2", "--set", "training.epochs=1", "--quiet")
+FRAGILE = """
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+@dataclass(frozen=True)
+class Fragile:
+    events: int = 3
+
+    @contextmanager
+    def open(self, folder):
+        heard = []
+
+        def write(event):
+            heard.append(event)
+            if len(heard) == self.events:
+                raise KeyError("DOE^JANE")
+
+        try:
+            yield write
+        finally:
+            (folder / f"{self.events}.txt").write_text(str(len(heard)))
+"""
+
+
+@dataclass(frozen=True)
+class Collector:
+    """Keeps what it hears; "closed" comes last."""
+
+    heard: list[Event | str] = field(default_factory=list)
+
+    @contextmanager
+    def open(self, folder: Path):  # type: ignore[no-untyped-def]
+        yield self.heard.append
+        self.heard.append("closed")
+
+
+@pytest.mark.slow
+def test_a_sink_given_in_python_hears_all_that_is_recorded(tmp_path: Path) -> None:
+    collector = Collector()
+    scenario = load_scenario(EXAMPLE, ["rounds=2", "sinks=[]", "local_baseline=true"])
+    code = run_scenario(
+        scenario, out=tmp_path / "out", executor="local", address=None, quiet=True, force=False,
+        sinks=[collector],
+    )  # fmt: skip
+    assert code == 0
+    recorded = [type(event) for _, event in read_events(tmp_path / "out" / EVENTS_FILE)]
+    assert [type(event) for event in collector.heard] == [*recorded, str]
+
+
+def test_a_sink_that_raises_is_closed_and_named_and_the_run_goes_on(tmp_path: Path) -> None:
+    for file in (EXAMPLE, ROOT / "examples" / "own_source.py"):
+        (tmp_path / file.name).write_text(file.read_text())
+    (tmp_path / "fragile.py").write_text(FRAGILE)
+    named = "sinks=['fragile:Fragile', {use: 'fragile:Fragile', events: 1000000}]"
+    ran = here(tmp_path / EXAMPLE.name, *SHORT, "--set", named, out=tmp_path / "out")
+    assert ran.code == 0
+    assert "KeyError at fragile.py:16\n" in ran.out
+    assert ran.out.count("stopped") == 1
+    assert "DOE" not in ran.out
+    written = {file.name: file.read_text() for file in (ran.folder / "sinks").iterdir()}
+    assert written == {"3.txt": "3", "1000000.txt": str(len(ran.events()))}
+
+
+@pytest.mark.slow
+def test_tensorboard_reads_what_the_example_wrote(tmp_path: Path) -> None:
+    reader = pytest.importorskip(
+        "tensorboard.backend.event_processing.event_accumulator",
+        reason="tensorboard is not installed: pip install '.[tensorboard]'",
+    )
+    ran = here(EXAMPLE, *SHORT, out=tmp_path / "out")
+    assert "stopped" not in ran.out
+    written = reader.EventAccumulator(str(ran.folder / "sinks" / "merge-weights")).Reload()
+    curve = [(point.step, point.value) for point in written.Scalars("ct-01/from ct-04")]
+    merges = ran.of(Merged, "ct-01")
+    assert curve == [(event.round + 1, pytest.approx(event.weights["ct-04"])) for event in merges]
+    assert len(curve) > 1

@@ -1,0 +1,54 @@
+"""Test the conversion of events into learning curves."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from p2pftl.core import events
+from p2pftl.experiments.trackers.curves import CurveBuilder
+
+PLANNED = events.RunPlanned(
+    t=0, name="n", seed=1, rounds=3, classes=(), synthetic=True, facts={"twins": {"a": 0, "b": 0}}
+)
+
+
+def finish_round(twin: str, round: int, **metrics: Any) -> list[events.Event]:
+    return [
+        events.Scored(t=1, twin=twin, round=round, split="test", metrics=metrics),
+        events.RoundDone(t=1, twin=twin, round=round, bytes_sent=0, heard=0),
+    ]
+
+
+def list_scores(*stream: events.Event) -> list[tuple[str, int, float]]:
+    builder = CurveBuilder()
+    points = [point for event in (PLANNED, *stream) for point in builder.add_event(event)]
+    return [point for point in points if "cost/" not in point.name]
+
+
+def test_a_mean_waits_for_the_slowest_twin_but_not_for_a_lost_one() -> None:
+    ahead = [*finish_round("a", 0, f1=1.0), *finish_round("a", 1, f1=0.75)]
+    own = [("a/test/f1", 1, 1.0), ("a/test/f1", 2, 0.75)]
+    assert list_scores(*ahead, events.RunFinished(t=1, status="interrupted")) == own
+    lost = events.TwinLost(t=1, twin="b", incarnation=1, reason="")
+    assert list_scores(*ahead, *finish_round("b", 0, f1=0.0), lost) == [
+        *own,
+        ("b/test/f1", 1, 0.0),
+        ("test/f1", 1, 0.5),
+        ("test/f1", 2, 0.75),
+    ]
+    assert list_scores(*ahead, events.RunFinished(t=1, status="done"))[-1] == ("test/f1", 2, 0.75)
+
+
+def test_a_round_that_a_revived_twin_repeats_counts_once() -> None:
+    stream = [*finish_round("a", 0, f1=1.0), *finish_round("a", 0, f1=0.5)]
+    assert list_scores(*stream, *finish_round("b", 0, f1=0.0)) == [
+        ("a/test/f1", 1, 1.0),
+        ("b/test/f1", 1, 0.0),
+        ("test/f1", 1, 0.5),
+    ]
+
+
+def test_only_finite_numbers_become_points_and_their_names_suit_every_tracker() -> None:
+    metrics = {"auroc": None, "loss": math.nan, "confusion": [[1]], "dice (l/r)": 1, "who": "DOE"}
+    assert list_scores(*finish_round("a", 0, **metrics)) == [("a/test/dice__l_r_", 1, 1.0)]

@@ -1,0 +1,128 @@
+"""Test classification with arriving and withdrawn studies, and a changed scanner."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.feature_cache import CachedFeatures
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.torch_setup import prepare_torch
+from p2pftl.learning.transfer import Full, Head, Transfer
+from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier
+
+prepare_torch()
+RECIPE = Recipe(lr=0.02, batch=8)
+OWN = {"train": blobs(20), "validation": blobs(6, seed=1), "test": blobs(9, seed=2)}
+
+
+@pytest.fixture(scope="module")
+def model() -> FlatModule:
+    return build_model(ModelSpec(), 2, 1)
+
+
+def task(
+    model: FlatModule, transfer: Transfer, features: CachedFeatures | None = None, **cohorts: Cohort
+) -> ClassificationTask:
+    return build_classifier(
+        "ct-01", model, START, {**OWN, **cohorts}, RECIPE, transfer, 7, 2, features
+    )
+
+
+START = build_model(ModelSpec(), 2, 1).to_vector()
+
+
+@pytest.mark.parametrize("transfer", [Full(), Head()], ids=str)
+def test_a_scene_s_studies_count_as_if_they_were_the_task_s_own(
+    model: FlatModule, transfer: Transfer
+) -> None:
+    other = {"train": blobs(13, seed=5), "validation": blobs(4, seed=6)}
+    scene, moved, own = CurrentData(3, other), task(model, transfer), task(model, transfer, **other)
+    assert (
+        moved.train_locally(START, 0, scene, None).vector.tobytes()
+        == own.train_locally(START, 0, CurrentData(), None).vector.tobytes()
+    )
+    assert moved.score(START, "validation", scene, 0) == own.score(
+        START, "validation", CurrentData(), 0
+    )
+    assert moved.score(START, "test", scene, 0) == own.score(START, "test", CurrentData(), 0)
+    work = moved.workload(0, scene)
+    assert work == own.workload(0, CurrentData())
+    assert (work.available_samples, work.samples, moved.samples) == (13, 13, 20)
+
+
+def test_a_scene_that_brings_training_studies_alone_leaves_validation_as_it_is(
+    model: FlatModule,
+) -> None:
+    one = task(model, Head())
+    assert one.score(START, "validation", CurrentData(1, {"train": blobs(4)}), 0) == one.score(
+        START, "validation", CurrentData(), 0
+    )
+
+
+def test_a_scene_is_known_by_its_version_not_by_its_images() -> None:
+    assert CurrentData(1, {"train": blobs(4)}) == CurrentData(1)
+    assert CurrentData(1) != CurrentData(2)
+
+
+def test_new_studies_are_computed_once_and_change_no_byte(
+    model: FlatModule,
+) -> None:
+    features = CachedFeatures(model, FeatureCache())
+    kept, computed = task(model, Head(), features), task(model, Head())
+    for version in range(1, 6):
+        scene = CurrentData(version, {"train": blobs(18 + version % 3, seed=version)})
+        for round in range(2):
+            assert (
+                kept.train_locally(START, round, scene, None).vector.tobytes()
+                == computed.train_locally(START, round, scene, None).vector.tobytes()
+            )
+    assert features.stats.computed == sum(18 + version % 3 for version in range(1, 6))
+
+
+def test_the_task_fits_by_the_rate_of_the_round(model: FlatModule) -> None:
+    falling = build_classifier("ct-01", model, START, OWN, replace(RECIPE, decay=0.5), Full(), 7, 2)
+    slower = build_classifier(
+        "ct-01", model, START, OWN, replace(RECIPE, lr=RECIPE.lr / 4), Full(), 7, 2
+    )
+    assert (
+        falling.train_locally(START, 2, CurrentData(), None).vector.tobytes()
+        == slower.train_locally(START, 2, CurrentData(), None).vector.tobytes()
+    )
+
+
+def test_a_twin_s_own_patients_are_scored_with_how_frequent_their_classes_are() -> None:
+    """Logits that say nothing: the own prior then names the class that the twin sees most."""
+    model = build_model(ModelSpec(), 2, 1)
+    vector = model.to_vector()
+    vector[slice(*model.layout.spans[-2])] = 0
+    vector[slice(*model.layout.spans[-1])] = 0
+    images = blobs(24)
+    mostly_ones = np.flatnonzero(images.labels | (np.arange(24) < 6))
+    own = replace(images, pixels=images.pixels[mostly_ones], labels=images.labels[mostly_ones])
+    task = build_classifier(
+        "ct-01",
+        model,
+        vector,
+        {"train": own, "validation": own, "own_test": own, "test": images},
+        Recipe(own_prior=True),
+        Full(),
+        1,
+        2,
+    )
+    share = own.labels.mean()
+    for split in ("validation", "own_test"):
+        assert task.score(vector, split, CurrentData(), 0)["accuracy"] == pytest.approx(share)
+    loss = task.score(vector, "own_test", CurrentData(), 0)["loss"]
+    prior = (own.labels.sum() + 1) / (len(own) + 2)  # every class counts once more than it occurs
+    expected = -share * np.log(prior) - (1 - share) * np.log(1 - prior)
+    assert loss == pytest.approx(expected, rel=1e-5)
+    assert task.score(vector, "test", CurrentData(), 0)["loss"] == pytest.approx(np.log(2))

@@ -1,0 +1,51 @@
+from __future__ import annotations
+
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+
+from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
+from p2pftl.learning.tasks.segmentation.patches import PatchTargets
+
+MASKS = torch.tensor([[[0, 0, 1], [0, 2, 2]]])
+
+
+def targets(*contoured: bool) -> PatchTargets:
+    masks = MASKS.clone()
+    for structure, known in enumerate(contoured, 1):
+        masks[masks == structure] = structure if known else 0
+    return PatchTargets(masks, torch.tensor([contoured]))
+
+
+@pytest.mark.parametrize("balance", [0.0, 0.5, 1.0])
+def test_with_all_structures_contoured_it_is_cross_entropy_plus_dice(balance: float) -> None:
+    logits = torch.randn(1, 3, 2, 3, generator=torch.Generator().manual_seed(1))
+    parts = logits.softmax(1)[0]
+    dice = [
+        (2 * parts[k][MASKS[0] == k].sum() + 1) / (parts[k].sum() + (MASKS[0] == k).sum() + 1)
+        for k in (1, 2)
+    ]
+    weight = MASKS.flatten().bincount() ** -balance
+    expected = cross_entropy(logits, MASKS, weight) + 1 - sum(dice) / 2
+    torch.testing.assert_close(compute_partial_loss(logits, targets(True, True), balance), expected)
+
+
+def test_a_structure_that_was_not_contoured_may_be_anywhere_in_the_background() -> None:
+    probabilities = torch.full((1, 3, 2, 3), 0.2)
+    probabilities[:, 1] = 0.6
+    moved = probabilities.clone()  # from the background to the unknown structure 2
+    moved[:, 0] -= 0.1
+    moved[:, 2] += 0.1
+    before, after = (
+        compute_partial_loss(part.log(), targets(True, False)) for part in (probabilities, moved)
+    )
+    torch.testing.assert_close(before, after)
+    known = compute_partial_loss(moved.log(), targets(True, True))
+    assert not torch.isclose(known, after)
+
+
+def test_without_any_contour_there_is_nothing_to_learn() -> None:
+    logits = torch.randn(1, 3, 2, 3, requires_grad=True)
+    compute_partial_loss(logits, targets(False, False)).backward()
+    assert logits.grad is not None
+    torch.testing.assert_close(logits.grad, torch.zeros_like(logits), atol=1e-7, rtol=0)

@@ -1,0 +1,55 @@
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor
+
+from p2pftl.learning.tasks.segmentation.patches import cut_input, draw_patches
+from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
+from tests.learning.tasks.segmentation.spheres import make_spheres
+
+ROWS = np.array([2, 0])
+
+
+@pytest.mark.parametrize("window", [(16, 16), (4, 16, 16), (8, 40, 8)])
+def test_patches_hold_a_structure_and_its_mask(window: tuple[int, ...]) -> None:
+    batch = draw_patches(make_spheres(3), ROWS, window, 5, 1.0, True, np.random.default_rng(1))
+    masks = batch.targets.masks
+    assert batch.inputs.shape == (10, 1, *window)
+    assert masks.shape == (10, *window)
+    assert (masks.flatten(1) > 0).any(1).all()
+    assert batch.inputs[:, 0][masks == 1].mean() == pytest.approx(0.8, abs=0.02)  # 600 HU
+    assert batch.inputs[:, 0][masks == 2].mean() == pytest.approx(0.2, abs=0.02)
+
+
+def test_the_same_generator_gives_the_same_patches() -> None:
+    first, again = (
+        draw_patches(make_spheres(3), ROWS, (16, 16), 5, 0.5, True, np.random.default_rng(1))
+        for _ in range(2)
+    )
+    assert torch.equal(first.inputs, again.inputs)
+    assert torch.equal(first.targets.masks, again.targets.masks)
+
+
+def classify_by_hu(patches: Tensor) -> Tensor:
+    """A network that knows the CT numbers of bone and fat."""
+    return 50 * torch.cat([0.2 - (patches - 0.5).abs(), patches - 0.7, 0.3 - patches], 1)
+
+
+@pytest.mark.parametrize("window", [(16, 24), (32, 32), (64, 64), (4, 16, 16), (8, 16, 40)])
+def test_windows_of_any_size_cover_the_whole_volume(window: tuple[int, ...]) -> None:
+    cohort = make_spheres(2, shape=(6, 36, 50))
+    for mask, answer in zip(
+        cohort.masks, segment_volumes(classify_by_hu, cohort, window), strict=True
+    ):
+        assert answer.shape == mask.shape
+        assert (answer == mask).mean() > 0.98  # noise
+
+
+def test_neighbouring_slices_are_further_channels_and_the_last_is_repeated() -> None:
+    volume = np.arange(4, dtype=np.int16)[:, None, None] * np.ones((1, 8, 8), np.int16)
+    for z, expected in ((0, [0, 0, 1]), (2, [1, 2, 3]), (3, [2, 3, 3])):
+        patch = cut_input(volume, (z, 0, 0), (8, 8), context=1)
+        assert patch.shape == (3, 8, 8)
+        assert patch[:, 0, 0].tolist() == expected

@@ -1,0 +1,23 @@
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from p2pftl.learning.tasks.segmentation.pictures import draw_patients
+from tests.learning.tasks.segmentation.spheres import make_spheres
+
+
+def test_patients_of_different_sizes_stand_side_by_side(tmp_path: Path) -> None:
+    small, large = make_spheres(2), make_spheres(1, shape=(6, 50, 40))
+    cohort = replace(
+        small,
+        volumes=[*small.volumes, *large.volumes],
+        masks=[*small.masks, *large.masks],
+        contoured=np.ones((3, 2), np.bool_),
+    )
+    draw_patients(cohort, cohort.masks, tmp_path / "found.png")
+    with Image.open(tmp_path / "found.png") as picture:
+        assert picture.width > 3 * 100

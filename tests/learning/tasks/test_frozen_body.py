@@ -1,0 +1,87 @@
+"""Test the feature cache of tasks other than classification."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from p2pftl.learning.config import Backbone, Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
+from p2pftl.learning.tasks.network_learner import NetworkLearner, list_learner_fields
+from p2pftl.learning.tasks.regression.policy import Regression
+from p2pftl.learning.transfer import Head
+from tests.learning.blobs import blobs
+from tests.learning.classifiers import flatten_module
+
+NOW = CurrentData()
+
+
+def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearner:
+    cohort = blobs(10)
+    cohort = replace(cohort, targets=cohort.labels[:, None] * 1.0, target_names=("size",))
+    setup = TwinSetup(
+        name="ct-01",
+        data=DataShape(("size",), cohort.pixels.shape[1], ModelSpec(backbone)),
+        cohorts={"train": cohort},
+        recipe=Recipe(lr=0.001, batch=4, epochs=2),
+        transfer=Head(),
+        seed=1,
+        compute=Compute(device="cpu"),
+        last_round=9,
+        preview_path=None,
+        make_once=lambda _, make: make(),
+        feature_cache=settings,
+    )
+    return NetworkLearner(**list_learner_fields(Regression(0.0, 1.0), setup))
+
+
+@pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
+def test_the_body_sees_each_image_once_and_no_bit_changes(backbone: Backbone) -> None:
+    task = build_regression(backbone, FeatureCache())
+    vector = task.train_locally(task.start, 0, NOW, None).vector
+    scores = task.score(vector, "train", NOW, 0)
+    assert task.cache.stats.computed == 10
+    uncached = build_regression(backbone, FeatureCache(cache=False))
+    assert uncached.train_locally(task.start, 0, NOW, None).vector.tobytes() == vector.tobytes()
+    assert uncached.score(vector, "train", NOW, 0) == scores
+
+
+def test_features_of_another_body_are_not_used() -> None:
+    task = build_regression("compact", FeatureCache())
+    task.score(task.start, "train", NOW, 0)
+    expected = replace(task, features=None).score(2 * task.start, "train", NOW, 0)
+    assert task.score(2 * task.start, "train", NOW, 0) == pytest.approx(expected, rel=1e-4)
+
+
+class Ending(nn.Module):
+    def __init__(self, end: Callable[[Ending, Tensor], Tensor]) -> None:
+        super().__init__()
+        self.body, self.head, self.end = nn.Linear(4, 4), nn.Linear(4, 4), end
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.end(self, self.body(inputs))
+
+
+@pytest.mark.parametrize(
+    ("end", "splits"),
+    [
+        (lambda net, x: net.head(x), True),
+        (lambda net, x: net.head(x).clamp(-99, 99), False),
+        (lambda net, x: net.head(x).clamp_(-99, 99), False),
+        (lambda net, x: net.head(x - x.mean(0)), False),
+        (lambda net, x: net.head(x).add_(x), False),
+        (lambda net, x: net.head(net.head(x)), False),
+        (lambda net, x: net.head(nn.functional.dropout(x, 0.5, net.training)), False),
+    ],
+)
+def test_only_a_network_that_ends_in_its_head_is_split(
+    end: Callable[[Ending, Tensor], Tensor], splits: bool
+) -> None:
+    example = torch.zeros(2, 4)
+    network = flatten_module(Ending(end), example)
+    assert [network.nearest_cut(depth) for depth in (0, 1)] == [0, splits]

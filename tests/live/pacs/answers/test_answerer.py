@@ -1,0 +1,421 @@
+"""Each complete series gets one answer, which lies in its study and says what the model says."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import operator
+import os
+import shutil
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import highdicom
+import numpy as np
+import pytest
+from pydicom import dcmread
+from pydicom.dataset import Dataset
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.experiments.inference.prediction import predict_files
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.live.pacs.answers.answerer import RELOAD_S, Answerer
+from p2pftl.live.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.store import ScannerStatus
+from tests.data.ct_volume import SECRET, make_volume
+from tests.live.pacs.answering import (
+    SEGMENTATION,
+    TWIN,
+    VOLUME,
+    Desk,
+    Trained,
+    make_slow,
+    train_model,
+    write_images,
+)
+
+Models = Callable[[str], Trained]
+KINDS = ("classifier", "regression", "multilabel", "volume", "segmentation")
+REAL_CT = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[5] / "shared" / "data"))
+BAD_HEADER = {
+    **dict.fromkeys(("AccessionNumber", "ReferringPhysicianName", "SliceThickness"), None),
+    "PatientBirthDate": "1960.02.01",
+    "StudyDate": "00000000",
+    "StudyTime": "12:30:05",
+    "PatientSex": "Weiblich",
+    "PatientAge": "60",
+    "StudyID": SECRET * 2,
+    "PatientName": "Mustermann",
+    "PixelSpacing": ["2.00000000000000000001"] * 2,
+    "FrameOfReferenceUID": "",
+    "PositionReferenceIndicator": None,
+}
+
+
+def make_answerer(desk: Desk, run: Any = operator.call) -> Answerer:
+    return Answerer(desk.store, run, desk.say, threading.Event())
+
+
+def answer_all(desk: Desk, run: Any = operator.call) -> list[Path]:
+    """Return the files of all queued answers."""
+    answerer = make_answerer(desk, run)
+    while answerer.work(100.0):
+        pass
+    rows = desk.store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY rowid")
+    return [desk.store.outgoing / f"{row[0]}.dcm" for row in rows]
+
+
+def walk(item: Dataset) -> Iterator[Dataset]:
+    for child in item.get("ContentSequence", ()):
+        yield child
+        yield from walk(child)
+
+
+def read_values(report: Dataset) -> dict[str, Any]:
+    """Return the numbers and codes of a report by name."""
+    values = {}
+    for item in walk(report):
+        name = item.ConceptNameCodeSequence[0].CodeMeaning
+        if item.ValueType == "NUM":
+            values[name] = float(item.MeasuredValueSequence[0].NumericValue)
+        elif item.ValueType == "CODE":
+            values[name] = item.ConceptCodeSequence[0].CodeMeaning
+    return values
+
+
+def read_remarks(answer: Dataset) -> str:
+    texts = (item.get("TextValue", "") for item in walk(answer))
+    return str(answer.get("ImageComments", "")) + " ".join(texts)
+
+
+@pytest.mark.parametrize("kind", [KINDS[0], *map(make_slow, KINDS[1:-1])])
+def test_a_report_says_what_predict_says(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str
+) -> None:
+    model, files = trained(kind), write_images(tmp_path / "s")
+    desk.serve(model)
+    desk.receive("1", files)
+    (file,) = answer_all(desk)
+    report = highdicom.sr.srread(file)
+    (row,) = predict_files(load_model(model.file), [tmp_path / "s"], tmp_path, "series").rows
+    values, numbers = read_values(report), {k: v for k, v in row.items() if isinstance(v, float)}
+    assert numbers
+    assert {name: values[name] for name in numbers} == pytest.approx(numbers)
+    assert (values.get("Class"), values["Images"]) == (row.get("prediction"), 6)
+    assert ("Threshold for p(lesion)" in values) == (kind == "classifier")
+    assert report.ContentTemplateSequence[0].TemplateIdentifier == "1500"
+    assert report.VerificationFlag == "UNVERIFIED"
+    evidence = {uids[2] for uids in report.get_evidence(current_procedure_only=True)}
+    assert evidence == {dcmread(one).SOPInstanceUID for one in files}
+
+
+@pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
+def test_an_answer_is_marked_and_filed_in_the_study(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str
+) -> None:
+    model, files = trained(kind), write_images(tmp_path / "s")
+    desk.receive("1", files)
+    desk.receive("2", files, "open")
+    assert answer_all(desk) == []  # it waits for a model
+    desk.serve(model)
+    (answer,), source = map(dcmread, answer_all(desk)), dcmread(files[0])
+    for keyword in ("PatientName", "PatientID", "StudyInstanceUID", "StudyDate", "StudyID"):
+        assert answer[keyword] == source[keyword]
+    assert answer.SeriesInstanceUID != source.SeriesInstanceUID
+    assert (answer.Manufacturer, answer.ContentQualification) == ("p2pftl", "RESEARCH")
+    assert answer.SeriesDescription == "RESEARCH, not for clinical use"
+    assert model.hash in read_remarks(answer)
+    assert "Unusual input: not checked" in read_remarks(answer)
+    assert (len(answer_all(desk)), desk.lines) == (1, [])
+    assert SECRET.encode() not in (desk.store.folder / "index.sqlite").read_bytes()
+
+
+@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
+def test_originals_are_not_cached(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk.serve(trained(kind))
+    desk.receive("1", write_images(tmp_path / "s"))
+    monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "cache"))
+    before = {*tmp_path.rglob("*")}
+    assert answer_all(desk) == [*{*tmp_path.rglob("*")} - before]
+
+
+@pytest.mark.parametrize(("limit", "flag"), [(1e9, "no"), (1e-9, "yes")])
+def test_unusual_input_is_flagged(
+    desk: Desk, trained: Models, tmp_path: Path, limit: float, flag: str
+) -> None:
+    loaded = load_model(trained("classifier").file)
+    with loaded.record_embeddings() as batches:
+        loaded.measure_difference(loaded.network)
+    width = batches[0].shape[1]
+    familiar = {"mean": [9.0] * width, "std": [1.0] * width, "limit": limit}
+    desk.serve(trained("classifier").change(tmp_path, familiar=familiar))
+    desk.receive("1", write_images(tmp_path / "s"))
+    report = dcmread(answer_all(desk)[0])
+    assert read_values(report)["Unusual input"] == flag
+    assert ("UNUSUAL" in report.SeriesDescription) == (flag == "yes")
+    assert desk.store.query("SELECT is_unusual FROM answers")[0][0] == (flag == "yes")
+
+
+@pytest.mark.parametrize("kind", [*map(make_slow, KINDS[:-1]), KINDS[-1]])
+def test_with_enough_patients_every_kind_of_answer_flags_a_miscalibrated_scan(
+    desk: Desk, tmp_path: Path, kind: str
+) -> None:
+    desk.serve(train_model(kind, tmp_path, 20, **{"topology.twins": 1}))
+    hu = make_volume(99)[0]
+    desk.receive("1", write_images(tmp_path / "usual", hu))
+    desk.receive("2", write_images(tmp_path / "shifted", hu + 250))
+    usual, shifted = map(dcmread, answer_all(desk))
+    assert "Unusual input: no." in read_remarks(usual)
+    assert "Unusual input: yes." in read_remarks(shifted)
+    assert ["UNUSUAL" in one.SeriesDescription for one in (usual, shifted)] == [False, True]
+    assert desk.store.query("SELECT sum(is_unusual) FROM answers")[0][0] == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "is_marked"),
+    [
+        (ScannerStatus("quarantined", quarantines=((60.0, None),)), True),
+        (ScannerStatus("operating", quarantines=((40.0, 60.0),)), True),
+        (ScannerStatus("operating", quarantines=((10.0, 40.0),)), False),
+    ],
+)
+def test_a_quarantine_is_marked(
+    desk: Desk, trained: Models, tmp_path: Path, status: ScannerStatus, is_marked: bool
+) -> None:
+    desk.serve(trained("classifier"))
+    desk.store.set_scanner(TWIN, status)
+    desk.receive("1", write_images(tmp_path / "s"))
+    report = dcmread(answer_all(desk)[0])
+    assert ("QUARANTINE" in report.SeriesDescription) == is_marked
+    assert ("scanner" in read_remarks(report)) == is_marked
+    assert desk.store.query("SELECT in_quarantine FROM answers")[0][0] == is_marked
+
+
+@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
+@pytest.mark.parametrize(
+    ("charset", "name"),
+    [
+        ("ISO_IR 100", "Müller^Jürgen"),
+        ("ISO_IR 144", "Иванов^Пётр"),
+        (["", "ISO 2022 IR 87"], "Yamada^Tarou=山田^太郎=やまだ^たろう"),
+        ("GB18030", "Wang^XiaoDong=王^小东"),
+        (None, "Müller^Jürgen"),
+        (None, "Müller^Jürgen".encode()),
+    ],
+    ids=range(6),
+)
+@pytest.mark.slow_after_first
+def test_names_survive(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str | bytes
+) -> None:
+    desk.serve(trained(kind))
+    desk.receive("1", write_images(tmp_path / "s", SpecificCharacterSet=charset, PatientName=name))
+    answer = dcmread(answer_all(desk)[0])
+    assert answer.PatientName == (name.decode() if isinstance(name, bytes) else name)
+    has_own_umlaut = kind == "volume"
+    assert answer.SpecificCharacterSet == ((not has_own_umlaut and charset) or "ISO_IR 192")
+    assert not has_own_umlaut or "p(Läsion)" in read_values(answer)
+
+
+@pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
+def test_bad_headers_are_repaired_in_silence(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    desk.serve(trained(kind))
+    desk.receive("1", write_images(tmp_path / "s", **BAD_HEADER))
+    with caplog.at_level(logging.INFO):
+        answer = dcmread(answer_all(desk)[0])
+    assert (answer.PatientBirthDate, answer.StudyTime) == ("19600201", "123005")
+    assert answer.PatientSex == answer.StudyDate == answer.StudyID == answer.AccessionNumber == ""
+    assert (answer.PatientName, caplog.text) == ("Mustermann", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["upwards", "downwards", "empty"])
+def test_a_segmentation_lies_on_its_series(
+    desk: Desk, trained: Models, tmp_path: Path, case: str
+) -> None:
+    hu, mask = make_volume()
+    if case == "empty":
+        hu, mask = np.where(mask, -100, hu) - 50, 0 * mask
+    files = write_images(tmp_path / "s", hu)
+    for file in files if case == "downwards" else ():
+        data = dcmread(file)
+        data.ImagePositionPatient[2] *= -1
+        data.save_as(file)
+    desk.serve(trained("segmentation"))
+    desk.receive("1", files)
+    segmentation = highdicom.seg.segread(answer_all(desk)[0])
+    sources = {data.SOPInstanceUID: data for data in map(dcmread, files)}
+    frames = segmentation.get_pixels_by_source_instance(
+        [*sources], combine_segments=True, assert_missing_frames_are_empty=True
+    )
+    assert (frames != (mask > 0)).sum() <= 0.1 * (mask > 0).sum()
+    for frame in segmentation.PerFrameFunctionalGroupsSequence:
+        uid = frame.DerivationImageSequence[0].SourceImageSequence[0].ReferencedSOPInstanceUID
+        position = frame.PlanePositionSequence[0].ImagePositionPatient
+        assert position == sources[uid].ImagePositionPatient
+    assert segmentation.FrameOfReferenceUID == sources[uid].FrameOfReferenceUID
+
+
+@pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
+def test_a_series_that_has_grown_gets_another_answer(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str
+) -> None:
+    files = write_images(tmp_path / "s")
+    desk.serve(trained(kind))
+    desk.receive("1", files[:5])
+    content = answer_all(desk)[0].read_bytes()
+    desk.receive("1", files[5:])
+    assert answer_all(desk)[0].read_bytes() == content
+    first, second = map(dcmread, answer_all(desk))
+    assert first.SeriesInstanceUID != second.SeriesInstanceUID
+    assert ["REVISED" in one.SeriesDescription for one in (first, second)] == [False, True]
+    assert first.SOPInstanceUID in read_remarks(second)
+    if kind == "classifier":
+        (series,) = second.PredecessorDocumentsSequence[0].ReferencedSeriesSequence
+        assert series.SeriesInstanceUID == first.SeriesInstanceUID
+
+
+def test_after_a_crash_the_answer_has_the_same_uid(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    desk.serve(trained("classifier"))
+    desk.receive("1", write_images(tmp_path / "s"))
+    before = answer_all(desk)
+    desk.store.query("DELETE FROM answers")
+    assert answer_all(desk) == before == [*desk.store.outgoing.iterdir()]
+
+
+def test_a_bad_series_does_not_hold_up_the_next(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    desk.serve(trained("classifier"))
+    files = write_images(tmp_path / "s")
+    desk.receive("1", write_images(tmp_path / "bad", PixelData=SECRET.encode()))
+    shutil.rmtree(desk.receive("2", files))
+    (desk.receive("3", files) / files[0].name).unlink()
+    (desk.receive("4", files) / files[0].name).write_bytes(files[0].read_bytes()[:-99])
+    report = dcmread(answer_all(desk)[0])
+    assert desk.list_states() == ["failed", "expired", "expired", "queued"]
+    assert (len(desk.lines), codes.DATA_NOT_FOUND in desk.lines[0]) == (2, True)
+    assert read_values(report)["Images"] == 5
+    assert "1 of 6" in read_remarks(report)
+
+
+def test_the_text_of_an_exception_is_not_logged(
+    desk: Desk, trained: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk.serve(trained("classifier"))
+    desk.receive("1", write_images(tmp_path / "s"))
+    monkeypatch.setattr(highdicom.sr, "ComprehensiveSR", lambda *_, **__: int(SECRET))
+    assert answer_all(desk) == []
+    assert (desk.list_states(), SECRET in desk.lines[0]) == (["failed"], False)
+
+
+@pytest.mark.parametrize("change", ["DELETE FROM series", "UPDATE series SET state = 'open'"])
+def test_nothing_is_written_for_a_series_that_has_changed_meanwhile(
+    desk: Desk, trained: Models, tmp_path: Path, change: str
+) -> None:
+    desk.serve(trained("classifier"))
+    desk.receive("1", write_images(tmp_path / "s"))
+
+    def run(job: Callable[[], Any]) -> Any:
+        if result := job():
+            desk.store.query(change)
+        return result
+
+    answer_all(desk, run)
+    assert (desk.list_states(), [*desk.store.outgoing.iterdir()], desk.lines) == ([], [], [])
+
+
+@pytest.mark.parametrize(("deaths", "state"), [(2, "queued"), (3, "failed")])
+def test_a_series_may_kill_the_process_twice(
+    desk: Desk, trained: Models, tmp_path: Path, deaths: int, state: str
+) -> None:
+    desk.serve(trained("classifier"))
+    desk.receive("1", write_images(tmp_path / "s"))
+    lives = iter(range(9))
+
+    def run(job: Callable[[], Any]) -> Any:
+        if (result := job()) and next(lives) < deaths:
+            raise UsageError(codes.PROCESS_DIED, "died")
+        return result
+
+    answerer = make_answerer(desk, run)
+    for now in range(5):
+        answerer.work(now)
+    assert desk.list_states() == [state]
+
+
+def test_series_wait_for_a_model_that_cannot_be_loaded(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    desk.serve(model := trained("classifier"))
+    desk.receive("1", write_images(tmp_path / "s"))
+    copy, answerer = locate_model(desk.store.models, TWIN, model.hash), make_answerer(desk)
+    copy.unlink()
+    assert not any(answerer.work(now * RELOAD_S) for now in range(3))
+    assert (desk.list_states(), len(desk.lines)) == ([], 1)
+    shutil.copy(model.file, copy)
+    assert answerer.work(3 * RELOAD_S)
+
+
+def test_a_full_disk_only_delays(desk: Desk, trained: Models, tmp_path: Path) -> None:
+    desk.serve(trained("classifier"))
+    desk.receive("1", write_images(tmp_path / "s"))
+    answerer = make_answerer(desk)
+
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "full")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", fail)
+        with pytest.raises(CheckpointError, match=codes.DISK_FULL):
+            answerer.work(0)
+    assert (desk.list_states(), [*desk.store.outgoing.iterdir()]) == ([], [])
+    assert answerer.work(1)
+
+
+def list_real_series() -> list[Sequence[Path]]:
+    series: dict[str, list[Path]] = {}
+    for folder in ("dicom_ct", "volumes/totalseg_example", "volumes/dicom_seg"):
+        for file in sorted((REAL_CT / folder).rglob("*.dcm")):
+            with silence_pydicom():
+                data = dcmread(file, stop_before_pixels=True)
+                if data.Modality == "CT":
+                    series.setdefault(data.get("SeriesInstanceUID"), []).append(file)
+    return [files for uid, files in series.items() if uid]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("origin", ["synthetic", "real"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_answers_pass_dciodvfy(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str, origin: str
+) -> None:
+    if not shutil.which("dciodvfy") or (origin == "real" and not REAL_CT.is_dir()):
+        pytest.skip("needs dciodvfy, and for real CT the shared data")
+    model = trained(kind)
+    desk.serve(model.change(tmp_path, caveats=[*require_card(model.file)["caveats"], "a caveat"]))
+    desk.store.set_scanner(TWIN, ScannerStatus("quarantined"))
+    plain = write_images(tmp_path / "plain", PatientName="Müller^Jürgen")
+    synthetic: list[Sequence[Path]] = [plain[:5], write_images(tmp_path / "bad", **BAD_HEADER)]
+    for key, files in enumerate(list_real_series() if origin == "real" else synthetic):
+        desk.receive(str(key), files)
+    if origin == "synthetic":
+        answer_all(desk)
+        desk.receive("0", plain)
+    answers = answer_all(desk)
+    assert len(answers) >= 3
+    assert all("single slice" in line for line in desk.lines)  # which is no volume
+    for file in answers:
+        result = subprocess.run(["dciodvfy", file], capture_output=True, check=False)
+        assert b"Error" not in result.stderr, result.stderr.decode(errors="replace")

@@ -1,0 +1,318 @@
+"""Answers reach the PACS once, whatever happens to it; time is an argument."""
+
+from __future__ import annotations
+
+import datetime
+import gc
+import ipaddress
+import logging
+import operator
+import pickle
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from pydicom.dataset import Dataset, FileMetaDataset
+from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, SegmentationStorage
+from pynetdicom import AE, evt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.live.pacs.answers.link import VERIFICATION, PacsLink
+from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
+from p2pftl.live.pacs.answers.service import AnswerService, check_destination
+from p2pftl.live.pacs.settings import AnswerSettings, DicomTls, PacsSettings
+from tests.data.ct_volume import SECRET, make_volume, write_series
+from tests.live.nodes import PATIENCE, find_free_port
+from tests.live.pacs.answering import SEGMENTATION, TWIN, Desk, Trained, write_images
+
+DAY_S = 86_400
+ABORT = -1
+NODE = """
+import multiprocessing, pickle, sys, time
+from concurrent.futures import ProcessPoolExecutor
+from p2pftl.live.pacs.answers.service import AnswerService
+from p2pftl.live.pacs.models import offer_model
+from p2pftl.live.pacs.store import StudyStore
+
+site, settings, offer = pickle.load(sys.stdin.buffer)
+open_store = lambda: StudyStore(site, b"secret")
+with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+    run, store = lambda job: pool.submit(job).result(), open_store()
+    assert offer_model(open_store, *offer, run, print)
+    with AnswerService(settings, open_store, run, print) as service:
+        while not store.query("SELECT 1 FROM answers WHERE state != 'queued'"):
+            service.check()
+            time.sleep(0.05)
+assert "torch" not in sys.modules
+"""
+
+
+@dataclass
+class Pacs:
+    """A receiver on loopback; `statuses` are its replies by UID, else it stores."""
+
+    stack: ExitStack
+    port: int = field(default_factory=find_free_port)
+    statuses: dict[str, int] = field(default_factory=dict)
+    stored: list[str] = field(default_factory=list)
+    associations: set[object] = field(default_factory=set)
+
+    def start(
+        self,
+        classes: Sequence[str] = (VERIFICATION, ComprehensiveSRStorage, SegmentationStorage),
+        caller: str = "P2PFTL",
+        tls: DicomTls | None = None,
+    ) -> None:
+        entity = AE("PACS")
+        entity.require_calling_aet = [caller]
+        for sop_class in classes:
+            entity.add_supported_context(sop_class)
+        entity.start_server(
+            ("127.0.0.1", self.port),
+            block=False,
+            ssl_context=tls.make_context(is_server=True) if tls else None,
+            evt_handlers=[(evt.EVT_C_STORE, self._store)],
+        )
+        self.stack.callback(entity.shutdown)
+        # pynetdicom fails if it aborts an association that is closing
+        self.stack.callback(wait_for, lambda: not entity.active_associations)
+
+    def describe(self, tls: DicomTls | None = None) -> PacsSettings:
+        return PacsSettings(("CT",), answers=AnswerSettings(f"PACS@127.0.0.1:{self.port}", tls))
+
+    def _store(self, event: Any) -> int:
+        uid = event.request.AffectedSOPInstanceUID
+        self.associations.add(event.assoc)
+        if (status := self.statuses.get(uid, 0)) == ABORT:
+            event.assoc.abort()
+            return 0
+        self.stored += [uid] * (status in (0, 0xB000))
+        return status
+
+
+@pytest.fixture
+def pacs() -> Iterator[Pacs]:
+    gc.collect()
+    gc.freeze()  # or each collection takes longer than the test
+    with ExitStack() as stack:
+        stack.callback(gc.collect)  # so that a socket that was left open is blamed on this test
+        yield Pacs(stack)
+
+
+def queue(desk: Desk, uid: str, created: float = 0.0, kind: str = ComprehensiveSRStorage) -> None:
+    answer = Dataset()
+    answer.SOPClassUID, answer.SOPInstanceUID, answer.PatientName = kind, uid, SECRET
+    answer.file_meta = FileMetaDataset()
+    answer.file_meta.TransferSyntaxUID = ImplicitVRLittleEndian
+    answer.save_as(desk.store.outgoing / f"{uid}.dcm", enforce_file_format=True)
+    desk.store.query("INSERT INTO answers VALUES (?, '', 1, '', ?, 'queued', 0, 0)", uid, created)
+
+
+def make_outbox(desk: Desk, settings: PacsSettings) -> Outbox:
+    return Outbox(desk.store, PacsLink(settings), DAY_S, desk.say, threading.Event())
+
+
+def wait_for(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def write_identity(
+    folder: Path, name: str, address: str = "127.0.0.1", authority: str = ""
+) -> DicomTls:
+    """Write a certificate that trusts itself; it is self-signed unless it names an authority."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    signer = ec.generate_private_key(ec.SECP256R1()) if authority else key
+    issuer, subject = (x509.Name.from_rfc4514_string(f"CN={n}") for n in (authority or name, name))
+    times = datetime.datetime(2020, 1, 1), datetime.datetime(2099, 1, 1)
+    host = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))])
+    builder = x509.CertificateBuilder(issuer, subject, key.public_key(), 1, *times)
+    certificate = builder.add_extension(host, False).sign(signer, hashes.SHA256())
+    pem, file = serialization.Encoding.PEM, folder / f"{name}.pem"
+    private = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    file.write_bytes(certificate.public_bytes(pem) + private)
+    return DicomTls(file, file, file)
+
+
+def test_answers_wait_for_a_pacs_that_is_down(
+    desk: Desk, pacs: Pacs, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    for uid, created in (("1.3", 3), ("1.1", 1), ("1.2", 2)):
+        queue(desk, uid, created)
+    make_outbox(desk, pacs.describe()).work(0)
+    outbox = make_outbox(desk, pacs.describe())  # as after a restart
+    assert not any(outbox.work(now) for now in range(100, 800, 100))
+    assert (desk.list_states(), len(desk.lines)) == (["queued"] * 3, 2)
+    pacs.start()
+    assert not outbox.work(700 + LONGEST_PAUSE_S - 1)
+    assert outbox.work(700 + LONGEST_PAUSE_S)
+    assert (pacs.stored, len(pacs.associations)) == (["1.1", "1.2", "1.3"], 1)
+    assert (desk.list_states(), len(desk.lines)) == (["sent"] * 3, 3)
+    assert not outbox.work(900)
+    assert ([*desk.store.outgoing.iterdir()], caplog.text) == ([], "")
+
+
+@pytest.mark.parametrize(
+    ("status", "state", "lines"),
+    [
+        (0xB000, "sent", 0),
+        (0xA900, "refused", 1),
+        (0xC123, "refused", 1),
+        (0xA700, "queued", 2),
+        (0x0110, "queued", 2),
+        (ABORT, "queued", 2),
+    ],
+)
+@pytest.mark.slow_after_first
+def test_one_answer_does_not_hold_up_the_others(
+    desk: Desk, pacs: Pacs, status: int, state: str, lines: int
+) -> None:
+    pacs.start()
+    pacs.statuses["1.1"] = status
+    queue(desk, "1.1")
+    queue(desk, "1.2", 1)
+    outbox = make_outbox(desk, pacs.describe())
+    for now in (100, 200, 300):
+        outbox.work(now)
+    assert (desk.list_states(), len(desk.lines)) == ([state, "sent"], lines)
+    assert (desk.store.outgoing / "1.1.dcm").exists() == (state == "queued")
+
+
+@pytest.mark.parametrize("accepted", [ComprehensiveSRStorage, "1.2.840.10008.5.1.4.1.1.2"])
+def test_a_class_that_is_not_accepted_is_refused(desk: Desk, pacs: Pacs, accepted: str) -> None:
+    pacs.start([accepted])
+    queue(desk, "1.1", 0, SegmentationStorage)
+    queue(desk, "1.2", 1)
+    make_outbox(desk, pacs.describe()).work(2)
+    assert desk.list_states() == ["refused", "sent" if pacs.stored else "refused"]
+    assert bool(pacs.stored) == (accepted == ComprehensiveSRStorage)
+
+
+def test_a_rejected_node_keeps_its_answers(desk: Desk, pacs: Pacs) -> None:
+    pacs.start(caller="OTHER")
+    queue(desk, "1.1")
+    make_outbox(desk, pacs.describe()).work(1)
+    assert (desk.list_states(), "P2PFTL" in desk.lines[0]) == (["queued"], True)
+
+
+def test_old_answers_and_stray_files_are_deleted(desk: Desk, pacs: Pacs) -> None:
+    for k in range(4):
+        queue(desk, f"1.{k}", 10 * k)
+    desk.store.query("DELETE FROM answers WHERE uid = '1.3'")
+    (desk.store.outgoing / "1.1.dcm").write_bytes(b"damaged")
+    pacs.start()
+    make_outbox(desk, pacs.describe()).work(DAY_S + 1)
+    assert desk.list_states() == ["expired", "failed", "sent"]
+    assert (pacs.stored, [*desk.store.outgoing.iterdir()], len(desk.lines)) == (["1.2"], [], 2)
+
+
+@pytest.mark.parametrize("case", ["trusted", "trusted leaf", "not trusted", "of another host"])
+def test_tls_verifies_the_pacs(pacs: Pacs, tmp_path: Path, case: str) -> None:
+    own = write_identity(tmp_path, "node")
+    address = "127.0.0.2" if "host" in case else "127.0.0.1"
+    server = write_identity(tmp_path, "pacs", address, "hospital" * ("leaf" in case))
+    pacs.start(tls=replace(server, trusted=own.certificate))
+    settings = pacs.describe(own if case == "not trusted" else replace(own, trusted=server.trusted))
+    if case.startswith("trusted"):
+        assert "SR and SEG" in check_destination(settings)
+    else:
+        with pytest.raises(UsageError, match=codes.SITE_CHECK_FAILED):
+            check_destination(settings)
+    with pytest.raises(UsageError, match=codes.INVALID_SITE):
+        check_destination(pacs.describe(replace(own, key=tmp_path / "missing")))
+
+
+def test_the_check_fails_for_a_pacs_that_takes_no_answers(pacs: Pacs, tmp_path: Path) -> None:
+    for tls in (None, write_identity(tmp_path, "node")):
+        with pytest.raises(UsageError, match="reached"):
+            check_destination(pacs.describe(tls))
+    pacs.start([VERIFICATION])
+    with pytest.raises(UsageError, match="neither"):
+        check_destination(pacs.describe())
+
+
+@pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
+def test_the_service_answers_a_series(
+    desk: Desk, pacs: Pacs, trained: Callable[[str], Trained], tmp_path: Path, kind: str
+) -> None:
+    pacs.start()
+    desk.serve(trained(kind))
+    loaded = threading.Event()
+
+    def run(job: Callable[[], Any]) -> Any:
+        loaded.set()
+        return job()
+
+    with AnswerService(pacs.describe(), desk.open_store, run, desk.say) as service:
+        assert loaded.wait(PATIENCE)  # before the first series
+        desk.receive("1", write_series(tmp_path / "s", make_volume()[0]))
+        service.wake()
+        wait_for(lambda: service.check() or desk.list_states() == ["sent"])
+    assert pacs.stored == [row[0] for row in desk.store.query("SELECT uid FROM answers")]
+
+
+def test_the_service_stops_while_the_pacs_is_silent(desk: Desk, pacs: Pacs) -> None:
+    queue(desk, "1.1", time.time())
+    with socket.create_server(("127.0.0.1", pacs.port)) as server:
+        server.settimeout(PATIENCE)
+        with AnswerService(pacs.describe(), desk.open_store, operator.call, desk.say):
+            connection = server.accept()[0]
+        with connection:
+            connection.setblocking(False)  # the node has hung up, so the end can be read at once
+            while connection.recv(4096):
+                pass
+    assert (desk.list_states(), desk.lines) == (["queued"], [])
+
+
+def test_an_error_of_a_thread_reaches_the_node(desk: Desk, pacs: Pacs) -> None:
+    (desk.store.folder / "index.sqlite").write_bytes(b"damaged" * 999)
+    errors: list[P2pftlError] = []
+
+    def has_failed() -> bool:
+        try:
+            service.check()
+        except CheckpointError as error:
+            errors.append(error)
+        return bool(errors)
+
+    with AnswerService(pacs.describe(), desk.open_store, operator.call, desk.say) as service:
+        wait_for(has_failed)
+    assert errors[0].code == codes.DAMAGED_STATE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["classifier", "segmentation"])
+def test_the_node_needs_no_torch_and_prints_no_header(
+    desk: Desk, pacs: Pacs, trained: Callable[[str], Trained], tmp_path: Path, kind: str
+) -> None:
+    pacs.start()
+    invalid = {"PatientID": SECRET * 20, "StudyInstanceUID": f"1.02.{SECRET}"}
+    desk.receive("1", write_images(tmp_path / "s", **invalid))
+    model = trained(kind)
+    given = desk.store.site, pacs.describe(), (TWIN, model.file, 3, model.source, model.samples)
+    node = subprocess.run(
+        [sys.executable, "-c", NODE],
+        input=pickle.dumps(given),
+        capture_output=True,
+        check=False,
+        timeout=10 * PATIENCE,
+    )
+    assert (node.returncode, node.stderr, desk.list_states()) == (0, b"", ["sent"]), node.stdout
+    assert SECRET.encode() not in node.stdout

@@ -1,0 +1,132 @@
+"""From the scanner through Orthanc to a node, and its answers back into Orthanc."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import highdicom
+import numpy as np
+import pytest
+import yaml
+from pydicom.dataset import Dataset
+from pydicom.uid import ComprehensiveSRStorage, generate_uid
+
+from examples.hospital.network import send_until_stored
+from examples.hospital.pacs import OrthancPacs
+from examples.hospital.scanners import SimulatedCt
+from examples.hospital.sites import federate
+from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
+from tests.live.pacs.nodes.sites import (
+    ALONE,
+    HELD_OUT,
+    Tap,
+    WatchedSite,
+    fetch_answers,
+    get_labels,
+    hash_images,
+    scan_patients,
+)
+from tests.live.pacs.studies import encode, make_mask, make_series
+
+pytestmark = [pytest.mark.live, pytest.mark.usefixtures("only_loopback")]
+
+SEGMENTATION = {
+    "name": "liver",
+    "seed": 1,
+    "rounds": 2,
+    "live": {"new_studies": 24},
+    "topology": {"use": "complete", "twins": 1},
+    "data": {
+        "use": "volumes",
+        "structures": {"liver": "liver", "tumour": "tumour"},
+        "spacing": [SLICE_MM, PIXEL_MM, PIXEL_MM],
+    },
+    "task": {"use": "segmentation", "patch": [16, 16]},
+    "training": {"optimizer": "adam", "lr": 0.01, "steps": 60},
+}
+
+
+def list_errors(data: Dataset, folder: Path) -> list[str]:
+    (file := folder / "answer.dcm").write_bytes(encode(data))
+    lines = subprocess.run(["dciodvfy", file], capture_output=True, text=True).stderr.splitlines()
+    assert {"ComprehensiveSR", "Segmentation"} & {*lines}
+    return [line for line in lines if line.startswith("Error")]
+
+
+@pytest.mark.ray
+def test_late_labels_are_learnt_in_the_next_round_and_each_study_gets_a_report(
+    tmp_path: Path, tap: Tap
+) -> None:
+    """Rounds run only for labelled studies, so 20 early ones bring about the first two."""
+    site, studies = WatchedSite(tmp_path / "north", "ct-01", "CT01"), scan_patients("CT01", 40)
+    early, late = studies[:20], studies[20:]
+    with OrthancPacs(tmp_path / "orthanc", [site.station], site.address) as pacs:
+        site.create(answers=pacs.address)
+        with site.run_node(federate([site], ALONE, *HELD_OUT), "ray"):
+            SimulatedCt(site.station).send(studies, pacs.address)
+            site.wait("the studies", lambda: site.count_studies().waiting == 40)
+            site.write_labels(get_labels(early))
+            site.wait("two rounds", lambda: site.query("SELECT 1 FROM models WHERE round = 2"))
+            assert site.count_studies().waiting == 20
+            site.write_labels(get_labels(studies))
+            site.wait("two more", lambda: site.query("SELECT 1 FROM models WHERE round = 4"))
+            site.wait("the answers", lambda: site.count_sent() == 40)
+        answers = [fetch_answers(pacs, study.objects) for study in studies]
+
+    learnt, tested = tap.list_learnt(), tap.get_held_out("test")
+    held_out = tested | tap.get_held_out("validation")
+    assert {round: {*images} for round, images in learnt} == {
+        0: hash_images(early) - held_out,
+        2: hash_images(studies) - held_out,
+    }
+    assert hash_images(late) - held_out
+    test_patients = [study for study in studies if hash_images([study]) & tested]
+    assert len(test_patients) == site.count_studies().test > 0
+    assert all(hash_images(test_patients).isdisjoint(images) for _, images in learnt)
+    for study, (answer,) in zip(studies, answers, strict=True):
+        assert answer.SOPClassUID == ComprehensiveSRStorage
+        assert answer.PatientID == study.objects[0].PatientID
+        assert list_errors(answer, tmp_path) == []
+
+
+def draw_mask(kind: str, slices: list[Dataset], folder: Path) -> Dataset:
+    mask = make_mask(kind, slices, ["liver", "tumour"], folder)
+    mask.PatientID, mask.StudyInstanceUID = slices[0].PatientID, slices[0].StudyInstanceUID
+    mask.SeriesInstanceUID = generate_uid()
+    return mask
+
+
+def test_masks_from_the_pacs_teach_a_segmentation_that_lies_on_its_series(
+    tmp_path: Path, tap: Tap
+) -> None:
+    site = WatchedSite(tmp_path / "north", "ct-01", "SYNTH")
+    *drawn, new = series = [make_series(f"patient {k}", k) for k in range(25)]
+    masks = [
+        draw_mask(("seg", "rtstruct")[k % 2], slices, tmp_path / "masks")
+        for k, slices in enumerate(drawn)
+    ]
+    (scenario := tmp_path / "liver.yaml").write_text(yaml.safe_dump(SEGMENTATION))
+    with OrthancPacs(tmp_path / "orthanc", [site.station], site.address) as pacs:
+        site.create(answers=pacs.address, labels=None)
+        with site.run_node(federate([site], scenario=scenario)):
+            send_until_stored([data for one in series for data in one], site.station, pacs.address)
+            site.wait("the studies", lambda: site.count_studies().waiting == 25)
+            send_until_stored(masks, site.station, pacs.address)
+            site.wait("the answers", lambda: site.count_sent() == 25)
+        (answer,) = fetch_answers(pacs, new)
+        images = pacs.read_series(new[0].StudyInstanceUID, new[0].SeriesInstanceUID)
+
+    assert (site.count_used(), site.count_studies().waiting) == (24, 1)
+    assert list_errors(answer, tmp_path) == []
+    assert "Unusual input: no." in answer.ImageComments
+    segmentation, truth = highdicom.seg.Segmentation.from_dataset(answer), make_volume()[1] > 0
+    assert segmentation.FrameOfReferenceUID == new[0].FrameOfReferenceUID
+    by_reference = segmentation.get_pixels_by_source_instance(
+        [data.SOPInstanceUID for data in new], assert_missing_frames_are_empty=True
+    ).any(-1)
+    # The liver lies off the middle on each axis, so a flip or a shift by one voxel is below 0.9.
+    assert 2 * (by_reference & truth).sum() / (by_reference.sum() + truth.sum()) > 0.9
+    ct = highdicom.get_volume_from_series(images)
+    by_position = segmentation.get_volume().match_geometry(ct).array.any(-1)
+    assert np.mean(by_position == (ct.array > 0)) > 0.99

@@ -1,0 +1,74 @@
+"""The hospital's table of labels, as it changes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.data.sources.dicom import Dicom
+from tests.live.pacs.studies import PATIENT, Bench, open_bench
+
+TABLE = f"PatientID,label\n{PATIENT},lung-Nodule\nB,healthy\n"
+
+
+def write_table(bench: Bench, path: Path, text: str) -> dict[str, Any]:
+    """Write the table, let it settle, and return the labels in the index."""
+    path.write_text(text)
+    bench.work(later=0)
+    bench.work(later=10)
+    return {key: json.loads(cells) for key, cells in bench.store.query("SELECT * FROM labels")}
+
+
+def test_the_table_is_the_truth(tmp_path: Path) -> None:
+    path = tmp_path / "labels.csv"
+    with open_bench(tmp_path, labels=path) as bench:
+        bench.work()
+        bench.work()
+        assert bench.lines.pop().startswith(str(path))  # it is missing
+        first, second = map(bench.store.pseudonymize_patient, (PATIENT, "B"))
+        labels = {first: {"label": "Lung nodule"}, second: {"label": "healthy"}}
+        assert write_table(bench, path, TABLE) == labels
+        path.write_text("PatientID,label\n")  # half written, and not yet settled
+        bench.work(later=0)
+        assert len(bench.store.query("SELECT * FROM labels")) == 2
+        assert [*write_table(bench, path, "PatientID,label\nB,healthy\n")] == [second]
+        assert write_table(bench, path, "PatientID,label\n") == {}
+        assert bench.lines == []
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "left"),
+    [
+        (f"PatientID,label\nB,healthy\nC,{PATIENT}\nD,x\n", 3, 1),
+        (f"PatientID,label\nB,healthy\n{PATIENT}", 3, 2),
+        (f"PatientID,label\n{PATIENT},healthy\n{PATIENT},healthy\n", 3, 2),
+        ("PatientID,label,split\nB,healthy,test\n", 1, 2),
+        ("SOPInstanceUID,label\n1.2,healthy\n", 1, 2),
+        (f"{PATIENT},healthy\n", 1, 2),
+        ("", 1, 2),
+    ],
+)
+def test_a_fault_is_one_line_without_cell_text(
+    tmp_path: Path, text: str, line: int, left: int
+) -> None:
+    path = tmp_path / "labels.csv"
+    with open_bench(tmp_path, labels=path) as bench:
+        write_table(bench, path, TABLE)
+        assert len(write_table(bench, path, text)) == left
+        bench.work(later=20)
+        (said,) = bench.lines
+        assert said.startswith(f"{path}:{line}: ")
+        assert PATIENT.lower() not in said.removeprefix(str(path)).lower()
+
+
+def test_targets_are_numbers_under_their_declared_names(tmp_path: Path) -> None:
+    path = tmp_path / "labels.csv"
+    with open_bench(tmp_path, Dicom("", targets=("Age", "LVEF")), labels=path) as bench:
+        labels = write_table(bench, path, "StudyInstanceUID;age;lvef\n1.2;61,5;\n1.3;;\n1.4;0;\n")
+        assert labels == {
+            bench.store.pseudonymize_uid("1.2"): {"Age": "61.5", "LVEF": ""},
+            bench.store.pseudonymize_uid("1.4"): {"Age": "0.0", "LVEF": ""},
+        }

@@ -1,0 +1,209 @@
+"""A new model answers only if it is no worse, and the operator has the last word."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.experiments.inference.prediction import answer_images
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_backbone_file
+from p2pftl.live.membership.site import create_site
+from p2pftl.live.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.models import KEPT_MODELS, get_serving, is_kept, pin_model, roll_back_model
+from tests.experiments.inference.conftest import train
+from tests.live.pacs.answering import TWIN, Desk, Trained, desk, make_slow, trained
+
+__all__ = ["desk", "trained"]
+
+Models = Callable[[str], Trained]
+
+
+def with_threshold(model: Trained, folder: Path, value: float) -> Trained:
+    """Return the model with a threshold, and validation data of which 3 in 4 are negative."""
+    threshold = {"value": value, "positive": 1, "rule": "fixed"}
+    negative, positive = ([s for s in model.samples if s.label == k] for k in (0, 1))
+    changed = model.change(folder / str(value), threshold=threshold)
+    return replace(changed, samples=negative[:18] + positive[:6])
+
+
+def get_scores(desk: Desk, model: Trained) -> tuple[Any, ...]:
+    sql = "SELECT score, present_score, is_promoted FROM models WHERE hash = ?"
+    return tuple(desk.store.query(sql, model.hash)[0])
+
+
+def test_a_model_answers_only_if_it_is_no_worse(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    always, never, hardly, nearly = (
+        with_threshold(trained("classifier"), tmp_path, value) for value in (0, 1, 0.9999, 1e-4)
+    )
+    assert [*map(desk.offer, (always, never, nearly, hardly))] == [True, True, False, True]
+    assert [get_scores(desk, model) for model in (always, never, nearly, hardly)] == [
+        (0.25, None, True),
+        (0.75, 0.25, True),
+        (0.25, 0.75, False),
+        (0.75, 0.75, True),
+    ]
+    assert all(part in desk.lines[2] for part in ("0.25", "0.75", "4 validation patients"))
+    assert not desk.offer(hardly.change(tmp_path, caveats=["the same model"]))
+    assert (get_serving(desk.store, TWIN), len(desk.lines)) == ((hardly.hash, False), 4)
+
+
+def test_the_score_is_that_of_the_answers(desk: Desk, trained: Models, tmp_path: Path) -> None:
+    model = trained("classifier")
+    cohort = model.source.read(model.samples)
+    shares = [row["p(clear)"] for row in answer_images(load_model(model.file), cohort)]
+    threshold = {"value": float(np.median(shares)), "positive": 0, "rule": "fixed"}
+    model = model.change(tmp_path, threshold=threshold)
+    answers = [
+        row["prediction"] == "lesion" for row in answer_images(load_model(model.file), cohort)
+    ]
+    desk.serve(model)
+    assert get_scores(desk, model)[0] == pytest.approx(np.mean(answers == cohort.labels))
+    assert get_scores(desk, model)[0] != 0.5
+
+
+@pytest.mark.slow
+def test_a_smaller_error_is_better(desk: Desk, trained: Models, tmp_path: Path) -> None:
+    far, near, farther = (
+        trained("regression").change(tmp_path / str(mean), outputs={"mean": mean, "deviation": 0.0})
+        for mean in (90.0, 100.0, 80.0)
+    )
+    assert [*map(desk.offer, (far, near, farther))] == [True, True, False]
+    assert get_scores(desk, farther) == (23.5, 3.5, False)
+
+
+@pytest.mark.parametrize(
+    "case", ["no patients", "one class", "not a number", make_slow("no AUROC")]
+)
+def test_nothing_is_promoted_without_evidence(
+    desk: Desk, trained: Models, tmp_path: Path, case: str
+) -> None:
+    model = trained("multilabel" if case == "no AUROC" else "classifier")
+    samples = {"no patients": (), "not a number": model.samples}.get(case, model.samples[:2])
+    for scale in (1e30, 2e30) if case == "not a number" else (0.9, 1.1):
+        last = model.change(tmp_path, scale)
+        assert not desk.offer(replace(last, samples=samples))
+    assert (get_serving(desk.store, TWIN), len(desk.lines)) == (("", False), 1)
+    assert desk.offer(last) == (case != "not a number")  # the same model, with more patients
+
+
+@pytest.mark.parametrize("case", ["classes", "window", "damage"])
+def test_a_model_that_cannot_be_compared_is_replaced(
+    desk: Desk, trained: Models, tmp_path: Path, case: str
+) -> None:
+    old = with_threshold(trained("classifier"), tmp_path, 1)
+    entries: dict[str, Any] = {
+        "classes": {"classes": ["cat", "dog"]},
+        "window": {"input": require_card(old.file)["input"] | {"window": [0, 99]}},
+    }
+    desk.serve(old := old.change(tmp_path, **entries.get(case, {})))
+    if case == "damage":
+        locate_model(desk.store.models, TWIN, old.hash).write_bytes(b"")
+    assert desk.offer(with_threshold(trained("classifier"), tmp_path, 0))
+    assert ("cannot be loaded" if case == "damage" else "other classes") in desk.lines[0]
+
+
+def test_a_model_that_fails_changes_nothing(desk: Desk, trained: Models, tmp_path: Path) -> None:
+    model, calls = trained("classifier"), []
+
+    def die(job: Callable[[], Any]) -> None:
+        calls.append(job)
+        raise UsageError(codes.PROCESS_DIED, "died")
+
+    assert not desk.offer(model, die)
+    assert not desk.offer(model.change(tmp_path, answers=[[9.0, 9.0]]))
+    assert not desk.offer(replace(model, file=tmp_path / "missing"))
+    for line, code in zip(desk.lines, ("E610", "E502", "E501"), strict=True):
+        assert code in line
+    assert (len(calls), [*desk.store.models.iterdir()]) == (3, [])
+    assert desk.offer(model)
+
+
+@pytest.mark.slow
+def test_a_copy_needs_nothing_of_its_federation(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    code = (
+        "from torch import nn\n"
+        "def build(classes):\n"
+        "    return nn.Sequential(nn.Flatten(), nn.Linear(256, 4), nn.Linear(4, classes))\n"
+    )
+    (tmp_path / "mine.py").write_text(code)
+    base = trained("classifier")
+    root = base.file.parents[2]
+    data = {"use": "dicom", "size": 16, "path": root, "manifest": root / "t.csv"}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path)
+        run = train(tmp_path / "run", data, model={"use": "mine:build"}).path
+    file, federation = run / "models" / base.file.name, tmp_path / "federation"
+    (federation / "models" / "backbone").mkdir(parents=True)
+    shutil.copytree(run / "code", federation / "terms" / "code")
+    tensors = load_file(file)
+    frozen = dict([tensors.popitem()])
+    backbone = name_backbone_file(hash_tensors(frozen))
+    save_file(frozen, federation / "models" / "backbone" / backbone)
+    card = require_card(file) | {"backbone": hash_tensors(frozen)}
+    model = replace(base, file=federation / "models" / file.name)
+    save_file(tensors, model.file, encode_card(card, tensors))
+    assert desk.offer(model), desk.lines
+    assert desk.offer(model, twin="ct-02")
+    copy = locate_model(desk.store.models, TWIN, model.hash)
+    shutil.rmtree(federation)
+    assert load_model(copy).difference == pytest.approx(0, abs=1e-4)
+    assert [one.name for one in desk.store.models.rglob("backbone-*")] == [backbone]
+
+
+def test_old_models_are_deleted_but_not_a_pinned_one(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    models = [with_threshold(trained("classifier"), tmp_path, 1 - k / 1e6) for k in range(7)]
+    assert [*map(desk.offer, models[:2])] == [True, True]
+    pin_model(desk.store, TWIN)
+    assert not any([*map(desk.offer, models[2:])])
+    assert get_scores(desk, models[-1]) == (0.75, 0.75, False)
+    kept = [k for k, model in enumerate(models) if is_kept(desk.store, TWIN, model.hash)]
+    assert kept == [0, 1, *range(7 - KEPT_MODELS, 7)]
+    with pytest.raises(UsageError, match=codes.INVALID_OPTIONS):
+        pin_model(desk.store, TWIN, models[2].hash)
+    assert roll_back_model(desk.store, TWIN) == models[0].hash
+
+
+@pytest.mark.slow
+def test_the_operator_chooses_with_commands(trained: Models, tmp_path: Path) -> None:
+    twins = {TWIN: {"scanner": {"station": "CT"}}}
+    settings = {"name": "a", "via": ["b"], "twins": twins, "pacs": {"callers": ["PACS"]}}
+    desk = Desk(create_site(tmp_path / "site", settings).open_store)
+
+    def command(*words: str) -> tuple[int, str, bool]:
+        result = CliRunner().invoke(app, ["site", *words, "--site", str(tmp_path / "site")])
+        desk.lines[:] = result.output.splitlines()
+        return result.exit_code, *get_serving(desk.store, TWIN)
+
+    a, b, c, d = (with_threshold(trained("classifier"), tmp_path, 1 - k / 1e6) for k in range(4))
+    with closing(desk.store):
+        assert [command("models")[0], command("pin")[0]] == [0, 2]
+        assert all([*map(desk.offer, (a, b, c))])
+        assert command("rollback") == (0, b.hash, True)
+        assert command("rollback", "--twin", TWIN) == (0, a.hash, True)
+        assert command("rollback") == (2, a.hash, True)
+        assert command("pin", c.hash[:8]) == (0, c.hash, True)
+        assert command("pin", "nothing") == command("unpin", "--twin", "x") == (2, c.hash, True)
+        command("models")
+        (line,) = (line for line in desk.lines if "pinned" in line)
+        assert c.hash in line
+        assert command("unpin") == (0, c.hash, False)
+        assert desk.offer(d)

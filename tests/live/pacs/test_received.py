@@ -1,0 +1,55 @@
+"""From the index to the samples of a twin: one odd study must not cost it the others."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydicom.dataset import Dataset
+
+from p2pftl.live.membership.site import create_site
+from p2pftl.live.received import list_received, locate_received
+from p2pftl.live.site_plan import load_site_scenario
+from tests.live.pacs.studies import TWIN, make_series, open_bench
+
+pytestmark = pytest.mark.slow
+
+
+def list_used(
+    folder: Path, studies: Sequence[tuple[list[Dataset], dict[str, str]]], **values: Any
+) -> tuple[list[int], tuple[str, ...]]:
+    """Receive series with their labels; return the places of those in use, and notes on labels."""
+    settings = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}}
+    site = create_site(folder, settings | {"twins": {TWIN: {"scanner": {"station": "SYNTH"}}}})
+    values["data"] |= {"use": "dicom", "path": None, "size": 16}
+    values |= {"name": "x", "rounds": 2, "topology": {"use": "complete", "twins": 2}}
+    scenario = locate_received(load_site_scenario(values, folder / "x.yaml"), site, TWIN)
+    with open_bench(folder, key=site.keys.exchange) as bench:
+        keys = [bench.store.pseudonymize_uid(own[0].SeriesInstanceUID) for own, _ in studies]
+        for key, (slices, cells) in zip(keys, studies, strict=True):
+            bench.receive(slices)
+            bench.store.query("INSERT INTO labels VALUES (?, ?)", key, json.dumps(cells))
+        bench.work()
+    found = list_received(scenario, site, TWIN)
+    used = {Path(sample.file).parent.name for sample in found.catalogue.samples}
+    notes = tuple(note for note in found.notes if "left out" in note)
+    return [k for k, key in enumerate(keys) if key in used], notes
+
+
+def test_the_same_images_under_two_labels_are_both_left_out(tmp_path: Path) -> None:
+    studies = [(make_series(f"P{k}", study=k), {"label": "ab"[k % 2]}) for k in range(5)]
+    studies.append((make_series("Q", study=0), {"label": "b"}))
+    used, notes = list_used(tmp_path, studies, data={"classes": ["a", "b"]})
+    assert (used, len(notes)) == ([1, 2, 3, 4], 1)
+    assert "E305" in notes[0]
+
+
+def test_a_value_that_is_no_yes_or_no_leaves_out_its_series_only(tmp_path: Path) -> None:
+    values = ("0.0", "1.0", "2.0", "", "1.0")
+    studies = [(make_series(f"P{k}", study=k), {"a": a, "b": "1.0"}) for k, a in enumerate(values)]
+    used, notes = list_used(tmp_path, studies, data={"targets": ["a", "b"]}, task="multilabel")
+    assert (used, len(notes)) == ([0, 1, 3, 4], 1)
+    assert "E333" in notes[0]

@@ -1,0 +1,135 @@
+"""What the intake gives to the twins of the scanners, and the status that it publishes."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+from typing import Any, get_args
+
+import pytest
+from pydicom import dcmread
+
+from p2pftl.data.dicom.kernels import KernelGroup
+from p2pftl.live.pacs.intake.scanner_twins import describe_scanner
+from p2pftl.live.pacs.settings import QaSettings
+from p2pftl.live.pacs.store import ScannerStatus
+from p2pftl.scanner.monitor.service import record_service
+from p2pftl.scanner.qa.lifecycle import LIFECYCLE_TRANSITIONS
+from p2pftl.scanner.state.device_state import DeviceState, ValueRecord
+from p2pftl.scanner.state.text_view import load_twin_log
+from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.transport.messages import read_message_header
+from tests.live.pacs.studies import ANSWERS, TWIN, list_files, make_series, open_bench
+from tests.scanner.ct_headers import event, report
+from tests.scanner.monitor.test_phantoms import at, phantom
+from tests.twin.mail import EXPECTED, message
+
+WHOLE = [("complete", 6)]
+MEASURED = {
+    "qa.last.sd": 5.0,
+    "qa.last.nps_f": 0.3,
+    "qa.last.mtf50": 0.4,
+    "qa.last.unif": 1.0,
+    "config.slice_mm": 5.0,
+    "config.kvp": 120.0,
+}
+
+
+def send_to_peer(status: ScannerStatus) -> DeviceStatus:
+    """Return the status as a peer reads it; MessageError if that would accuse the sender."""
+    sent = DeviceStatus(status.fingerprint, status.quality, status.lifecycle, status.kernel_group)
+    return read_message_header(*message(device_status=sent), EXPECTED).device_status
+
+
+@pytest.mark.parametrize(
+    ("values", "numbers"),
+    [
+        *(({"lifecycle.state": name, "learning.q": 1}, 6) for name in LIFECYCLE_TRANSITIONS),
+        *(({"config.kernel_group": name}, 6) for name in (*get_args(KernelGroup), None)),
+        ({"qa.last.unif": 0}, 6),
+        ({"qa.last.unif": 2e6}, 0),
+        ({"qa.last.mtf50": math.nan}, 0),
+        ({"qa.last.sd": math.inf}, 0),
+        ({"qa.last.sd": 0.0}, 0),
+    ],
+)
+def test_peers_accept_the_status_of_any_state(values: dict[str, Any], numbers: int) -> None:
+    records = {k: ValueRecord(v, "", 0.0, "qa", "measured") for k, v in (MEASURED | values).items()}
+    assert len(send_to_peer(describe_scanner(DeviceState(records=records))).fingerprint) == numbers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("elements", "numbers"),
+    [
+        ({}, 6),
+        ({"ConvolutionKernel": "Kern \xc4 17"}, 6),
+        ({"ConvolutionKernel": "", "KVP": 1e9}, 0),
+        ({"RescaleSlope": 1e7}, 0),
+    ],
+)
+def test_peers_accept_the_status_after_an_odd_phantom(
+    tmp_path: Path, elements: dict[str, Any], numbers: int
+) -> None:
+    data = dcmread(phantom(tmp_path / "in", 0)[0])
+    data.update(elements)
+    with open_bench(tmp_path / "site") as bench:
+        assert send_to_peer(bench.store.get_scanner(TWIN)).quality == 1
+        bench.receive([data, *make_series(AcquisitionDate="20240201", **elements)[:1]])
+        bench.work(later=4000)  # the protocol is that of a patient's series, after its dose report
+        assert len(send_to_peer(bench.store.get_scanner(TWIN)).fingerprint) == numbers
+
+
+def test_a_published_log_is_that_of_the_file_and_stays_as_it_is(tmp_path: Path) -> None:
+    with open_bench(tmp_path) as bench:
+        published = []
+        for study in range(2):
+            bench.receive(make_series(study=study)[:1])
+            bench.work(later=31 * (study + 1))
+            published.append(bench.twins.logs[TWIN])
+        assert [log.state.get("sync.images") for log in published] == [1, 2]
+        assert published[1].lines() == load_twin_log(bench.store.scanners, TWIN).lines()
+
+
+def test_phantoms_and_dose_reports_reach_the_scanner_twin_only(tmp_path: Path) -> None:
+    dose = report([event()])
+    dose.StationName = "SYNTH"
+    with open_bench(tmp_path, qa=QaSettings(phantom_patient="qa*"), answers=ANSWERS) as bench:
+        for _ in range(2):
+            assert bench.receive([dose, *make_series("QA daily")[:1]]) == [0, 0]
+            assert bench.work() == []
+        state = load_twin_log(bench.store.scanners, TWIN).state
+        assert (state.get("sync.phantoms"), bool(state.get("sync.last_rdsr"))) == (1, True)
+        assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
+
+
+@pytest.mark.slow
+def test_a_quarantine_is_published_before_the_series_and_ends_after_a_service(
+    tmp_path: Path,
+) -> None:
+    with open_bench(tmp_path / "site") as bench:
+
+        def scan(day: int, offset: float = 0.0) -> None:
+            bench.receive([dcmread(path) for path in phantom(tmp_path / "in", day, offset)])
+
+        scan(0)
+        bench.work()
+        scan(1, offset=12.0)
+        bench.receive(make_series(AcquisitionDate="20240201"))
+        assert bench.work(later=0) == [("open", 6)]
+        assert bench.work() == WHOLE
+        status = bench.store.get_scanner(TWIN)
+        assert (status.is_out_of_service, status.quality, status.qa) == (True, 0, "fail")
+        assert send_to_peer(status).lifecycle == "quarantined"
+        assert status.was_quarantined(bench.store.query("SELECT acquired FROM series")[0][0])
+        assert sum(f"twin service {bench.store.scanners} {TWIN}" in s for s in bench.lines) == 1
+        assert record_service(bench.store.scanners, TWIN, "water_cal", at(1.5), by="QA") is None
+        bench.work(later=40)
+        for day in (2, 3, 4):
+            scan(day)
+            bench.work(later=40 * day)
+        status = bench.store.get_scanner(TWIN)
+        assert (status.is_out_of_service, status.quality) == (False, 0.5)  # phantoms of 2024
+        assert not status.was_quarantined(time.time())
+        assert sum("back in service" in line for line in bench.lines) == 1

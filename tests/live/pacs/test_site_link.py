@@ -1,0 +1,182 @@
+"""Which received studies a twin learns from, and when they are a reason for a cycle of rounds."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.live.pacs.site_link import SiteLink, Studies
+from p2pftl.live.pacs.store import ScannerStatus, StudyStore
+from p2pftl.live.pacs.training_data import LabelledSeries, select_series
+
+TWIN, KEY, NEW_STUDIES = "ct-01", b"k" * 32, 3
+QUARANTINED = ScannerStatus("quarantined", 0.0, "fail", "drift", quarantines=((10.0, None),))
+RETURNED = ScannerStatus("active", 1.0, "pass", quarantines=((10.0, 20.0),))
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[StudyStore]:
+    with closing(StudyStore(tmp_path, KEY)) as opened:
+        yield opened
+
+
+@pytest.fixture
+def link(tmp_path: Path) -> Iterator[SiteLink]:
+    with closing(StudyStore(tmp_path, KEY)) as own:
+        yield SiteLink(TWIN, own, read_keys, NEW_STUDIES, by_mask=False)
+
+
+def read_keys(series: Sequence[LabelledSeries]) -> Studies:
+    catalogue = Catalogue((), ("a", "b"), synthetic=False, unit="HU")
+    return Studies(catalogue, Shard((), (), ()), cohorts={"train": {one.key for one in series}})
+
+
+def add_series(
+    store: StudyStore, *numbers: int, state: str = "complete", twin: str = TWIN, label: str = "a"
+) -> None:
+    """Add series N of study sN and patient pN, acquired at N s."""
+    for n in numbers:
+        row = str(n), f"s{n}", f"p{n}", twin, n, n, state
+        store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, ?, ?, ?, '')", *row)
+        if label:
+            set_label(store, f"s{n}", label)
+
+
+def set_label(store: StudyStore, key: str, label: str) -> None:
+    store.query("REPLACE INTO labels VALUES (?, ?)", key, json.dumps({"label": label}))
+
+
+def run_cycle(link: SiteLink) -> set[str]:
+    link.look()
+    link.load()
+    link.begin_round(begins_cycle=True)
+    return set(link.current_data().cohorts.get("train", ()))
+
+
+def test_only_own_complete_labelled_series_outside_a_quarantine_count(store: StudyStore) -> None:
+    add_series(store, 1, 9, 10, 19, 20)
+    add_series(store, 2, label="")
+    add_series(store, 3, twin="ct-02")
+    for number, state in enumerate(("open", "incomplete", "unselected"), 4):
+        add_series(store, number, state=state)
+    store.set_scanner(TWIN, RETURNED)
+    assert [one.key for one in select_series(store, TWIN, by_mask=False)] == ["20", "9", "1"]
+
+
+def test_the_label_of_a_series_goes_before_that_of_its_study_and_patient(store: StudyStore) -> None:
+    add_series(store, 1, label="")
+    for key in ("p1", "s1", "1"):
+        set_label(store, key, key)
+        (series,) = select_series(store, TWIN, by_mask=False)
+        assert json.loads(series.label) == {"label": key}
+
+
+def test_the_newest_mask_of_a_series_counts(store: StudyStore) -> None:
+    add_series(store, 1, 2)
+    for key, arrived in (("b", 5), ("newest", 7), ("z", 6)):
+        store.query("INSERT INTO masks VALUES (?, '1', 'p1', ?)", key, arrived)
+    assert [(s.key, s.label) for s in select_series(store, TWIN, by_mask=True)] == [("1", "newest")]
+
+
+def test_enough_new_studies_are_news_once(store: StudyStore, link: SiteLink) -> None:
+    add_series(store, 1, 2)
+    add_series(store, 3, label="")
+    assert not link.look()
+    set_label(store, "s3", "b")
+    assert link.look()
+    assert run_cycle(link) == {"1", "2", "3"}
+    assert not link.look()
+    assert not link.load()
+
+
+def test_studies_of_a_cycle_that_came_too_late_stay_news(store: StudyStore, link: SiteLink) -> None:
+    add_series(store, 1, 2, 3)
+    link.look()
+    link.load()
+    link.begin_round(begins_cycle=False)
+    assert link.look()
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["DELETE FROM series WHERE key = '1'", "UPDATE labels SET cells = '{}' WHERE key = 's1'"],
+    ids=["withdrawn", "relabelled"],
+)
+def test_one_study_that_no_longer_holds_is_news(
+    store: StudyStore, link: SiteLink, change: str
+) -> None:
+    add_series(store, 1, 2, 3)
+    run_cycle(link)
+    store.query(change)
+    assert link.look()
+    run_cycle(link)
+    assert not link.look()
+
+
+@pytest.mark.parametrize("is_quarantine", [False, True], ids=["withdrawn", "quarantined"])
+def test_a_study_that_joined_within_a_cycle_is_taken_back_too(
+    store: StudyStore, link: SiteLink, is_quarantine: bool
+) -> None:
+    add_series(store, 1, 2, 3)
+    run_cycle(link)
+    add_series(store, 11)
+    link.look()
+    link.load()
+    link.begin_round(begins_cycle=False)
+    link.restore_state(json.loads(json.dumps(link.save_state())))
+    assert not link.look()
+    if is_quarantine:
+        store.set_scanner(TWIN, QUARANTINED)
+    else:
+        store.query("DELETE FROM series WHERE key = '11'")
+    assert link.look()
+    assert run_cycle(link) == {"1", "2", "3"}
+    assert link.current_data().retracts == is_quarantine
+    assert not link.look()
+
+
+def test_a_quarantine_withholds_and_retracts_until_the_scanner_returns(
+    store: StudyStore, link: SiteLink
+) -> None:
+    add_series(store, 1, 2, 11)
+    assert run_cycle(link) == {"1", "2", "11"}
+    assert not link.withholding_reason
+    store.set_scanner(TWIN, QUARANTINED)
+    assert link.look()  # the others have learnt from study 11
+    assert run_cycle(link) == {"1", "2"}
+    assert link.withholding_reason
+    assert link.current_data().retracts
+    assert link.device_status.quality == 0
+    add_series(store, 3, 4, 5, 12)
+    assert not link.look()
+    store.set_scanner(TWIN, RETURNED)
+    assert link.look()
+    assert run_cycle(link) == {"1", "2", "3", "4", "5"}
+    assert not link.withholding_reason
+    assert not link.current_data().retracts
+
+
+def test_a_quarantine_after_all_shared_studies_retracts_nothing(
+    store: StudyStore, link: SiteLink
+) -> None:
+    add_series(store, 1, 2, 3)
+    run_cycle(link)
+    store.set_scanner(TWIN, QUARANTINED)
+    assert not link.look()
+    run_cycle(link)  # begun by another twin
+    assert link.withholding_reason
+    assert not link.current_data().retracts
+
+
+def test_a_restart_remembers_what_was_shared(store: StudyStore, link: SiteLink) -> None:
+    add_series(store, 1, 2, 3)
+    run_cycle(link)
+    restarted = SiteLink(TWIN, store, read_keys, NEW_STUDIES, by_mask=False)
+    assert restarted.look()
+    restarted.restore_state(json.loads(json.dumps(link.save_state())))
+    assert not restarted.look()

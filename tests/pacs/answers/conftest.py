@@ -1,5 +1,0 @@
-"""Fixtures: trained models, and a site's store."""
-
-from tests.pacs.answering import desk, trained
-
-__all__ = ["desk", "trained"]

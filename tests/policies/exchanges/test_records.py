@@ -1,0 +1,451 @@
+"""Test gossip LDA on twins whose images are their own embeddings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core import codes, events
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.interfaces import CurrentData, RoundWorkload
+from p2pftl.learning.lda.class_statistics import (
+    compute_class_statistics,
+    fit_linear_discriminant,
+)
+from p2pftl.learning.transfer import Head, TrainingPlan
+from p2pftl.policies.exchanges.record_store import HEAD_BYTES, RecordStore
+from p2pftl.policies.exchanges.records import EQUIVOCATION, RecordExchange, Records
+from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.policies.pace import Synchronous
+from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Complete, ErdosRenyi, Exponential, Line, Ring, Star
+from p2pftl.twin import io
+from p2pftl.twin.security.keys import KeyRing, KeyStore
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Behaviour
+from tests.runs import keep_fast
+from tests.simulation.test_resume import play_with_restarts
+from tests.toys import Outcome, Toy, play, toy
+
+WIDTH, CLASSES = 24, 3
+CENTRES = 0.35 * make_generator(1, "centres").normal(size=(CLASSES, WIDTH))
+LAYOUT = ParameterLayout(
+    ("head.weight", "head.bias"), ((CLASSES, WIDTH), (CLASSES,)), ("weight", "weight"), (0, 0)
+)
+POLICY = LdaHead()
+
+
+def draw_site(name: str, patients: int = 20, *, flipped: bool = False) -> Cohort:
+    """Two similar images of each patient, with skewed classes and a mean square of 1."""
+    generator = make_generator(1, "site", name)
+    labels = generator.choice(CLASSES, patients, p=generator.dirichlet([2.0] * CLASSES))
+    points = (CENTRES[labels] + generator.normal(size=(patients, WIDTH))).repeat(2, 0)
+    points += 0.1 * generator.normal(size=points.shape)
+    points /= np.sqrt((points**2).mean(1, keepdims=True))
+    labels = (labels + flipped) % CLASSES
+    return Cohort(points, labels.repeat(2), "grey", patients=np.arange(patients).repeat(2))
+
+
+@dataclass(frozen=True)
+class Embedded:
+    """Stands in for a classifier with frozen features; `studies` gives its images by round."""
+
+    studies: Callable[[int], Cohort]
+    now: list[Cohort] = field(default_factory=list)
+    layout, classes, recipe, samples = LAYOUT, CLASSES, Recipe(), 40
+
+    def initial_parameters(self) -> Vector:
+        return np.zeros(LAYOUT.size, np.float32)
+
+    def training_plan(self, round: int) -> TrainingPlan:
+        return Head().plan(round, LAYOUT)
+
+    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
+        self.now[:] = [self.studies(round)]
+        return RoundWorkload((), 0, len(self.now[0]))
+
+    def cohort(self, split: str, data: CurrentData) -> Cohort:
+        return self.now[0]
+
+    def embed_images(self, model: Vector, cohort: Cohort, *_: object) -> Any:
+        return cohort.pixels
+
+    def compute_logits(self, *_: object) -> tuple[None, None]:
+        return None, None
+
+    def score_outputs(self, logits: None, split: str, *_: object) -> Mapping[str, Any]:
+        return {"loss": 0.0} if split == "train" else {}
+
+
+@dataclass(frozen=True)
+class Sites(Toy):
+    """Twins with the LDA head; `studies` and `forge` replace the data and the records of some."""
+
+    studies: Mapping[str, Callable[[int], Cohort]] = field(default_factory=dict)
+    forge: Mapping[str, Callable[[Vector], Vector]] = field(default_factory=dict)
+    policy: LdaHead = POLICY
+
+    def __call__(self, name: str) -> Twin:
+        inner: Any = Embedded(self.studies.get(name, lambda _: draw_site(name)))
+        layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
+        task = LdaTask(inner, self.policy, layout, is_normalised=True)
+        exchange, behaviour = self.settings.exchange, Behaviour()
+        assert exchange is not None
+        if name in self.forge:
+            behaviour.present_model = self.forge[name]  # type: ignore[assignment, method-assign]
+        return Twin(
+            name, task, self.settings, self.world.topology, self.keys.get_keys(name),
+            exchange=partial(exchange.build, round_trip=partial(self.world.bound_round_trip, name)),
+            behaviour=lambda _: behaviour,
+            description={
+                "train": 40, "validation": 0, "test": 0, "patients": 20, "labels": (), "scanner": {}
+            },
+        )  # fmt: skip
+
+
+def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any) -> Sites:
+    own = {key: settings.pop(key) for key in ("studies", "forge", "policy") if key in settings}
+    settings = {"rounds": 3, "pace": Synchronous(5.0), "exchange": Records(suspects)} | settings
+    return Sites(**vars(toy(topology and topology.build(1), **settings)), **own)
+
+
+def get_head(vector: Vector) -> Any:
+    weight, bias = fit_linear_discriminant(vector[LAYOUT.size :], CLASSES, 0.3, "diagonal")
+    return np.column_stack((weight, bias))
+
+
+def fit_pooled(cohorts: list[Cohort]) -> Any:
+    points, labels = (
+        np.concatenate([getattr(c, k) for c in cohorts]) for k in ("pixels", "labels")
+    )
+    statistics = compute_class_statistics(points, labels, CLASSES)
+    return get_head(np.concatenate((np.zeros(LAYOUT.size, np.float32), statistics)))
+
+
+def get_last(outcome: Outcome) -> dict[str, events.RecordsMerged]:
+    return {event.twin: event for event in outcome.of(events.RecordsMerged)}
+
+
+def assert_pooled(outcome: Outcome, cohorts: list[Cohort], but: str = "") -> None:
+    """All twins have one head, bit for bit: that of the pooled images, but for its temperature."""
+    vectors = {name: vector for name, vector in outcome.vectors.items() if name != but}
+    assert len({vector.tobytes() for vector in vectors.values()}) == 1
+    name, vector = vectors.popitem()
+    head = get_last(outcome)[name].temperature * get_head(vector)
+    np.testing.assert_allclose(head, fit_pooled(cohorts), atol=2e-4)
+
+
+def draw_all(run: Toy, but: str = "") -> list[Cohort]:
+    return [draw_site(name) for name in run.names if name != but]
+
+
+def count_records(outcome: Outcome) -> int:
+    return sum(
+        event.bytes > 4 * (WIDTH * (WIDTH + 1) // 2 + 100)
+        for event in outcome.of(events.MessageSent)
+    )
+
+
+GRAPHS = {
+    "ring": Ring(twins=8),
+    "line": Line(twins=12),
+    "star": Star(twins=6),
+    "complete": Complete(twins=5),
+    "exponential": Exponential(twins=8),
+    "random": ErdosRenyi(twins=10, p=0.3),
+}
+
+
+@pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.slow_after_first
+def test_one_round_gives_every_twin_the_pooled_head(graph: str, tmp_path: Path) -> None:
+    run = make_sites(GRAPHS[graph], rounds=1)
+    assert_pooled(play(run, tmp_path), draw_all(run))
+
+
+@pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
+@pytest.mark.slow_after_first
+def test_each_record_reaches_each_twin_once_as_predicted(graph: str, tmp_path: Path) -> None:
+    run = make_sites(GRAPHS[graph], rounds=4)
+    cost = Records().predict_cost(run.world.topology.union_graph(), 4, 1000)
+    twins = len(run.names)
+    assert count_records(play(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
+
+
+def test_the_tree_is_advised_for_many_twins() -> None:
+    costs = [Records().predict_cost(Ring(twins=n).build(1).union_graph(), 1, 1) for n in (100, 101)]
+    assert [len(cost.notes) for cost in costs] == [0, 1]
+
+
+def make_storm(seed: int, **settings: Any) -> Sites:
+    outages = Absences(share=0.3, length=4.0, until=30.0).draw_outages(
+        Ring(twins=8).build(1).names, seed
+    )
+    incidents = (
+        *outages,
+        Join("ct-04", 7.0),
+        Crash("ct-03", 9.0 + seed % 5, 2.0),
+        Partition((("ct-06", "ct-07"),), 0.0, 12.0),
+    )
+    link = Link(latency=0.05, bandwidth=1e5, jitter=0.3, loss=0.3, duplication=0.3, timeout=0)
+    settings = {"rounds": 40, "round_seconds": 2.5, "pace": Synchronous(2.0)} | settings
+    return make_sites(incidents=incidents, link=link, seed=seed, **settings)
+
+
+@pytest.mark.parametrize("seed", keep_fast(range(1, 22), 1))
+@pytest.mark.slow
+def test_faults_only_delay_the_pooled_head(seed: int, tmp_path: Path) -> None:
+    run = make_storm(seed)
+    outcome = play(run, tmp_path, shuffle=seed)
+    assert any(event.lost for event in outcome.of(events.MessageSent))
+    assert_pooled(outcome, draw_all(run))
+
+
+def test_a_run_with_restarts_ends_like_one_without(tmp_path: Path) -> None:
+    run = make_storm(2, rounds=6)
+    assert play_with_restarts(run, tmp_path / "a", 150).digest == play(run, tmp_path / "b").digest
+
+
+def test_a_twin_that_comes_after_the_last_round_of_the_others_gets_their_records(
+    tmp_path: Path,
+) -> None:
+    run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=2)
+    last = get_last(play(run, tmp_path))
+    assert (last["ct-01"].used, last["ct-01"].missing) == (8, ())
+    assert (last["ct-02"].used, last["ct-02"].missing) == (7, ("ct-01",))
+
+
+def test_the_record_of_an_absent_twin_stays(tmp_path: Path) -> None:
+    run = make_sites(incidents=[Outage("ct-01", 3.0, 1000.0)], rounds=6, round_seconds=2.0)
+    assert_pooled(play(run, tmp_path), draw_all(run))
+
+
+@pytest.mark.slow
+def test_a_new_version_replaces_the_old_one(tmp_path: Path) -> None:
+    studies = {"ct-02": lambda round: draw_site("ct-02", 20 if round < 2 else 45)}
+    run = make_sites(studies=studies, rounds=8)
+    outcome = play(run, tmp_path)
+    assert_pooled(outcome, [*draw_all(run, but="ct-02"), draw_site("ct-02", 45)])
+    assert count_records(outcome) == 8 * 7 + 7
+
+
+def test_a_version_of_the_last_round_reaches_the_farthest_twin(tmp_path: Path) -> None:
+    studies = {"ct-01": lambda round: draw_site("ct-01", 20 + round)}
+    run = make_sites(Line(twins=6), studies=studies, rounds=3)
+    assert_pooled(play(run, tmp_path), [*draw_all(run, but="ct-01"), draw_site("ct-01", 22)])
+
+
+def test_one_round_gives_one_head_although_a_member_never_comes(tmp_path: Path) -> None:
+    run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=1)
+    assert_pooled(play(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
+
+
+def test_a_small_site_publishes_nothing_and_gets_the_head_of_the_others(tmp_path: Path) -> None:
+    studies = {"ct-02": lambda _: draw_site("ct-02", 9)}
+    run = make_sites(studies=studies, policy=replace(POLICY, min_patients=10))
+    outcome = play(run, tmp_path)
+    assert_pooled(outcome, draw_all(run, but="ct-02"))
+    assert {event.silent for event in get_last(outcome).values()} == {("ct-02",)}
+    assert count_records(outcome) == 7 * 7
+
+
+def test_calibration_lowers_the_log_loss_on_new_patients(tmp_path: Path) -> None:
+    studies = {f"ct-0{k}": partial(lambda k, _: draw_site(f"s{k}", 6), k) for k in range(1, 9)}
+    outcome = play(make_sites(studies=studies), tmp_path)
+    new, temperature = draw_site("new", 2000), get_last(outcome)["ct-01"].temperature
+    logits = np.column_stack((new.pixels, np.ones(len(new)))) @ get_head(outcome.vectors["ct-01"]).T
+
+    def measure_loss(factor: float) -> float:
+        losses = np.logaddexp.reduce(factor * logits, 1) - factor * logits[range(4000), new.labels]
+        return float(np.mean([losses[new.labels == k].mean() for k in range(CLASSES)]))
+
+    assert measure_loss(1) < 0.8 * measure_loss(temperature)
+    assert measure_loss(1) < min(measure_loss(factor) for factor in (0.25, 0.5, 2, 4)) + 0.02
+
+
+# ---------------------------------------------------------------------- attackers
+
+
+def scale_part(part: slice, factor: float, record: Vector) -> Vector:
+    forged = record.copy()
+    forged[part] *= factor
+    return forged
+
+
+SUMS, PRODUCTS, COUNTS = (
+    slice(CLASSES * WIDTH),
+    slice(CLASSES * WIDTH, -CLASSES),
+    slice(-CLASSES, None),
+)
+FORGERIES = {
+    "not finite": partial(scale_part, SUMS, np.nan),
+    "negative": partial(scale_part, slice(None), -1),
+    "far means": partial(scale_part, SUMS, 10),
+    "large trace": partial(scale_part, PRODUCTS, 1.2),
+    "small trace": partial(scale_part, COUNTS, 2),
+    "more than declared": partial(scale_part, slice(None), 100),
+}
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_an_impossible_record_is_excluded_by_all(forgery: str, tmp_path: Path) -> None:
+    run = make_sites(Ring(twins=5), forge={"ct-02": FORGERIES[forgery]}, max_samples={"ct-02": 100})
+    outcome = play(run, tmp_path)
+    assert_pooled(outcome, draw_all(run, but="ct-02"))
+    assert all(event.excluded.keys() == {"ct-02"} for event in get_last(outcome).values())
+
+
+@pytest.mark.parametrize("attackers", [(), ("ct-02",), ("ct-02", "ct-06")])
+@pytest.mark.parametrize("suspects", ["name", "drop"])
+@pytest.mark.slow_after_first
+def test_wrong_labels_are_named_or_dropped(
+    suspects: str, attackers: tuple[str, ...], tmp_path: Path
+) -> None:
+    names = Ring(twins=7).build(1).names
+    cohorts = {
+        n: draw_site(n, 160 if n in attackers else 80, flipped=n in attackers) for n in names
+    }
+    studies = {name: partial(lambda name, _: cohorts[name], name) for name in names}
+    outcome = play(make_sites(Ring(twins=7), suspects=suspects, studies=studies), tmp_path)
+    assert {event.suspects for event in get_last(outcome).values()} == {attackers}
+    if suspects == "drop":
+        for name in attackers:  # it keeps its own record
+            assert (outcome.vectors.pop(name) != outcome.vectors["ct-01"]).any()
+            del cohorts[name]
+    assert_pooled(outcome, [*cohorts.values()])
+
+
+@dataclass(frozen=True)
+class Equivocating(Records):
+    """ct-01 gives its two neighbours different records of one version."""
+
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> RecordExchange:
+        exchange, send = super().build(twin, round_trip), twin.send_message
+
+        def send_other(t: float, receiver: str, kind: str, payload: Any) -> int:
+            own = exchange.store.records.get(("ct-01", 0))
+            if receiver == "ct-02" and own and payload is own.packed:
+                sizes, digest = (len(own.values), 0), twin.task.layout.digest
+                other = RecordStore(twin.keys, twin.settings.everyone, sizes, digest)
+                other.publish(0, 2 * own.values, own.stamp[0])
+                payload = other.records["ct-01", 0].packed
+            return send(t, receiver, kind, payload)
+
+        if twin.name == "ct-01":
+            twin.send_message = send_other  # type: ignore[assignment, method-assign]
+        return exchange
+
+
+def test_a_twin_that_signs_two_records_of_one_version_is_excluded(tmp_path: Path) -> None:
+    run = make_sites(exchange=Equivocating())
+    outcome = play(run, tmp_path)
+    assert_pooled(outcome, draw_all(run, but="ct-01"))
+    assert all(event.excluded == {"ct-01": EQUIVOCATION} for event in get_last(outcome).values())
+
+
+@dataclass(frozen=True)
+class Hoarding(Records):
+    """ct-01 offers the records of others first, and never sends them."""
+
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> RecordExchange:
+        exchange, send = super().build(twin, round_trip), twin.send_message
+
+        def send_own(t: float, receiver: str, kind: str, payload: Any) -> int:
+            is_other = kind == "record" and exchange.store.read(payload).key[0] != "ct-01"
+            return 0 if is_other else send(t, receiver, kind, payload)
+
+        if twin.name == "ct-01":
+            twin.send_message = send_own  # type: ignore[assignment, method-assign]
+        return exchange
+
+
+@pytest.mark.slow
+def test_a_relay_that_keeps_records_back_only_delays_them(tmp_path: Path) -> None:
+    run = make_sites(exchange=Hoarding(), rounds=12)
+    assert_pooled(play(run, tmp_path), draw_all(run))
+
+
+# ---------------------------------------------------------------------- the store
+
+NAMES = ("a", "b", "c")
+
+
+def make_stores() -> tuple[KeyStore, list[RecordStore]]:
+    keys = KeyStore.generate(NAMES)
+    return keys, [RecordStore(keys.get_keys(name), NAMES, (4,), "model") for name in NAMES]
+
+
+def test_every_damage_to_a_record_is_refused() -> None:
+    _, (a, b, _) = make_stores()
+    a.publish(0, np.ones(4, np.float32), 1)
+    packed = a.records["a", 0].packed
+    flips = [packed ^ (np.arange(len(packed)) == k).astype(np.uint8) for k in range(len(packed))]
+    twice = np.concatenate([packed[:HEAD_BYTES]] * 2)  # no conflict
+    for damaged in (*flips, *(packed[:k] for k in range(len(packed))), twice):
+        with pytest.raises(MessageError):
+            b.read(damaged)
+    assert b.add(b.read(packed))
+
+
+def test_a_record_of_another_model_is_refused() -> None:
+    keys, (a, _, _) = make_stores()
+    a.publish(0, np.ones(4, np.float32), 1)
+    with pytest.raises(MessageError, match=codes.INVALID_SIGNATURE):
+        RecordStore(keys.get_keys("b"), NAMES, (4,), "other").read(a.records["a", 0].packed)
+
+
+def test_an_old_version_neither_replaces_the_new_one_nor_frames_its_origin() -> None:
+    _, (a, b, _) = make_stores()
+    versions = []
+    for value in (1, 2):
+        a.publish(0, np.full(4, value, np.float32), 1)
+        versions.append(a.records["a", 0].packed)
+    assert [b.add(b.read(packed)) for packed in reversed(versions)] == [True, False]
+    assert b.select(0)["a"].values.tolist() == [2] * 4
+    with pytest.raises(MessageError):
+        b.read(np.concatenate([packed[:HEAD_BYTES] for packed in versions]))
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_the_record_of_a_removed_member_leaves_the_head(has_successor: bool) -> None:
+    run = make_sites(Complete(twins=3), rounds=5)
+    twins = {name: run(name) for name in run.names}
+
+    def run_round(first: io.Input, now: float) -> None:
+        """Carry out all outputs at once, up to the start of the next round."""
+        inputs: list[tuple[str, io.Input]] = [(name, first) for name in twins]
+        while inputs:
+            name, event = inputs.pop(0)
+            for output in twins[name].handle(now, event):
+                if isinstance(output, io.StartTraining):
+                    inputs.append((name, io.TrainingEnded(twins[name].train())))
+                elif isinstance(output, io.Send):
+                    inputs.append((name, io.Receipt(output.number, now)))
+                    inputs.append((output.header.receiver, io.Received(name, output.message, now)))
+
+    run_round(io.RoundDue(), 0.0)
+    del twins["ct-03"]
+    successor = run.keys.generate(["ct-03"]).ring.public if has_successor else {}
+    public = {name: run.keys.ring.public[name] for name in twins} | dict(successor)
+    before = get_head(twins["ct-01"].vector)
+    for twin in twins.values():
+        twin.keys.ring = KeyRing(public, run.keys.ring.run_nonce)
+    if has_successor:  # it has not started yet
+        twins["ct-03"] = type("Absent", (), {"handle": lambda *_: []})()
+    run_round(io.RoundDue(), 1.0)
+    run_round(io.Deadline(1), 6.0)
+    head, pooled = get_head(twins["ct-01"].vector), fit_pooled(draw_all(run, but="ct-03"))
+    np.testing.assert_allclose(head / np.abs(head).max(), pooled / np.abs(pooled).max(), atol=1e-4)
+    assert not np.allclose(head / np.abs(head).max(), before / np.abs(before).max(), atol=1e-2)

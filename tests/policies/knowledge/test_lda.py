@@ -1,0 +1,299 @@
+"""Test the closed-form head (LDA) and its additive class statistics."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.lda import class_statistics
+from p2pftl.learning.lda.class_statistics import (
+    compute_class_statistics,
+    fit_linear_discriminant,
+    get_class_counts,
+    set_head_from_statistics,
+)
+from p2pftl.learning.networks.backbones import BACKBONES
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.tasks.model_info import check_embeddings
+from p2pftl.learning.torch_setup import prepare_torch
+from p2pftl.learning.transfer import Full, Head
+from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from tests.learning.blobs import blobs
+from tests.learning.classifiers import build_classifier, uncached
+
+prepare_torch()
+SPEC = ModelSpec()
+MODEL = build_model(SPEC, 3, 1)
+START = MODEL.to_vector()
+
+
+def number(cohort: Cohort) -> Cohort:
+    return replace(cohort, patients=np.arange(len(cohort)) // 2)
+
+
+COHORTS = {"train": number(blobs(24)), "validation": blobs(0), "test": blobs(40, seed=9)}
+RECIPE = Recipe(lr=0.05, batch=8, epochs=2)
+
+
+def points(
+    n: int = 400, width: int = 5, classes: int = 3, seed: int = 1
+) -> tuple[np.ndarray, np.ndarray]:
+    """Gaussians of one covariance around a centre for each class, one class four times as frequent
+    as the others.
+    """
+    rng = np.random.default_rng(seed)
+    centres, mix = 2 * rng.normal(size=(classes, width)), rng.normal(size=(width, width))
+    labels = rng.choice(classes, n, p=[4 / (classes + 3)] + [1 / (classes + 3)] * (classes - 1))
+    return centres[labels] + rng.normal(size=(n, width)) @ mix, labels.astype(np.int64)
+
+
+def closed(policy: LdaHead = LdaHead(0.1, "identity")) -> LdaTask:
+    """Three classes, of which the blobs are two."""
+    task = build_classifier("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
+    return LdaTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
+
+
+# ---------------------------------------------------------------------- moments
+
+
+def test_moments_of_parts_add_up_to_those_of_the_whole() -> None:
+    found, labels = points()
+    parts = [
+        compute_class_statistics(found[some], labels[some], 3)
+        for some in (slice(0, 90), slice(90, 100), slice(100, 400))
+    ]
+    assert np.allclose(sum(parts), compute_class_statistics(found, labels, 3), rtol=1e-5, atol=1e-3)
+
+
+# ---------------------------------------------------------------------- the LDA head
+
+
+def test_the_discriminant_is_that_of_the_textbook() -> None:
+    """By numpy's own covariance, class by class."""
+    found, labels = points()
+    weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 3), 3, 0.2)
+    means = np.stack([found[labels == label].mean(0) for label in range(3)])
+    within = (
+        sum(
+            np.cov(found[labels == label].T, bias=True) * (labels == label).sum()
+            for label in range(3)
+        )
+        / 400
+    )
+    within = 0.8 * within + 0.2 * np.trace(within) / 5 * np.eye(5)
+    inverse = np.linalg.inv(within)
+    biases = np.array([-mean @ inverse @ mean / 2 for mean in means])
+    # Without what all classes share, which changes no probability.
+    assert np.allclose(weight, (means - means.mean(0)) @ inverse, rtol=2e-3, atol=2e-3)
+    assert np.allclose(bias, biases - biases.mean(), rtol=2e-3, atol=2e-3)
+
+
+def test_shrunk_towards_its_diagonal_it_does_not_care_in_which_unit_a_number_is_measured() -> None:
+    found, labels = points()
+    units = np.array([10.0, 1.0, 0.5, 2.0, 5.0])
+    for towards, alike in (("diagonal", True), ("identity", False)):
+        logits = []
+        for scale in (np.ones(5), units):
+            weight, bias = fit_linear_discriminant(
+                compute_class_statistics(found * scale, labels, 3), 3, 0.5, towards
+            )  # type: ignore[arg-type]
+            logits.append(found * scale @ weight.T + bias)
+        assert np.allclose(*logits, rtol=1e-2, atol=1e-2) == alike
+
+
+def test_it_favours_no_class_for_being_frequent_and_does_not_care_for_scale() -> None:
+    found, labels = points(4000)
+    known = compute_class_statistics(found, labels, 3)
+    weight, bias = fit_linear_discriminant(known, 3, 1e-3)
+    right = (found @ weight.T + bias).argmax(1) == labels
+    rates = [right[labels == label].mean() for label in range(3)]
+    assert min(rates) > 0.85
+    assert max(rates) - min(rates) < 0.12
+    assert all(
+        np.allclose(*pair, rtol=1e-3, atol=1e-3)
+        for pair in zip((weight, bias), fit_linear_discriminant(known / 64, 3, 1e-3), strict=True)
+    )
+
+
+def test_a_class_that_nobody_told_of_is_never_chosen() -> None:
+    found, labels = points()
+    weight, bias = fit_linear_discriminant(
+        compute_class_statistics(found, np.minimum(labels, 1), 3), 3, 0.1
+    )
+    assert 2 not in (1000 * found @ weight.T + bias).argmax(1)
+
+
+def test_embeddings_without_any_spread_within_classes_give_the_nearest_mean() -> None:
+    found = np.repeat([[1.0, 0.0, 3.0], [0.0, 2.0, 3.0]], 4, 0)
+    labels = np.repeat([0, 1], 4)
+    weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 2), 2, 0.1)
+    assert np.isfinite(weight).all()
+    assert (found @ weight.T + bias).argmax(1).tolist() == labels.tolist()
+
+
+def test_a_head_with_a_relu_after_it_is_refused() -> None:
+    with pytest.raises(ScenarioError, match=r"E128.*use squeezenet1_1_linear"):
+        check_embeddings(MODEL, ModelSpec("squeezenet1_1"))
+
+
+@pytest.mark.parametrize("backbone", [name for name in BACKBONES if name != "squeezenet1_1"])
+def test_the_head_of_every_backbone_computes_the_discriminant(backbone: str) -> None:
+    spec = ModelSpec(backbone)  # type: ignore[arg-type]
+    model = build_model(spec, 3, 1)
+    start = model.to_vector()
+    rng = np.random.default_rng(1)
+    width = LdaHead().extra_layout(spec, model.layout).shapes[0][1]
+    labels = np.arange(30) % 3
+    known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3)
+    with_head = set_head_from_statistics(start, known, model.layout, 0.5)
+    first = model.layout.spans[-2][0]
+    assert with_head[:first].tobytes() == start[:first].tobytes()
+    model.load(with_head)
+    model.freeze()
+    tap = EmbeddingHook(model)
+    with torch.no_grad():
+        logits = model(torch.rand(2, 1, 64, 64)).numpy()
+    tap.close()
+    weight, bias = fit_linear_discriminant(known, 3, 0.5)
+    assert np.allclose(logits, tap.embeddings.numpy() @ weight.T + bias, rtol=1e-3, atol=1e-3)
+
+
+def test_while_nothing_is_known_the_model_keeps_its_head() -> None:
+    task = closed()
+    assert (
+        set_head_from_statistics(
+            *task.split_vector(task.initial_parameters()), MODEL.layout, 0.1
+        ).tobytes()
+        == START.tobytes()
+    )
+    assert task.score(task.initial_parameters(), "test", CurrentData(), 0) == task.task.score(
+        START, "test", CurrentData(), 0
+    )
+
+
+# ---------------------------------------------------------------------- the task
+
+
+def fitted(task: LdaTask, vector: Vector | None = None, round: int = 0) -> Vector:
+    return task.train_locally(
+        task.initial_parameters() if vector is None else vector, round, CurrentData(), None
+    ).vector
+
+
+def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> None:
+    task = closed()
+    model, known = task.split_vector(fitted(task))
+    assert (
+        model.tobytes() == task.task.train_locally(START, 0, CurrentData(), None).vector.tobytes()
+    )
+    cohort = COHORTS["train"]
+    assert np.array_equal(
+        known,
+        compute_class_statistics(
+            compute_embeddings(uncached(MODEL), model, cohort), cohort.labels, 3
+        ),
+    )
+
+
+def test_statistics_of_trained_layers_are_replaced_in_every_round() -> None:
+    task = closed()
+    before = np.concatenate((START, np.full(task.layout.size - len(START), 8.0, np.float32)))
+    assert np.array_equal(fitted(task, before), fitted(task))
+
+
+def test_frozen_features_are_not_trained_and_count_again_only_if_they_change() -> None:
+    task = closed()
+    task = replace(task, task=replace(task.task, transfer=Head()))
+    first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
+    assert task.split_vector(first.vector)[0].tobytes() == START.tobytes()
+    assert task.workload(0, CurrentData()).shared == task.layout.extra_names
+    merged = np.concatenate((START, 2 * task.split_vector(first.vector)[1]))
+    again = task.train_locally(merged, 1, CurrentData(), first.optimizer_state)
+    assert np.array_equal(again.vector, merged)
+    data = CurrentData(1, {"train": number(blobs(30))})
+    changed = task.train_locally(merged, 1, data, first.optimizer_state)
+    assert get_class_counts(changed.vector, 3).sum() == 30
+
+
+@pytest.mark.parametrize(
+    ("policy", "counts"),
+    [
+        (LdaHead(), [20, 4, 0]),
+        (LdaHead(min_images_per_class=5), [20, 0, 0]),
+        (LdaHead(min_patients=12), [20, 4, 0]),
+        (LdaHead(min_patients=13), [0, 0, 0]),
+        (LdaHead(min_patients=11, min_images_per_class=5), [0, 0, 0]),
+    ],
+)
+def test_small_classes_and_sites_are_left_out(policy: LdaHead, counts: list[int]) -> None:
+    task, labels = closed(policy), (np.arange(24) >= 20).astype(np.int64)
+    data = CurrentData(1, {"train": replace(COHORTS["train"], labels=labels)})
+    statistics = task.compute_frozen_statistics(task.initial_parameters(), 0, data)
+    assert get_class_counts(statistics, 3).tolist() == counts
+    assert statistics.any() == any(counts)
+
+
+def test_what_is_scored_has_the_head_in_closed_form() -> None:
+    task = closed()
+    vector = fitted(task)
+    model, known = task.split_vector(vector)
+    assert task.score(vector, "test", CurrentData(), 0) == task.task.score(
+        set_head_from_statistics(model, known, MODEL.layout, 0.1),
+        "test",
+        CurrentData(),
+        0,
+    )
+    assert task.score(vector, "test", CurrentData(), 0)["accuracy"] >= 0.8
+    assert task.workload(0, CurrentData()).samples == 2 * 24 + 8
+    assert task.workload(0, CurrentData()).shared == (
+        *MODEL.layout.names,
+        "lda.sum",
+        "lda.product",
+        "lda.count",
+    )
+
+
+def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> None:
+    task, cohort = closed(), blobs(120)
+    bright, dark = (np.flatnonzero(cohort.labels == label) for label in (1, 0))
+    own = number(Cohort(cohort.pixels[bright], cohort.labels[bright], "grey"))
+    one = replace(task, task=replace(task.task, transfer=Head(), cohorts={**COHORTS, "train": own}))
+    heard = compute_class_statistics(
+        compute_embeddings(uncached(MODEL), START, cohort)[dark], cohort.labels[dark], 3
+    )
+    alone, wiser = fitted(one), fitted(one) + np.concatenate((0 * START, heard))
+    assert one.score(alone, "test", CurrentData(), 0)["accuracy"] == 0.5
+    assert one.score(wiser, "test", CurrentData(), 0)["accuracy"] > 0.6
+
+
+def test_equal_statistics_are_solved_once_and_changed_ones_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls = []
+
+    def solve(*arguments: Any) -> tuple[Vector, Vector]:
+        calls.append(arguments)
+        return fit_linear_discriminant(*arguments)
+
+    def set_head(statistics: Vector, shrink: float) -> Vector:
+        return set_head_from_statistics(START, statistics, MODEL.layout, shrink)
+
+    monkeypatch.setattr(class_statistics, "fit_linear_discriminant", solve)
+    statistics = compute_class_statistics(*points(width=MODEL.layout.shapes[-2][1]), 3)
+    first = set_head(statistics, 0.1)
+    assert np.array_equal(set_head(statistics.copy(), 0.1), first)
+    assert len(calls) == 1
+    assert not np.array_equal(set_head(statistics, 0.2), first)
+    statistics[0] += 1
+    assert not np.array_equal(set_head(statistics, 0.1), first)

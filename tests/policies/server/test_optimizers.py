@@ -1,0 +1,65 @@
+"""Server momentum and FedAdam: the published steps, on updates that are known."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.server.optimizers import FedAdam, FedAvgM
+from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
+
+LAYOUT = ParameterLayout(("weight", "mean"), ((3,), (1,)), ("weight", "statistic"), (0, 0))
+GOAL = np.array([1.0, -2.0, 0.5, 7.0], np.float32)
+SAMPLES = {"a": 10, "b": 30}
+
+
+def answers(
+    policy: Coordinator, rounds: int, pull: float | None = None, step: float = 0.1
+) -> list[Vector]:
+    """Return the cloud's models if all twins move by `step`, or by `pull` of the way to GOAL."""
+    model, memory, found = np.zeros(4, np.float32), {}, []
+    for _ in range(rounds):
+        moved = model + (step if pull is None else pull * (GOAL - model))
+        moved[3] = GOAL[3]
+        uploads = {name: Upload(moved, ((0, 4),), count) for name, count in SAMPLES.items()}
+        reply = policy.aggregate(uploads, LAYOUT, memory)
+        memory: CoordinatorMemory = reply.memory
+        model = reply.models["a"]
+        found.append(model)
+    return found
+
+
+def test_without_momentum_it_is_fedavg() -> None:
+    for ours, plain in zip(answers(FedAvgM(0.0), 4, 0.3), answers(FedAvg(), 4, 0.3), strict=True):
+        np.testing.assert_allclose(ours, plain, rtol=1e-6)
+
+
+def test_a_constant_update_is_added_up_with_momentum() -> None:
+    """v_k = d (1 - beta^k) / (1 - beta), counted from the second answer."""
+    velocities = [0.1 * (1 - 0.9**k) / 0.1 for k in range(1, 6)]
+    found = [model[0] for model in answers(FedAvgM(0.9, lr=0.5), 6)]
+    np.testing.assert_allclose(found, 0.1 + 0.5 * np.cumsum([0, *velocities]), rtol=1e-5)
+
+
+def test_on_a_quadratic_momentum_is_the_heavy_ball() -> None:
+    found = answers(FedAvgM(0.9), 60, 0.2)
+    errors = [model[0] - GOAL[0] for model in found]
+    for before, now, after in zip(errors, errors[1:], errors[2:], strict=False):
+        assert after == pytest.approx(now + 0.9 * (now - before) - 0.2 * now, abs=1e-5)
+    assert abs(errors[-1]) < 0.1
+
+
+def test_a_constant_update_gives_the_steps_of_fedadam_in_closed_form() -> None:
+    policy, d = FedAdam(lr=0.01), 0.1
+    found = np.diff([model[0] for model in answers(policy, 6)])
+    for k, taken in enumerate(found, 1):
+        mean = d * (1 - 0.9**k)
+        square = 0.99**k * policy.tau**2 + (1 - 0.99**k) * d * d
+        assert taken == pytest.approx(0.01 * mean / (np.sqrt(square) + policy.tau), rel=1e-4)
+
+
+@pytest.mark.parametrize("policy", [FedAvgM(), FedAdam()], ids=repr)
+def test_norm_statistics_are_the_plain_mean(policy: Coordinator) -> None:
+    assert {float(model[3]) for model in answers(policy, 4)} == {7.0}

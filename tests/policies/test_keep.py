@@ -1,0 +1,24 @@
+"""Aggregators that do not average with the own model."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from p2pftl.policies.aggregators import KeepOwn
+from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
+
+OWN = SharedModel(np.zeros(3, np.float32), age=2.0)
+
+
+def make_aged_update(sender: str, value: float, weight: float, age: float = 5.0) -> WeightedUpdate:
+    return WeightedUpdate(
+        sender, 0, SharedModel(np.full(3, value, np.float32), age), weight, 10, 0.0
+    )
+
+
+def test_keep_own_changes_nothing_and_says_that_nobody_had_influence() -> None:
+    merged, weights = KeepOwn().merge(
+        OWN, [make_aged_update("b", 4, 0.5), make_aged_update("a", 1, 0.2)]
+    )
+    assert merged is OWN
+    assert weights == {"a": 0.0, "b": 0.0}

@@ -1,0 +1,289 @@
+"""The figures of a run as files for a paper."""
+
+import csv
+import html
+import re
+from dataclasses import replace
+from itertools import combinations
+from xml.etree import ElementTree
+
+import matplotlib
+import pytest
+from matplotlib.text import Text
+from PIL import Image
+from typer.testing import CliRunner
+
+from p2pftl.cli.figures import _list_figures
+from p2pftl.cli.main import app
+from p2pftl.core import events
+from p2pftl.core.errors import UsageError
+from p2pftl.experiments.runner.run_folder import RunFolder
+from p2pftl.reporting.report.figures import Figure, list_figures
+from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
+from p2pftl.reporting.report.pages import run_report
+from tests.reporting.report.department import write_department
+from tests.reporting.report.devices import watched
+from tests.reporting.report.pages.test_run_report import recorded
+from tests.reporting.report.staged import save, staged
+from tests.scanner.monitor.test_phantoms import at
+
+LABELS = ("true class", "predicted class", "share")
+# how the name of a drawing on a page begins -> the name of its figure
+OTHER_NAMES = {
+    "test accuracy of each twin": "accuracy_by_twin",
+    "Test accuracy: seeds": "accuracy_by_variant",
+    "Mean test accuracy against bytes": "accuracy_by_bytes",
+    "topology": "topology",
+    "timeline": "timeline",
+    "bytes sent": "traffic",
+    "label balance": "labels",
+}
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return save(tmp_path_factory.mktemp("run"), lost=True)
+
+
+@pytest.fixture(scope="module")
+def figures(run):
+    return list_figures(run)
+
+
+def read_rows(figure, folder):
+    return list(csv.DictReader(figure.save(folder / "x.csv").read_text("utf-8").splitlines()))
+
+
+def read_texts(figure, folder):
+    root = ElementTree.parse(figure.save(folder / "x.svg"))
+    return [text.text.strip() for text in root.iterfind(".//{*}text")]
+
+
+def assert_readable(figure):
+    """Every text lies within the picture, and covers no other."""
+    drawing = figure.draw()
+    drawing.draw_without_rendering()
+    texts = [text for text in drawing.findobj(Text) if text.get_visible() and text.get_text()]
+    for axes in drawing.axes:  # ticks beyond the limits exist, but are not drawn
+        for axis, limits in ((axes.xaxis, axes.get_xlim()), (axes.yaxis, axes.get_ylim())):
+            for tick in axis.majorTicks:
+                if not axes.axison or not min(limits) <= tick.get_loc() <= max(limits):
+                    texts = [text for text in texts if text not in (tick.label1, tick.label2)]
+    boxes = [(text.get_text(), text.get_window_extent().padded(-0.5)) for text in texts]
+    for text, box in boxes:
+        assert drawing.bbox.count_contains(box.corners()) == 4, (figure.title, text)
+    for (text, box), (other, other_box) in combinations(boxes, 2):
+        assert not box.overlaps(other_box), (figure.title, text, other)
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "f1"])
+def test_the_curve_of_each_metric_has_the_numbers_of_the_events(figures, tmp_path, metric):
+    def collect(**options):
+        return {
+            (event.twin, event.round): event.metrics[metric]
+            for event in staged(lost=True, **options)
+            if isinstance(event, events.Scored) and event.split == "test"
+        }
+
+    rows = {
+        (row["series"], int(row["round"])): float(row["value"])
+        for row in read_rows(figures[metric], tmp_path)
+    }
+    assert {key: rows[key] for key in rows if "ct-" in key[0]} == pytest.approx(collect())
+    alone = [value for (_, number), value in collect(exchange=False).items() if number == 12]
+    assert rows["local-only baseline", 12] == pytest.approx(sum(alone) / len(alone))
+    drawn = {line.get_label(): line for line in figures[metric].draw().axes[0].lines}
+    assert drawn["mean of the twins"].get_xydata()[-1] == pytest.approx([12, rows["mean", 12]])
+
+
+def test_tables_have_the_numbers_of_the_run(run, figures, tmp_path):
+    summary = run_report.load_run(run).summary
+    sent = read_rows(figures["traffic"], tmp_path)
+    assert sum(int(row["delivered"]) + int(row["lost"]) for row in sent) == summary["bytes_sent"]
+    true_clear = read_rows(figures["confusion"], tmp_path)[0]
+    counts = [twin["test"]["confusion"][0][2] for twin in summary["twins"].values()]
+    assert float(true_clear["nodule"]) == sum(counts) / len(counts), "an image counts once"
+    for row in read_rows(figures["merge_weights"], tmp_path):
+        assert sum(map(float, list(row.values())[1:])) == pytest.approx(1)
+    periods = {tuple(row.values())[:4] for row in read_rows(figures["timeline"], tmp_path)}
+    assert {("ct-03", "switched off", "70", "105"), ("ct-05", "process dead", "84", "92")} < periods
+
+
+def assert_every_chart_is_a_figure(page, figures, twin=""):
+    """Each drawing of a page has a figure of the same title, or is one of OTHER_NAMES."""
+    labels = {html.unescape(label) for label in re.findall(r'<svg[^>]* aria-label="([^"]*)', page)}
+    assert len(labels) >= 1
+    assert page.count('role="img"') == page.count('"img" aria-label='), "a drawing has no name"
+    titles = {figure.title.removeprefix(f"{twin}: ") for figure in figures.values()}
+    titles |= {re.sub(r" \(\d+ kV.*", "", title) for title in titles}  # the protocol
+    for label in labels:
+        names = [name for start, name in OTHER_NAMES.items() if label.startswith(start)]
+        is_known = names and names[0].format(twin) in figures
+        assert is_known or {label, label.removesuffix(", s")} & titles, f"no figure of {label!r}"
+
+
+def test_every_chart_of_the_report_is_a_figure(run, figures):
+    assert_every_chart_is_a_figure(run_report.write_run_report(run).read_text("utf-8"), figures)
+
+
+def test_labels_are_a_figure_where_twins_have_classes_of_their_own(tmp_path):
+    planned, *rest = staged(twins=2, rounds=2)
+    twins = planned.facts["twins"]
+    twins["ct-02"] |= {"classes": ["x", "y"], "labels": {"x": 5, "y": 7}}
+    rest = [event for event in rest if not isinstance(event, events.Scored)]
+    rows = read_rows(list_figures(recorded(tmp_path, [planned, *rest]))["labels"], tmp_path)
+    assert list(rows[1].values()) == ["ct-02", "5", "7", "0"]
+
+
+def test_every_chart_of_a_watched_scanner_is_a_figure_with_dates(tmp_path):
+    write_department(tmp_path, at(20), days=20)
+    assert CliRunner().invoke(app, ["twin", "page", str(tmp_path)]).exit_code == 0
+    figures = _list_figures(tmp_path)
+    for file, twin in (("scanner-ge-1.html", "ge-1"), ("index.html", "")):
+        assert_every_chart_is_a_figure(
+            (tmp_path / "pages" / file).read_text("utf-8"), figures, twin
+        )
+    text = (tmp_path / "pages" / "phantoms.csv").read_text("utf-8-sig")
+    table = csv.DictReader(text.splitlines())
+    scans = [row for row in table if row["scanner"] == "ge-1" and "80 kV" in row["protocol"]]
+    water = figures["ge-1/water_80_kV_STANDARD_5_mm_water_20_cm"]
+    rows = [row for row in read_rows(water, tmp_path) if row["series"] == "value"]
+    assert [float(row["value"]) for row in rows] == pytest.approx(
+        [float(row["water_hu"]) for row in scans], abs=0.01
+    )
+    assert rows[0]["time"] == "2024-02-01 07:00"
+    assert_readable(water)
+
+
+@pytest.mark.parametrize("how", ["resume", "force"])
+def test_figures_go_with_their_run_but_the_users_files_stay(tmp_path, how):
+    run = save(tmp_path / "run", twins=2, rounds=2)
+    for options in (["--format=csv"], ["--format=csv", "--only=ct-01/*"]):
+        assert CliRunner().invoke(app, ["figures", str(run), *options]).exit_code == 0
+    (run / "figures" / "mine.csv").write_text("mine")
+    (run / "figures" / "f1.csv").write_text("edited")
+    folder = RunFolder(run, "x", force=True, resume=how == "resume")
+    assert (run / "figures" / "accuracy.csv").exists(), "the run may still be refused"
+    folder.write_scenario("")
+    folder.remove_derived_files()
+    folder.close()
+    assert {file.name for file in (run / "figures").iterdir()} == {"mine.csv", "f1.csv"}
+
+
+@pytest.mark.slow
+def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
+    device_run = recorded(tmp_path, watched(twins=3, rounds=4, exchange=True))
+    figures = list_figures(device_run)
+    assert_every_chart_is_a_figure(
+        run_report.write_run_report(device_run, ["ct-02"]).read_text("utf-8"), figures
+    )
+    page = (device_run / "twins" / "ct-02.html").read_text("utf-8")
+    assert page.count("<svg") >= 8
+    assert_every_chart_is_a_figure(page, figures, "ct-02")
+    water = [row for row in read_rows(figures["ct-02/water"], tmp_path) if row["series"] == "value"]
+    measured = run_report.load_run(device_run).scanners[0].protocols["water phantom"]
+    assert [float(row["value"]) for row in water] == pytest.approx(
+        [qa.values["last.mean"] for qa in measured]
+    )
+    assert "simulated scanner" in figures["ct-02/water"].note
+    assert_readable(figures["ct-02/noise"])
+
+
+@pytest.mark.parametrize(
+    "name", ["accuracy_by_time", "accuracy_by_twin", "topology", "timeline", "traffic"]
+)
+@pytest.mark.slow_after_first
+def test_no_text_is_cut_off_or_covered(figures, name):
+    assert_readable(figures[name])
+
+
+@pytest.mark.parametrize("count", [2, 4, 9])
+def test_long_names_of_classes_stay_readable(count):
+    names = [f"ground-glass opacity, type {index}" for index in range(count)]
+    cells = [[1234] * count] * count
+    assert_readable(Figure("x", MatrixChart(cells, names, names, LABELS, "counts")))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("twins", "rounds"), [(1, 1), (2, 2), (24, 12), (64, 20), (130, 4)])
+def test_every_figure_is_readable_with_few_and_many_twins(tmp_path, twins, rounds):
+    for name, figure in list_figures(save(tmp_path, twins=twins, rounds=rounds)).items():
+        if "/" not in name:
+            assert_readable(figure)
+
+
+@pytest.mark.slow
+def test_pictures_are_a_column_wide_with_text_as_text(figures, tmp_path):
+    figure = figures["accuracy"]
+    with matplotlib.rc_context({"text.usetex": True, "savefig.bbox": "tight"}):  # a user's own
+        assert {"Test accuracy", "round", "synthetic data"} < set(read_texts(figure, tmp_path))
+        pdf = figure.save(tmp_path / "new" / "x.PDF").read_bytes()
+    assert float(re.search(rb"/MediaBox \[ 0 0 (\S+)", pdf)[1]) == pytest.approx(85 / 25.4 * 72)
+    assert b"/FontFile2" in pdf
+    assert b"/Type3" not in pdf
+    assert b"CreationDate" not in pdf
+    with Image.open(figure.save(str(tmp_path / "x.png"), width=63.5)) as picture:
+        assert picture.width == 1500
+    assert figure._repr_png_()[0].startswith(b"\x89PNG")
+
+
+def test_real_data_are_not_called_synthetic_and_an_unfinished_run_says_so(tmp_path):
+    stream = staged(synthetic=False, rounds=4, twins=2)
+    assert list_figures(recorded(tmp_path / "a", stream))["accuracy"].note == ""
+    assert list_figures(recorded(tmp_path / "b", stream[:-1]))["accuracy"].note == "unfinished run"
+
+
+def test_names_are_drawn_as_they_are(tmp_path):
+    stream = [
+        replace(event, classes=("$a_$ <&>", "bell\a", "_rest"))
+        if isinstance(event, events.RunPlanned)
+        else event
+        for event in staged(rounds=2, twins=2)
+    ]
+    figures = list_figures(recorded(tmp_path, stream))
+    for name in ("confusion", "labels"):
+        assert {"$a_$ <&>", r"bell\x07", "_rest"} < set(read_texts(figures[name], tmp_path))
+
+
+def test_equal_scores_have_no_colour_bar_with_invented_values():
+    chart = NetworkChart({"a": (0, 0), "b": (1, 1)}, {}, {"a": 1.0, "b": 1.0}, "accuracy")
+    (axes,) = Figure("x", chart).draw().axes
+    assert "1.000" in axes.get_title("left")
+
+
+def test_an_unknown_format_is_refused(figures, tmp_path):
+    with pytest.raises(UsageError, match=r"E613.*\.jpg"):
+        figures["accuracy"].save(tmp_path / "x.jpg")
+
+
+def test_the_command_writes_the_chosen_figures(run, figures, tmp_path):
+    def write(*options):
+        result = CliRunner().invoke(app, ["figures", str(run), *options])
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    assert "--only 'ct-01/*'" in write("--format", "csv")
+    assert {file.stem for file in (run / "figures").glob("*.csv")} == {
+        name for name in figures if "/" not in name
+    }
+    write("--only", "ct-02/*", "--format", "svg,csv", "--out", str(tmp_path))
+    assert {file.name for file in tmp_path.iterdir()} == {
+        "ct-02_confusion.svg",
+        "ct-02_confusion.csv",
+    }
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--format csv,eps", "allowed: pdf, svg, png, csv"),
+        ("--only acuracy", "did you mean accuracy?"),
+        ("--width 3.5", "give millimetres"),
+        ("--format csv --out /dev/null/x", "E510"),
+    ],
+)
+def test_the_command_refuses_bad_options_before_it_writes(run, tmp_path, options, words):
+    result = CliRunner().invoke(app, ["figures", str(run), f"--out={tmp_path}", *options.split()])
+    assert result.exit_code == 2
+    assert words in result.output
+    assert not any(tmp_path.iterdir())

@@ -1,0 +1,77 @@
+"""Test the plain log lines that replace the live view without a terminal."""
+
+import io
+import re
+
+from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisplay
+from tests.reporting.report.staged import staged
+
+
+def read_console(view, stream, **options):
+    with view:
+        for event in staged(**options):
+            view(event)
+    return stream.getvalue().splitlines()
+
+
+def test_one_line_per_round_of_the_run_and_one_per_incident():
+    stream = io.StringIO()
+    lines = read_console(PlainDisplay(stream, now=lambda: 0.0), stream)
+    rounds = [
+        int(found[1])
+        for line in lines
+        if (found := re.match(r"\[.*\] round (\d+)/12: accuracy 0\.\d+", line))
+    ]
+    assert rounds == list(range(1, 13))
+    assert re.search("8 twins.*ring.*12 rounds.*cloud.*seed 7.*synthetic", lines[0])
+    for text in (
+        "the cloud is down",
+        "ct-03 is switched off",
+        "ct-05 is back as incarnation 2",
+        "ct-08 joins late",
+        "E415",
+    ):
+        assert sum(text in line for line in lines) >= 1
+    assert lines[-1].startswith("done at ")
+    assert len(lines) < 45
+
+
+def test_lines_are_ascii_and_no_longer_than_a_log_can_bear():
+    stream = io.StringIO()
+    lines = read_console(PlainDisplay(stream), stream, lost=True)
+    assert all(line.isascii() for line in lines)
+    assert max(map(len, lines)) <= 150
+
+
+def test_progress_is_said_in_quarters():
+    stream = io.StringIO()
+    view = PlainDisplay(stream)
+    view.show_status("starting Ray")
+    for done in range(97):
+        view.show_progress("studies", done, 96)
+    view.show_progress("studies", 0, 0)
+    assert stream.getvalue().splitlines()[1:] == [f"studies {n}/96" for n in (24, 48, 72, 96)]
+
+
+def test_a_long_run_of_many_twins_has_a_line_per_round_not_per_twin():
+    stream = io.StringIO()
+    lines = read_console(PlainDisplay(stream), stream, twins=60, rounds=6)
+    assert sum(" round " in line for line in lines) <= 7
+
+
+def test_quiet_says_nothing_unless_something_real_is_lost():
+    stream = io.StringIO()
+    assert read_console(QuietDisplay(stream), stream) == []
+    crashed, lost = read_console(QuietDisplay(stream), stream, lost=True)
+    assert re.match("ct-01.*not scripted", crashed)
+    assert re.match("ct-01.*died twice", lost)
+
+
+def test_interrupted_runs_release_what_was_held_back():
+    stream = io.StringIO()
+    with PlainDisplay(stream) as view:
+        for event in staged():
+            if event.t > 80.0:
+                break
+            view(event)
+    assert "no answer from the cloud" in stream.getvalue()

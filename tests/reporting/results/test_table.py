@@ -1,0 +1,47 @@
+"""Test the table type and its writers."""
+
+from __future__ import annotations
+
+import csv
+import io
+
+import pytest
+
+from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
+from p2pftl.reporting.results.table import Cell, Table
+
+TABLE = Table(
+    ["name", ">images", ">AUROC"],
+    [["a|b_c & [d]", 1200, 1 / 3], [Cell("sum", "(2 sites)", "strong"), 0, None]],
+    "100 % of them",
+)
+
+
+def test_csv_has_the_numbers_in_full_and_nothing_for_an_undefined_one() -> None:
+    assert list(csv.reader(io.StringIO(TABLE.to_csv()))) == [
+        ["name", "images", "AUROC"],
+        ["a|b_c & [d]", "1200", "0.333333333333"],
+        ["sum (2 sites)", "0", ""],
+    ]
+
+
+def test_markdown_and_latex_round_align_and_escape() -> None:
+    assert TABLE.to_markdown().splitlines()[3:] == [
+        "| --- | ---: | ---: |",
+        r"| a\|b\_c & [d] | 1,200 | 0.333 |",
+        "| sum (2 sites) | 0 | - |",
+    ]
+    latex = TABLE.to_latex("mAP@50")
+    for part in (r"a$|$b\_c \& [d] & 1,200 & 0.333 \\", "{@{}lrr@{}}", r"100 \%", "tab:mAP-50"):
+        assert part in latex
+
+
+def test_the_terminal_shows_brackets_as_text() -> None:
+    screen = io.StringIO()
+    TerminalConsole(file=screen, width=60).print(make_rich_table(TABLE))
+    assert screen.getvalue().splitlines()[1].split() == ["a|b_c", "&", "[d]", "1,200", "0.333"]
+
+
+def test_a_row_that_does_not_fit_the_headings_is_an_error() -> None:
+    with pytest.raises(ValueError, match="zip"):
+        Table(["a", "b"], [[1]]).to_markdown()

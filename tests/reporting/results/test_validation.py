@@ -1,0 +1,86 @@
+"""Test the verdict on validation scores that collapse or stay at chance."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from p2pftl.core.metrics import Metric
+from p2pftl.reporting.results.validation import estimate_skill, judge_validation
+
+GOOD, CONSTANT = [[19, 1], [1, 19]], [[20, 0], [20, 0]]
+DICE, AUROC = Metric("x", chance=0.0), Metric("x", chance=0.5)
+ERROR = Metric("x", higher_is_better=False, is_share=False)
+FINE, NOTE, CHANCE, COLLAPSE = "fine", "note", "chance", "collapse"
+
+
+def judge(rounds: dict[int, list[Any]], metric: Metric | None = None, samples: int = 20) -> str:
+    key = "x" if metric else "confusion"
+    history = {r: {str(k): {key: v} for k, v in enumerate(twins)} for r, twins in rounds.items()}
+    problem, degrades = judge_validation(history, metric or Metric("accuracy"), {"0": samples})
+    if not degrades:
+        return NOTE if problem else FINE
+    return COLLAPSE if "collapsed" in problem else CHANCE
+
+
+@pytest.mark.parametrize(
+    ("rounds", "verdict"),
+    [
+        ({}, FINE),
+        ({9: [GOOD, GOOD]}, FINE),
+        ({9: [CONSTANT, CONSTANT]}, CHANCE),
+        ({8: [CONSTANT, CONSTANT]}, NOTE),
+        ({0: [CONSTANT], 9: [GOOD]}, FINE),
+        ({0: [GOOD], 1: [CONSTANT]}, COLLAPSE),
+        ({0: [GOOD], 1: [CONSTANT], 2: [GOOD]}, FINE),
+        ({9: [[[3, 0], [3, 0]]]}, FINE),  # too few images
+        ({0: [[[3, 0], [0, 3]]], 9: [[[3, 0], [3, 0]]]}, FINE),
+        # 90 % are right, and each twin only answers its own commonest class
+        ({9: [[[90, 0], [10, 0]], [[0, 10], [0, 90]]]}, CHANCE),
+        # twins with one class each: right answers, and one constant answer of all
+        ({9: [[[20, 0], [0, 0]], [[0, 0], [0, 20]]]}, FINE),
+        ({9: [[[20, 0], [0, 0]], [[0, 0], [20, 0]]]}, CHANCE),
+        ({9: [[[20, 0], [0, 0]]]}, FINE),
+        # accuracy falls from 90 to 75 % as the twins stop answering their commonest class
+        (
+            {
+                0: [[[180, 0], [20, 0]], [[0, 20], [0, 180]]],
+                9: [[[135, 45], [5, 15]], [[15, 5], [45, 135]]],
+            },
+            FINE,
+        ),
+        ({9: [CONSTANT, [[9, 0, 0]] * 3]}, CHANCE),  # twins with classes of their own
+    ],
+)
+def test_classifiers(rounds: dict[int, list[Any]], verdict: str) -> None:
+    assert judge(rounds) == verdict
+
+
+def test_skill_is_balanced_accuracy_between_a_constant_answer_and_no_mistake() -> None:
+    assert estimate_skill([[[75, 25], [5, 20]]]) == pytest.approx((0.55, 0.0125**0.5))
+
+
+@pytest.mark.parametrize(
+    ("metric", "first", "last", "verdict"),
+    [
+        (DICE, 0.0, 0.0, CHANCE),
+        (DICE, 0.1, 0.05, FINE),
+        (DICE, 0.8, 0.6, FINE),
+        (DICE, 0.8, 0.4, COLLAPSE),
+        (AUROC, 0.5, 0.49, CHANCE),
+        (AUROC, 0.9, 0.65, COLLAPSE),
+        (Metric("x"), 0.0, 0.0, FINE),
+        (ERROR, 5.0, 9.0, FINE),
+        (ERROR, 5.0, 16.0, COLLAPSE),
+        (ERROR, 5.0, None, COLLAPSE),
+        (ERROR, None, None, FINE),
+    ],
+)
+def test_other_tasks(metric: Metric, first: float, last: float, verdict: str) -> None:
+    assert judge({0: [first], 9: [last]}, metric) == verdict
+    assert judge({0: [first], 9: [last]}, metric, samples=9) == FINE
+
+
+def test_the_loss_of_the_best_twin_is_no_collapse() -> None:
+    assert judge({0: [0.2, 0.9], 9: [0.2]}, DICE) == FINE

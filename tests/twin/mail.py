@@ -1,0 +1,93 @@
+"""A message from ct-02 to ct-01 over the toy layout, and its receiver."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgpack
+import numpy as np
+
+from p2pftl.core.params import Vector
+from p2pftl.policies.codecs import Dense
+from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.transport.mailbox import Mailbox
+from p2pftl.twin.transport.messages import (
+    MESSAGE_MAGIC,
+    MESSAGE_PREFIX,
+    MESSAGE_VERSION,
+    ROUND_KINDS,
+    SECURE_KINDS,
+    MessageExpectation,
+    MessageHeader,
+    hash_payload,
+    header_to_dict,
+    pack_message_header,
+)
+from tests.toys import LAYOUT
+
+WHOLE = ((0, LAYOUT.size),)
+PART = np.linspace(-1, 1, LAYOUT.size, dtype=np.float32)
+SIGNS = DeviceStatus((1.7, 0.35, 0.5, 0.4, 6.0, 0.2), 0.5, "warn", "standard")
+EXPECTED = MessageExpectation(
+    "run",
+    "ct-01",
+    frozenset({"ct-01", "ct-02", "ct-03"}),
+    dict.fromkeys((*ROUND_KINDS, *SECURE_KINDS), Dense()),
+    LAYOUT,
+)
+
+
+def header(part: Vector = PART, **changes: Any) -> MessageHeader:
+    made = MessageHeader(
+        run="run",
+        kind="update",
+        sender="ct-02",
+        incarnation=1,
+        receiver="ct-01",
+        round=3,
+        seq=7,
+        codec="Dense",
+        layout=LAYOUT.digest,
+        ranges=WHOLE,
+        samples=10,
+        age=2.0,
+        mass=1.0,
+        degree=2,
+        closes=9.0,
+        last_merged=-1,
+        sent_at=4.0,
+        reply_to=-1,
+        device_status=SIGNS,
+        sha256=hash_payload(Dense().encode(part)),
+    )
+    return replace(made, **changes)
+
+
+def message(part: Vector = PART, **changes: Any) -> tuple[bytes, memoryview]:
+    """Head and payload, as they would arrive."""
+    payload = Dense().encode(part)
+    return pack_message_header(header(part, **changes), payload), payload.data
+
+
+def wrapped(
+    body: bytes,
+    size: int,
+    *,
+    magic: bytes = MESSAGE_MAGIC,
+    version: int = MESSAGE_VERSION,
+    said: int | None = None,
+) -> bytes:
+    """A head around any header bytes."""
+    return MESSAGE_PREFIX.pack(magic, version, len(body) if said is None else said, size) + body
+
+
+def altered(change: Callable[[dict[str, Any]], Mapping[Any, Any]]) -> tuple[bytes, memoryview]:
+    """The good message with its header map changed, correctly packed."""
+    payload = Dense().encode(PART)
+    return wrapped(msgpack.packb(change(header_to_dict(header()))), payload.nbytes), payload.data
+
+
+def mailbox() -> Mailbox:
+    return Mailbox(EXPECTED)

@@ -1,0 +1,107 @@
+"""Test keys, signatures and encryption of single messages."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from p2pftl.core.errors import MessageError
+from p2pftl.policies.codecs import Dense
+from p2pftl.twin.security.keys import KeyRing, KeyStore
+from p2pftl.twin.security.signing import MessageSigner
+from p2pftl.twin.transport.messages import Message
+from p2pftl.twin.transport.round_proofs import RoundProof, pack_proofs
+from tests.twin.mail import PART, header
+
+TWINS = frozenset({"ct-01", "ct-02", "ct-03"})
+KEYS = KeyStore.generate([*TWINS, "cloud"])
+NEXT_RUN = replace(KEYS, ring=KeyRing(KEYS.ring.public))
+PAYLOAD = Dense().encode(PART)
+
+
+def signer(name: str, keys: KeyStore = KEYS) -> MessageSigner:
+    return MessageSigner(keys.get_keys(name), TWINS)
+
+
+def test_a_pairwise_key_is_known_to_its_pair_alone_for_one_purpose_and_run() -> None:
+    def derive(me: str, peer: str, context: bytes = b"a", keys: KeyStore = KEYS) -> bytes:
+        return keys.get_keys(me).derive_pairwise_key(peer, context)
+
+    key = derive("ct-01", "ct-02")
+    assert key == derive("ct-02", "ct-01")
+    assert key not in {
+        derive("ct-03", "ct-02"),
+        derive("ct-01", "ct-02", b"b"),
+        derive("ct-01", "ct-02", keys=NEXT_RUN),
+    }
+    assert repr(KEYS.private["ct-01"].signing) not in repr(KEYS)
+
+
+def test_a_signature_holds_for_one_signer_header_and_run() -> None:
+    message = signer("ct-02").sign(header(), PAYLOAD)
+    assert signer("ct-01").verify(message, "ct-02") == header().round
+    changes = [{"receiver": "ct-03"}, {"kind": "upload"}, {"round": 4}, {"incarnation": 2}]
+    others = [signer("ct-02").sign(header(**change), PAYLOAD) for change in changes]  # type: ignore[arg-type]
+    for false in (
+        signer("ct-03").sign(header(), PAYLOAD),
+        signer("ct-02", NEXT_RUN).sign(header(), PAYLOAD),
+        replace(message, signature=b""),
+        *(replace(message, head=other.head) for other in others),
+    ):
+        with pytest.raises(MessageError, match="E419"):
+            signer("ct-01").verify(false, "ct-02")
+
+
+def test_a_witness_confirms_a_round_unless_it_is_the_sender_the_cloud_or_forged() -> None:
+    def confirm(witness: bytes) -> int:
+        message, receiver = signer("ct-02").sign_head(b"head", PAYLOAD, 9, witness), signer("ct-01")
+        receiver.verify(message, "ct-02")
+        receiver.verify_witnesses(message)
+        return receiver.proofs.confirmed
+
+    def prove(name: str) -> RoundProof:
+        proof = RoundProof(name, 8, bytes(32))
+        return replace(proof, signature=KEYS.get_keys(name).sign(proof.content))
+
+    true = pack_proofs([prove("ct-03")])
+    assert confirm(true) == 8
+    assert confirm(pack_proofs([prove("ct-02")])) == confirm(b"") == -1
+    forged = (pack_proofs([proof]) for proof in (prove("cloud"), replace(prove("ct-03"), round=9)))
+    for false in (*forged, true[:-1], true + true, b"\0\0"):
+        with pytest.raises(MessageError, match="E423"):
+            confirm(false)
+
+
+def test_only_its_receiver_opens_an_encrypted_message() -> None:
+    message = signer("ct-02").sign(header(), PAYLOAD)
+    encrypted = signer("ct-02").cipher.encrypt(message, "ct-01")
+    wire = encrypted.head + encrypted.payload.tobytes() + encrypted.signature
+    assert not any(part in wire for part in (b"samples", PAYLOAD[:8].tobytes(), message.signature))
+    opened = signer("ct-01").cipher.open(encrypted, "ct-02")
+    assert (opened.head, opened.signature) == (message.head, message.signature)
+    assert (opened.payload == PAYLOAD).all()
+    for reader, sender in (
+        (signer("ct-03"), "ct-02"),
+        (signer("ct-02"), "ct-01"),  # sent back to its sender
+        (signer("ct-01", NEXT_RUN), "ct-02"),
+    ):
+        with pytest.raises(MessageError, match="E411"):
+            reader.cipher.open(encrypted, sender)
+    for length in (0, 15, 16, encrypted.payload.size - 1):
+        with pytest.raises(MessageError, match="E411"):
+            signer("ct-01").cipher.open(
+                replace(encrypted, payload=encrypted.payload[:length]), "ct-02"
+            )
+
+
+def test_a_payload_is_encrypted_once_and_a_restart_repeats_no_key_stream() -> None:
+    message, cipher = Message(b"head", PAYLOAD), signer("ct-02").cipher
+    first, second = cipher.encrypt(message, "ct-01"), cipher.encrypt(message, "ct-03")
+    assert first.payload is second.payload
+    for later in (
+        signer("ct-02").cipher.encrypt(message, "ct-01"),
+        cipher.encrypt(replace(message, payload=PAYLOAD.copy()), "ct-01"),
+    ):
+        assert later.head[4:16] != first.head[4:16]
+        assert later.payload[:16].tobytes() != first.payload[:16].tobytes()

@@ -1,0 +1,103 @@
+"""Test that the update filter rejects anomalous updates, and only those."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
+from p2pftl.twin.security.update_filter import (
+    INVERTED,
+    OPPOSED,
+    OUTLYING,
+    TOO_LARGE,
+    filter_models,
+)
+
+LAYOUT = ParameterLayout(
+    names=("conv", "gain", "variance", "head", "counts"),
+    shapes=((200,), (8,), (8,), (100,), (4,)),
+    kinds=("weight", "norm", "statistic", "weight", "sum"),
+    groups=(0, 0, 0, 1, 1),
+)
+ALL = ((0, LAYOUT.size),)
+
+
+def draw(seed: int, scale: float = 1.0) -> Vector:
+    return np.random.default_rng(seed).normal(0, scale, LAYOUT.size).astype(np.float32)
+
+
+INITIAL = draw(0)
+OWN, *HONEST = (INITIAL + draw(seed, 0.2) for seed in range(1, 6))
+
+
+def update_filter(*models: Vector, **options: Any) -> list[str]:
+    return filter_models(models, LAYOUT, ALL, **{"own": OWN, "initial": INITIAL, **options})
+
+
+def scale_tensor(name: str, factor: float) -> Vector:
+    model = HONEST[0].copy()
+    model[slice(*LAYOUT.ranges([name])[0])] *= factor
+    return model
+
+
+@pytest.mark.parametrize("own", [OWN, None])
+@pytest.mark.parametrize(
+    "forged",
+    [-OWN, draw(9), 0 * OWN, 30 * OWN, 1e37 * OWN, scale_tensor("variance", 1e4)],
+    ids=["inverted", "noise", "zero", "large", "overflowing", "statistics"],
+)
+def test_two_attackers_of_six_are_refused_by_a_twin_and_by_the_cloud(
+    forged: Vector, own: Vector | None
+) -> None:
+    reasons = update_filter(*HONEST, forged, forged, own=own, initial=None)
+    assert [bool(reason) for reason in reasons] == [False] * 4 + [True] * 2
+
+
+def test_each_kind_of_attack_has_its_reason_in_any_order() -> None:
+    expected = {0: INVERTED, 1: OUTLYING, 2: TOO_LARGE}
+    models = [-OWN, draw(9), 30 * OWN, *HONEST]
+    for order in itertools.islice(itertools.permutations(range(7)), 0, None, 211):
+        assert update_filter(*(models[index] for index in order)) == [
+            expected.get(i, "") for i in order
+        ]
+
+
+def test_an_inverted_or_huge_model_is_refused_without_any_honest_neighbour() -> None:
+    assert update_filter(-OWN) == [INVERTED]
+    assert update_filter(-OWN, -OWN, -OWN) == [INVERTED] * 3
+    assert update_filter(1e6 * OWN) == [TOO_LARGE]
+
+
+def test_a_twin_that_joins_late_accepts_models_that_have_gone_far() -> None:
+    trained = draw(7, 50.0)
+    others = [trained + draw(seed) for seed in range(10, 14)]
+    assert update_filter(*others, own=INITIAL) == [""] * 4
+    assert update_filter(others[0], own=INITIAL) == [""]
+    assert update_filter(*others, own=0 * INITIAL, initial=0 * INITIAL) == [""] * 4
+
+
+def test_a_twin_with_more_images_may_go_further_and_have_larger_sums() -> None:
+    assert update_filter(*HONEST, 5 * OWN, scale_tensor("counts", 1e6)) == [""] * 6
+
+
+def test_nobody_is_an_outlier_without_a_majority() -> None:
+    other = draw(8)
+    assert update_filter(HONEST[0], other) == ["", ""]
+    assert update_filter(*HONEST[:2], other, other) == [""] * 4
+
+
+def test_a_cloud_that_forms_clusters_accepts_a_minority() -> None:
+    options = {"own": None, "initial": None, "may_disagree": True}
+    assert update_filter(*HONEST, -OWN, 30 * OWN, **options) == [""] * 5 + [TOO_LARGE]
+
+
+def test_kinds_are_found_among_the_shared_elements() -> None:
+    ranges = LAYOUT.ranges(["gain", "head", "counts"])
+    models = [*HONEST, scale_tensor("counts", -1e6), scale_tensor("head", -1)]
+    shared = [gather_ranges(model, ranges) for model in models]
+    reasons = filter_models(shared, LAYOUT, ranges, own=gather_ranges(OWN, ranges))
+    assert reasons == [""] * 5 + [OPPOSED]

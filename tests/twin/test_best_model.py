@@ -1,0 +1,104 @@
+"""A twin keeps the model that was the best on its own validation studies."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core.metrics import Metric
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.reporting.results.run_state import RunState
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.local import LocalExecutor
+from p2pftl.twin.twin import Twin
+from tests.toys import Judged, Pull, Toy, Validated, storm, toy
+
+
+def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
+    """Run a toy; return its twins and what the events say of them."""
+    swarm, state = LocalExecutor(), RunState()
+    first = swarm.start(run, [run.names], CheckpointStore(folder, every=2))
+    for event in Conductor(run.world, swarm, first):
+        state.feed(event)
+    members = swarm.worker.members
+    return {name: member.twin for name, member in members.items() if member.twin}, state
+
+
+@pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])
+def test_it_is_the_one_that_the_events_tell_of_also_after_a_crash(
+    pace: Synchronous | Asynchronous, tmp_path: Path
+) -> None:
+    run = storm(task=Validated, pace=pace)
+    twins, state = run_all(run, tmp_path)
+    assert twins["ct-03"].incarnation == 2
+    earlier = 0
+    for name, twin in twins.items():
+        best, told = twin.best_model, state.rows[name].best_score
+        assert best is not None
+        assert told is not None
+        assert twin.best_vector is not None
+        assert (best.round, best.value) == (told.round, told.validation)
+        assert best.value == told.test == float(twin.best_vector.mean())
+        assert best.value >= (state.rows[name].last_score("validation") or 0.0)
+        earlier += best.round + 1 < twin.completed
+    assert earlier
+
+
+def test_of_equal_models_the_last_is_kept_and_takes_no_memory_while_it_is_the_current_one(
+    tmp_path: Path,
+) -> None:
+    twins, _ = run_all(toy(rounds=3, task=Judged), tmp_path / "equal")
+    assert {twin.best_model.round for twin in twins.values() if twin.best_model} == {2}
+    twins, _ = run_all(toy(rounds=1, task=Judged), tmp_path / "one")
+    for twin in twins.values():
+        assert twin.best_model is not None
+        assert twin.best_model.values is twin.model.values
+
+
+@dataclass(frozen=True)
+class Scripted(Pull):
+    """Has a given accuracy in each round, on so many images."""
+
+    accuracies: tuple[float, ...] = ()
+    images: int = 0
+
+    def score(self, vector: Any, split: str, data: Any, round: int) -> dict[str, Any]:
+        return {"accuracy": self.accuracies[round], "confusion": [[self.images]]}
+
+
+@pytest.mark.parametrize(
+    ("accuracies", "images", "best"),
+    [
+        ((1.0, 0.67, 0.67), 3, 2),
+        ((1.0, 0.67, 0.67), 60, 0),
+        ((0.9, 0.85, 0.8, 0.75, 0.7), 60, 2),  # no single step is significant
+        ((0.9, 0.5, 0.88), 60, 2),
+    ],
+)
+def test_an_earlier_model_is_kept_only_if_it_is_significantly_better(
+    accuracies: tuple[float, ...], images: int, best: int, tmp_path: Path
+) -> None:
+    task: Any = partial(Scripted, accuracies=accuracies, images=images)
+    twins, state = run_all(toy(rounds=len(accuracies), task=task), tmp_path)
+    kept, told = twins["ct-01"].best_model, state.rows["ct-01"].best_score
+    assert kept is not None
+    assert told is not None
+    assert kept.round == told.round == best
+
+
+def test_an_error_that_rose_is_judged_by_the_number_of_images_too() -> None:
+    error = Metric("mae", higher_is_better=False, is_share=False)
+    assert [error.replaces_best(13.0, 10.0, images) for images in (5, 500)] == [True, False]
+
+
+def test_nothing_is_kept_without_validation_studies_or_where_no_model_is_saved(
+    tmp_path: Path,
+) -> None:
+    for number, run in enumerate((toy(task=Pull), toy(task=Judged, keep_best=False))):
+        twins, _ = run_all(run, tmp_path / str(number))
+        assert {twin.best_vector is None for twin in twins.values()} == {True}

@@ -1,0 +1,300 @@
+"""Test Byzantine participants that send false claims in correctly signed messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core import events
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import ParameterLayout
+from p2pftl.learning.interfaces import TrainingDiverged
+from p2pftl.learning.lda.class_statistics import (
+    set_head_from_statistics,
+)
+from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.codecs import Dense
+from p2pftl.policies.pace import Synchronous
+from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.server.universal import UniversalFusion
+from p2pftl.topology.incidents import Outage, Partition
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Complete, Ring
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.endpoint import Endpoint
+from p2pftl.twin.interfaces import DecodedPayload
+from p2pftl.twin.settings import CloudSettings
+from p2pftl.twin.transport.messages import DISHONEST_CODES, MessageHeader, hash_payload
+from p2pftl.twin.transport.value_checks import check_variances, clip_variances
+from tests.cases import cross
+from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
+from tests.toys import Outcome, Toy, play, storm, toy
+
+ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
+WITH_CLOUD = CloudSettings(1, 5.0, 2.0)
+Forgery = Callable[[MessageHeader], dict[str, Any]]
+PlayWithAttacker = Callable[..., Outcome]
+
+
+@pytest.fixture
+def play_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayWithAttacker:
+    """Plays a toy in which `forge` returns the false fields of each header, or "values"."""
+    send = Endpoint.send
+
+    def act(run: Toy, forge: Forgery, *attackers: str) -> Outcome:
+        def send_forge(self: Endpoint, header: MessageHeader, payload: Any, *more: Any) -> Any:
+            changes = forge(header) if self.name in (attackers or [ATTACKER]) else {}
+            if "values" in changes:
+                payload = Dense().encode(np.full(NORM_LAYOUT.size, changes.pop("values")))
+                header = replace(header, sha256=hash_payload(payload))
+            return send(self, header, payload, *more[:1], forged=replace(header, **changes))
+
+        monkeypatch.setattr(Endpoint, "send", send_forge)
+        return play(run, tmp_path)
+
+    return act
+
+
+def four(**options: Any) -> Toy:
+    return toy(Complete(twins=4).build(1), task=NormTask, **({"rounds": 3} | options))
+
+
+def list_trainings(outcome: Outcome, name: str) -> list[int]:
+    return [
+        training.round for training in outcome.of(events.TrainingFinished) if training.twin == name
+    ]
+
+
+def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
+    refusals = outcome.of(events.MessageRefused)
+    return {(one.sender, one.code) for one in refusals if one.code in DISHONEST_CODES}
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes", "code"),
+    [
+        ("update", {"sender": "ct-01", "incarnation": 9}, "E420"),
+        ("update", {"sender": CLOUD, "kind": "answer"}, "E420"),
+        ("update", {"kind": "answer", "reply_to": 1 << 40 | 4}, "E421"),
+        ("update", {"kind": "upload"}, "E421"),
+        ("update", {"sent_at": 2e9, "closes": 1e9}, "E425"),
+        ("update", {"degree": 4}, "E425"),
+        ("update", {"values": -1.0}, "E424"),
+        ("update", {"values": 3e38}, "E416"),
+        ("upload", {"incarnation": 2**31}, "E412"),
+        ("upload", {"seq": 2**63}, "E412"),
+        ("upload", {"kind": "update"}, "E421"),
+        ("upload", {"round": 3}, "E423"),
+        ("upload", {"values": -1.0}, "E424"),
+        ("answer", {"last_merged": 7}, "E423"),
+        ("answer", {"model": 1}, "E425"),
+        ("answer", {"models": 2}, "E425"),
+        ("answer", {"kind": "update"}, "E421"),
+    ],
+)
+def test_a_false_claim_is_refused_and_its_real_sender_named(
+    play_with_attacker: PlayWithAttacker, kind: str, changes: dict[str, Any], code: str
+) -> None:
+    attacker = CLOUD if kind == "answer" else ATTACKER
+    outcome = play_with_attacker(
+        four(cloud=WITH_CLOUD),
+        lambda header: dict(changes) if header.kind == kind else {},
+        attacker,
+    )
+    refusals = [one for one in outcome.of(events.MessageRefused) if one.code != "E409"]
+    assert {(one.sender, one.code) for one in refusals} == {(attacker, code)}
+    receivers = {one.twin for one in outcome.of(events.MessageReceived) if one.sender == attacker}
+    assert receivers == {"update": {CLOUD}, "upload": set(HONEST), "answer": set()}[kind]
+    assert all(list_trainings(outcome, name) == [0, 1, 2] for name in HONEST)
+
+
+@pytest.mark.parametrize(("name", "shown"), [("ct-01", "ct-01"), ("\x1b[2J", "no participant")])
+def test_an_impostor_is_named_with_the_name_it_used(
+    play_with_attacker: PlayWithAttacker, name: str, shown: str
+) -> None:
+    outcome = play_with_attacker(four(rounds=1), lambda header: {"sender": name})
+    reasons = {one.reason for one in outcome.of(events.MessageRefused)}
+    assert reasons == {f"ct-04 signed it, but used the name of {shown}"}
+
+
+@pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
+def test_false_times_are_taken_for_another_clock_and_change_no_model(
+    play_with_attacker: PlayWithAttacker, cloud: Any
+) -> None:
+    run = four(cloud=cloud)
+    honest = play_with_attacker(run, lambda header: {})
+    outcome = play_with_attacker(
+        run, lambda header: {"sent_at": header.sent_at + 1e9, "closes": header.closes + 1e9}
+    )
+    assert not outcome.of(events.MessageRefused)
+    assert all(np.array_equal(outcome.vectors[name], honest.vectors[name]) for name in HONEST)
+    true, seen = ([e.staleness for e in o.of(events.MessageReceived)] for o in (honest, outcome))
+    assert seen == pytest.approx(true, abs=1e-6)
+
+
+def test_with_encryption_a_message_without_it_is_refused() -> None:
+    run = four()
+    sender = run.simulate("ct-03")
+    sender.begin(0.0)
+    sender.advance(1e9)  # training has begun
+    receiver = replace(run, settings=replace(run.settings, encrypt=True)).simulate("ct-01")
+    receiver.post(sender.advance(1e9).envelopes[0])
+    assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E411"]
+
+
+def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
+    everywhere = four()
+    sender = everywhere.simulate("ct-03")
+    sender.begin(0.0)
+    sender.advance(1e9)  # training has begun
+    receiver = replace(everywhere, world=toy(Ring(twins=4).build(1)).world).simulate("ct-01")
+    receiver.post(sender.advance(1e9).envelopes[0])
+    assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E422"]
+
+
+@pytest.mark.parametrize("topology", [Complete(twins=4), Ring(twins=4)])
+@pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
+@pytest.mark.parametrize("claim", [lambda r: 5, lambda r: 5 if r == 2 else r, lambda r: r + 2])
+def test_one_attacker_makes_nobody_skip_a_round(
+    play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, claim: Callable[[int], int]
+) -> None:
+    run = toy(topology.build(1), rounds=6, cloud=cloud, speeds={ATTACKER: 8.0, "ct-01": 0.3})
+    outcome = play_with_attacker(
+        run, lambda header: {"round": claim(header.round), "last_merged": -1}
+    )
+    assert all(list_trainings(outcome, name) == list(range(6)) for name in HONEST)
+    assert {sender for sender, _ in list_accusations(outcome)} <= {ATTACKER}
+
+
+@cross(
+    topology={"complete": Complete(twins=6), "ring": Ring(twins=6)},
+    cloud={"no cloud": None, "cloud": WITH_CLOUD},
+    attackers={"two": 2, "three": 3},
+)
+def test_as_many_attackers_as_witnesses_make_nobody_skip_a_round(
+    play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
+) -> None:
+    def list_honest_trainings(witnesses: int, claim: int) -> list[list[int]]:
+        run = toy(topology.build(1), rounds=6, cloud=cloud, pace=Synchronous(witnesses=witnesses))
+        outcome = play_with_attacker(
+            run, lambda _: {"round": claim}, *run.settings.everyone[-attackers:]
+        )
+        return [list_trainings(outcome, name) for name in HONEST]
+
+    all_rounds = 3 * [list(range(6))]
+    assert list_honest_trainings(attackers, claim=5) == all_rounds
+    assert list_honest_trainings(attackers - 1, claim=5) != all_rounds
+    assert list_honest_trainings(attackers - 1, claim=6) == all_rounds  # after the last round
+
+
+def test_of_two_updates_for_one_round_neither_is_merged(
+    play_with_attacker: PlayWithAttacker,
+) -> None:
+    outcome = play_with_attacker(four(), lambda header: {"round": 2})
+    assert list_accusations(outcome) == {(ATTACKER, "E418")}
+    assert not any(ATTACKER in merged.weights for merged in outcome.of(events.Merged))
+
+
+def test_an_upload_for_the_last_round_does_not_make_the_others_late(
+    play_with_attacker: PlayWithAttacker,
+) -> None:
+    run = four(rounds=6, cloud=CloudSettings(1, 5.0, 0.1), speeds={ATTACKER: 8.0})
+    outcome = play_with_attacker(
+        run, lambda header: {"round": 5} if header.kind == "upload" else {}
+    )
+    assert sum("ct-01" in merged.twins for merged in outcome.of(events.CloudMerged)) >= 4
+
+
+@pytest.mark.parametrize("aggregator", [PushSum()])
+def test_the_largest_age_and_mass_do_not_make_attackers_of_those_who_merge_them(
+    play_with_attacker: PlayWithAttacker, aggregator: Any
+) -> None:
+    run = toy(Ring(twins=4).build(1), rounds=12, aggregator=aggregator)
+    assert not list_accusations(play_with_attacker(run, lambda header: {"age": 1e12, "mass": 1e12}))
+
+
+@pytest.mark.parametrize(
+    ("incident", "speeds", "behind"),
+    [
+        (Outage("ct-02", 1.0, 6.0), {}, {"ct-02"}),
+        (
+            Partition((("ct-01", "ct-02", "ct-03"),), 1.0, 6.0),
+            {"ct-02": 0.3},
+            {"ct-01", "ct-02", "ct-03"},  # ct-02 hears of it from its own side only
+        ),
+    ],
+)
+@pytest.mark.parametrize("witnesses", [1, 2])
+@pytest.mark.slow_after_first
+def test_honest_twins_that_fell_behind_still_catch_up(
+    incident: Any, speeds: dict[str, float], behind: set[str], witnesses: int, tmp_path: Path
+) -> None:
+    options: dict[str, Any] = {"incidents": [incident], "speeds": speeds, "link": Link(timeout=0)}
+    run = toy(Ring(twins=6).build(1), rounds=16, pace=Synchronous(witnesses=witnesses), **options)
+    outcome = play(run, tmp_path)
+    assert {name for name in run.names if len(list_trainings(outcome, name)) < 16} == behind
+    assert all(len(one.weights) == 2 for one in outcome.of(events.Merged) if one.round == 15)
+
+
+def test_keys_and_encryption_change_no_result(tmp_path: Path) -> None:
+    assert play(storm(encrypt=True), tmp_path / "a").digest == play(storm(), tmp_path / "b").digest
+
+
+def test_variances_are_found_in_a_part_of_a_model_and_clipped_after_a_merge() -> None:
+    ranges, values = ((10, 20),), np.array([-1, -1, 1, 1, 1, -1, -1, -1, -1, -1], np.float32)
+    check_variances(DecodedPayload(values), NORM_LAYOUT, ranges)  # variances: 2, 3 and 4 of these
+    with pytest.raises(MessageError, match="E424"):
+        check_variances(DecodedPayload(-values), NORM_LAYOUT, ranges)
+    clipped = clip_variances(np.full(10, -1, np.float32), NORM_LAYOUT, ranges)
+    assert clipped.tolist() == [-1, -1, 0, 0, 0, -1, -1, -1, -1, -1]
+
+
+def test_a_negative_variance_of_the_cloud_makes_no_attacker_of_a_twin(
+    play_with_attacker: PlayWithAttacker,
+) -> None:
+    outcome = play_with_attacker(four(cloud=WITH_CLOUD), lambda header: {"values": -1.0}, CLOUD)
+    assert outcome.vectors["ct-01"][11:16].tolist() == [-1, 0, 0, 0, -1]
+
+
+def test_the_cloud_of_the_universal_model_refuses_what_is_no_encoder(tmp_path: Path) -> None:
+    outcome = play(replace(four(cloud=WITH_CLOUD), coordinator=UniversalFusion()), tmp_path)
+    assert {code for _, code in list_accusations(outcome)} == {"E413"}
+
+
+@pytest.mark.parametrize("loss", [None, np.nan])
+def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Path) -> None:
+    class Overflows(NormTask):
+        def score(self, *arguments: Any, **options: Any) -> Any:
+            return {"loss": loss, "accuracy": np.inf}
+
+    run = replace(four(cloud=WITH_CLOUD), task=Overflows)
+    outcome = play(run, tmp_path)
+    assert list_trainings(outcome, "ct-01") == [0, 1, 2]
+    assert {value for one in outcome.of(events.Scored) for value in one.metrics.values()} == {None}
+
+
+def test_training_in_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -> None:
+    class Diverges(FedAvg):
+        def aggregate(self, *arguments: Any, **options: Any) -> Any:
+            raise TrainingDiverged("E340", "the fusion of encoders diverged")
+
+    outcome = play(replace(four(cloud=WITH_CLOUD), coordinator=Diverges()), tmp_path)
+    assert [one.twin for one in outcome.of(events.TrainingRejected)] == [CLOUD] * 3
+    assert list_trainings(outcome, "ct-01") == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [[0, 0, 0, 0, 3, 0, -1, 1, 1], [1e30, 0, 0, 0, 1, 0, 1, 1, 1]],
+    ids=["singular", "overflow"],
+)
+def test_class_statistics_of_no_real_images_leave_the_head_as_it_is(values: list[float]) -> None:
+    layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
+    model, statistics = np.ones(6, np.float32), np.array(values, np.float32)
+    head = set_head_from_statistics(model, statistics, layout, 0.5)
+    assert head is model

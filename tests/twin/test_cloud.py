@@ -1,0 +1,499 @@
+"""Test the cloud: aggregation, deadlines, and runs that continue without it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pftl.core import events
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import AllNeighbours, NoPartners
+from p2pftl.policies.server.clustered import ClusteredFL
+from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.simulation.event_queue import Envelope
+from p2pftl.simulation.local import LocalExecutor
+from p2pftl.topology.incidents import Crash, CutLink, Outage
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Ring
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin.checkpoint import CloudState
+from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
+from p2pftl.twin.settings import CloudSettings
+from tests.history import check_history
+from tests.toys import Pull, Toy, conduct, play, toy
+
+SIZE = 6
+FLAT = ParameterLayout(("a", "b"), ((4,), (2,)), ("weight", "statistic"), (0, 1))
+OURS: tuple[Coordinator, ...] = (
+    FedAvg(),
+    ClusteredFL(after=0),
+    ClusteredFL(after=0, linkage="single", gamma=0.0),
+)
+# fuses universal encoders and takes no other layout: tests/experiments/runner/end_to_end/test_universal.py
+ENCODERS = "universal"
+# answers only a majority with the same layers: tests/policies/test_robust.py
+ROBUST = "robust"
+OTHERS = sorted(list_policies("cloud").keys() - {ENCODERS, ROBUST})
+THEIRS = [
+    kind()
+    for kind in (find_policy("cloud", name) for name in OTHERS)
+    if kind not in map(type, OURS)
+]
+every = pytest.mark.parametrize("policy", [*OURS, *THEIRS], ids=repr)
+calm = settings(deadline=None, max_examples=15)
+RANGES = (((0, 6),), ((0, 2), (4, 6)), ((3, 5),))
+
+
+@st.composite
+def uploads(draw: st.DrawFn) -> dict[str, Upload]:
+    made = {}
+    for name in draw(st.lists(st.sampled_from("abcde"), unique=True, min_size=1)):
+        ranges = draw(st.sampled_from(RANGES))
+        size = sum(stop - start for start, stop in ranges)
+        part = np.array(
+            draw(st.lists(st.floats(-1000, 1000, width=32), min_size=size, max_size=size)),
+            np.float32,
+        )
+        made[name] = Upload(part, ranges, draw(st.integers(1, 10**6)))
+    return made
+
+
+def cloudy(every: int = 1, wait: float = 20.0, deadline: float = 10.0, **more: Any) -> Toy:
+    return toy(
+        cloud=CloudSettings(every, wait, deadline),
+        **{"partners": NoPartners(), "topology": Ring(twins=4).build(1)} | more,
+    )
+
+
+def Uneven(name: str, seed: int, rate: float) -> Pull:  # noqa: N802 (a task)
+    return Pull(name, seed, rate, samples=10 * int(name[-1]))
+
+
+# ---------------------------------------------------------------------- the policy alone
+
+
+@every
+@calm
+@given(first=uploads(), then=uploads(), data=st.data())
+@pytest.mark.slow_after_first
+def test_every_uploader_gets_the_tensors_it_sent_whatever_the_order_and_nothing_given_is_changed(
+    policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload], data: st.DataObject
+) -> None:
+    memory: CoordinatorMemory = {}
+    for given_ in (first, then):
+        before = (
+            {name: upload.values.tobytes() for name, upload in given_.items()},
+            CloudState(0, {}, memory).to_bytes(),
+        )
+        shuffled = dict(data.draw(st.permutations(list(given_.items()))))
+        reply, again = (policy.aggregate(order, FLAT, memory) for order in (given_, shuffled))
+        assert reply.models.keys() == given_.keys()
+        for name, upload in given_.items():
+            part = reply.models[name]
+            assert (part.dtype, part.shape) == (np.float32, upload.values.shape)
+            assert np.isfinite(part).all()
+            assert part.tobytes() == again.models[name].tobytes()
+        assert before == (
+            {name: upload.values.tobytes() for name, upload in given_.items()},
+            CloudState(0, {}, memory).to_bytes(),
+        )
+        assert (
+            CloudState(0, {}, reply.memory).to_bytes() == CloudState(0, {}, again.memory).to_bytes()
+        )
+        memory = reply.memory
+
+
+@every
+@calm
+@given(first=uploads(), then=uploads())
+def test_a_memory_that_was_saved_and_restored_gives_the_same_answer(
+    policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload]
+) -> None:
+    memory = policy.aggregate(first, FLAT, {}).memory
+    saved = CloudState.from_bytes(CloudState(1, {}, memory).to_bytes()).memory
+    reply, revived = (policy.aggregate(then, FLAT, known) for known in (memory, saved))
+    assert reply.groups == revived.groups
+    for name in then:
+        assert reply.models[name].tobytes() == revived.models[name].tobytes()
+
+
+@every
+def test_equal_models_stay_equal_and_one_twin_keeps_its_own(policy: Coordinator) -> None:
+    part = np.array([1.1, -2.2, 3.3, 0.0, 1e-9, 1e9], np.float32)
+    same = {
+        name: Upload(part, RANGES[0], samples) for name, samples in (("a", 3), ("b", 7), ("c", 1))
+    }
+    for chosen in (same, {"b": same["b"]}):
+        offers = policy.aggregate(chosen, FLAT, {}).models
+        assert all((offer == part).all() for offer in offers.values())
+
+
+@calm
+@given(uploads())
+def test_fedavg_is_the_mean_weighted_by_samples_over_those_that_sent_the_tensor(
+    given_: dict[str, Upload],
+) -> None:
+    values = np.full((len(given_), SIZE), np.nan)
+    for row, upload in zip(values, given_.values(), strict=True):
+        row[[element for start, stop in upload.ranges for element in range(start, stop)]] = (
+            upload.values
+        )
+    samples = np.array([upload.samples for upload in given_.values()], float)
+    there = ~np.isnan(values)
+    total = (samples[:, None] * there).sum(axis=0)
+    mean = np.divide(
+        np.where(there, samples[:, None] * values, 0).sum(axis=0),
+        total,
+        where=total > 0,
+        out=np.zeros(SIZE),
+    )
+    answers = FedAvg().aggregate(given_, FLAT, {}).models
+    for name, upload in given_.items():
+        expected = np.concatenate([mean[start:stop] for start, stop in upload.ranges])
+        assert np.allclose(answers[name], expected, rtol=1e-6, atol=1e-6)
+
+
+# ---------------------------------------------------------------------- in a run
+
+
+def test_a_round_of_fedavg_is_the_weighted_mean_of_the_locally_trained_models(
+    tmp_path: Path,
+) -> None:
+    run = cloudy(rounds=3, rate=0.3, task=Uneven)
+    tasks = {name: Uneven(name, 1, 0.3) for name in run.settings.everyone}
+    samples = np.array([task.samples for task in tasks.values()], float)
+    models = {name: task.initial_parameters() for name, task in tasks.items()}
+    for round in range(3):
+        trained = np.stack(
+            [
+                task.train_locally(models[name], round, None, None).vector
+                for name, task in tasks.items()
+            ]
+        )  # type: ignore[arg-type]
+        models = dict.fromkeys(
+            tasks, (samples @ trained.astype(np.float64) / samples.sum()).astype(np.float32)
+        )
+    outcome = play(run, tmp_path)
+    assert all((outcome.vectors[name] == models[name]).all() for name in tasks)
+    assert [(event.twins, event.samples) for event in outcome.of(events.CloudMerged)] == [
+        (run.settings.everyone, 100)
+    ] * 3
+    assert {tuple(event.weights.items()) for event in outcome.of(events.Merged)} == {
+        ((CLOUD, 1.0),)
+    }
+    check_history(outcome, run)
+
+
+def test_one_twin_with_a_cloud_learns_what_it_learns_locally(tmp_path: Path) -> None:
+    one = Ring(twins=1).build(1)
+    with_cloud, alone = (
+        play(toy(one, rate=0.3, cloud=cloud), tmp_path).vectors
+        for cloud in (CloudSettings(1, 9.0, 3.0), None)
+    )
+    assert (with_cloud["ct-01"] == alone["ct-01"]).all()
+
+
+def test_the_cloud_is_asked_every_so_many_rounds(tmp_path: Path) -> None:
+    outcome = play(cloudy(every=3, rounds=10), tmp_path)
+    assert {event.round for event in outcome.of(events.MessageSent) if event.to == CLOUD} == {
+        2,
+        5,
+        8,
+    }
+    assert len(outcome.of(events.CloudMerged)) == 3
+
+
+def test_gossip_goes_on_between_and_with_the_cloud(tmp_path: Path) -> None:
+    outcome = play(cloudy(every=2, rounds=6, partners=AllNeighbours(), rate=0.1), tmp_path)
+    weights = [
+        sorted(event.weights) for event in outcome.of(events.Merged) if event.twin == "ct-01"
+    ]
+    assert weights == [["ct-02", "ct-04"], [CLOUD]] * 3
+
+
+def test_the_cloud_answers_the_uploaders_at_its_deadline_and_the_others_next_time(
+    tmp_path: Path,
+) -> None:
+    """Everybody but ct-04 comes in time; ct-04 gets what the others have merged."""
+    run = cloudy(rounds=2, wait=100.0, deadline=3.0, speeds={"ct-04": 0.05})
+    outcome = play(run, tmp_path)
+    merges = [event.twins for event in outcome.of(events.CloudMerged)]
+    assert merges == [("ct-01", "ct-02", "ct-03")] * 2
+    assert not outcome.of(events.CloudMissed)
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
+
+
+def test_a_twin_that_comes_back_after_the_last_merge_gets_its_model(tmp_path: Path) -> None:
+    run = cloudy(rounds=8, rate=0.3, wait=4.0, deadline=1.0, incidents=[Outage("ct-04", 2.0, 30.0)])
+    outcome = play(run, tmp_path)
+    assert outcome.of(events.CloudMerged)[-1].twins == ("ct-01", "ct-02", "ct-03")
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
+
+
+def test_a_twin_waits_no_longer_than_agreed_and_refuses_the_late_answer(tmp_path: Path) -> None:
+    run = cloudy(rounds=2, wait=1.0, deadline=50.0, speeds={"ct-04": 0.1})
+    outcome = play(run, tmp_path)
+    late = [event for event in outcome.of(events.MessageRefused) if event.sender == CLOUD]
+    assert {event.code for event in late} == {"E409"}
+    missed = [
+        (event.twin, event.round, round(event.t, 6))
+        for event in outcome.of(events.CloudMissed)
+        if event.twin == "ct-01"
+    ]
+    assert missed == [("ct-01", 0, 1.5), ("ct-01", 1, 3.0)]
+
+
+def test_an_answer_and_a_message_exactly_when_the_wait_ends_are_both_in_time(
+    tmp_path: Path,
+) -> None:
+    """At 1.5 s b hears c and then the cloud, and both its waits end: c's message must not end them
+    before the answer is received.
+    """
+    link, speeds = Link(latency=0.5, bandwidth=1e300), {"a": 2.0, "c": 0.5}
+    cloud = CloudSettings(every=1, wait=1.0, deadline=0.25)
+    run = toy(
+        Ring(names=("a", "b", "c")).build(1),
+        rounds=1,
+        cloud=cloud,
+        link=link,
+        pace=Synchronous(1.0),
+        speeds=speeds,
+    )
+    outcome = play(run, tmp_path)
+    received = [
+        (event.sender, event.t) for event in outcome.of(events.MessageReceived) if event.twin == "b"
+    ]
+    assert received == [("a", 0.75), ("c", 1.5), (CLOUD, 1.5)]
+    (merged,) = [event for event in outcome.of(events.Merged) if event.twin == "b"]
+    assert merged.weights == {CLOUD: 1.0}
+
+
+def test_the_clouds_own_model_is_scored_when_the_twins_are(tmp_path: Path) -> None:
+    run = cloudy(rounds=5, rate=0.3, evaluate=2)
+    outcome = play(run, tmp_path)
+    scores = {event.round: event.metrics["accuracy"] for event in outcome.of(events.Scored)}
+    own = {event.round: event.figures.get("accuracy") for event in outcome.of(events.CloudMerged)}
+    assert own == {0: None, 1: scores[1], 2: None, 3: scores[3], 4: scores[4]}
+
+
+def test_the_clouds_last_model_is_scored_also_where_twins_go_on_without_it(tmp_path: Path) -> None:
+    outcome = play(cloudy(rounds=5, rate=0.3, evaluate=5, fine_tune=2), tmp_path)
+    scored = [event.round for event in outcome.of(events.CloudMerged) if event.figures]
+    assert scored == [2]
+
+
+def test_lost_uploads_and_answers_come_late_and_every_merge_has_every_twin(tmp_path: Path) -> None:
+    outcome = play(cloudy(rounds=12, wait=60.0, deadline=30.0, link=Link(loss=0.2)), tmp_path)
+    merges = outcome.of(events.CloudMerged)
+    assert [event.twins for event in merges] == [("ct-01", "ct-02", "ct-03", "ct-04")] * 12
+    assert not outcome.of(events.CloudMissed)
+
+
+def test_a_twin_that_cannot_reach_the_cloud_for_a_while_is_in_the_last_merges(
+    tmp_path: Path,
+) -> None:
+    incidents = [CutLink(("ct-02", CLOUD), 2.0, 5.0)]
+    outcome = play(cloudy(rounds=12, wait=2.0, deadline=1.0, incidents=incidents), tmp_path)
+    merges = [event.twins for event in outcome.of(events.CloudMerged)]
+    assert ("ct-01", "ct-03", "ct-04") in merges
+    assert merges[-3:] == [("ct-01", "ct-02", "ct-03", "ct-04")] * 3
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
+
+
+@pytest.mark.parametrize(
+    "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
+)
+def test_while_the_cloud_is_away_the_twins_go_on_and_meet_it_again(
+    pace: Any, tmp_path: Path
+) -> None:
+    run = cloudy(
+        rounds=20,
+        partners=AllNeighbours(),
+        pace=pace,
+        wait=2.0,
+        deadline=1.0,
+        incidents=[Outage(CLOUD, 2.0, 6.0)],
+    )
+    outcome = play(run, tmp_path)
+    check_history(outcome, run)
+    assert len(outcome.of(events.RoundDone)) == 4 * 20
+    merged = [event.t for event in outcome.of(events.CloudMerged)]
+    assert min(merged) < 2.0
+    assert max(merged) > 6.0
+    assert not [t for t in merged if 2.0 <= t < 6.0]
+    assert outcome.of(events.CloudMissed)
+    assert not outcome.degraded
+
+
+def test_a_twin_that_was_away_joins_the_round_the_cloud_is_in(tmp_path: Path) -> None:
+    """ct-04 misses rounds, its first upload tells it which, and from then on it is averaged with
+    its peers to the end.
+    """
+    run = cloudy(rounds=20, wait=4.0, deadline=1.0, incidents=[Outage("ct-04", 2.0, 6.0)])
+    outcome = play(run, tmp_path)
+    check_history(outcome, run)
+    done = {
+        name: [event.round for event in outcome.of(events.RoundDone) if event.twin == name]
+        for name in ("ct-01", "ct-04")
+    }
+    assert done["ct-01"] == list(range(20))
+    skipped = sorted(set(range(20)) - set(done["ct-04"]))
+    assert skipped == list(range(skipped[0], skipped[0] + len(skipped)))
+    assert done["ct-04"] == sorted(set(done["ct-04"]))
+    last = [event.twins for event in outcome.of(events.CloudMerged)][-3:]
+    assert last == [("ct-01", "ct-02", "ct-03", "ct-04")] * 3
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
+
+
+def test_without_lockstep_nobody_skips_a_round_for_the_cloud(tmp_path: Path) -> None:
+    run = cloudy(
+        rounds=8,
+        partners=AllNeighbours(),
+        pace=Asynchronous(),
+        incidents=[Outage("ct-04", 2.0, 6.0)],
+    )
+    outcome = play(run, tmp_path)
+    assert len(outcome.of(events.RoundDone)) == 4 * 8
+
+
+def test_who_is_ahead_of_the_others_hastens_nobody(tmp_path: Path) -> None:
+    """The rounds of a cloud's twins are told by their lower median."""
+    run = cloudy(
+        rounds=12,
+        deadline=1.0,
+        wait=4.0,
+        incidents=[Outage(CLOUD, 2.0, 2.6)],
+        speeds={"ct-04": 2.0},
+    )
+    outcome = play(run, tmp_path)
+    for name in ("ct-01", "ct-02", "ct-03"):
+        assert [
+            event.round for event in outcome.of(events.RoundDone) if event.twin == name
+        ] == list(range(12))
+
+
+def test_a_cloud_that_never_comes_back_costs_only_its_answers(tmp_path: Path) -> None:
+    """The twins learn at once that their uploads are lost, so nobody waits."""
+    gone, never = (play(toy(rounds=6, rate=0.1, **more), tmp_path) for more in (
+        {"cloud": CloudSettings(1, 20.0, 10.0), "incidents": [Outage(CLOUD, 0.0, None)]}, {}
+    ))  # fmt: skip
+    assert all((gone.vectors[name] == never.vectors[name]).all() for name in never.vectors)
+    assert gone.events[-1].t == pytest.approx(never.events[-1].t, abs=0.01)
+    assert len(gone.of(events.CloudMissed)) == 6 * 8
+
+
+def test_a_crashed_cloud_comes_back_as_its_second_incarnation_and_is_believed(
+    tmp_path: Path,
+) -> None:
+    run = cloudy(rounds=12, incidents=[Crash(CLOUD, 2.3, 1.0)], wait=2.0)
+    outcome = play(run, tmp_path)
+    check_history(outcome, run)
+    assert [(event.twin, event.scripted) for event in outcome.of(events.Crashed)] == [(CLOUD, True)]
+    assert [(event.twin, event.incarnation) for event in outcome.of(events.Revived)] == [(CLOUD, 2)]
+    rounds = [event.round for event in outcome.of(events.CloudMerged)]
+    assert rounds == list(range(len(rounds)))
+    assert outcome.of(events.CloudMerged)[-1].t > 3.3
+    assert not outcome.degraded
+    assert len(outcome.of(events.TwinDone)) == 4
+
+
+def test_the_cloud_does_not_crash_when_all_is_over(tmp_path: Path) -> None:
+    class Unkillable(LocalExecutor):
+        def kill(self, name: str) -> None:
+            raise AssertionError(name)
+
+    outcome = conduct(cloudy(rounds=2, incidents=[Crash(CLOUD, 5000.0)]), Unkillable(), tmp_path)
+    assert not outcome.of(events.Crashed)
+    assert not outcome.of(events.IncidentBegan)
+    assert outcome.events[-1].t < 100
+
+
+# ---------------------------------------------------------------------- the participant alone
+
+
+def upload(run: Toy, name: str = "ct-01") -> Envelope:
+    """The first upload of a twin."""
+    twin = run.simulate(name)
+    twin.begin(0.0)
+    found = [parcel for _ in range(3) for parcel in twin.advance(1e9).envelopes]
+    return next(parcel for parcel in found if parcel.receiver == CLOUD)
+
+
+def cloud_of(run: Toy) -> Cloud:
+    made = run(CLOUD)
+    assert isinstance(made, Cloud)
+    return made
+
+
+def test_an_upload_is_counted_once_and_garbage_not_at_all() -> None:
+    run = cloudy()
+    cloud, parcel = run.simulate(CLOUD), upload(run)
+    broken = Envelope(
+        parcel.sender, CLOUD, parcel.arrival_times, 99, parcel.head[:-1], parcel.payload
+    )
+    for sent in (parcel, parcel, broken):
+        cloud.post(sent)
+    codes = [
+        event.code
+        for event in cloud.advance(1.0).events
+        if isinstance(event, events.MessageRefused)
+    ]
+    assert sorted(codes) == ["E407", "E419"]
+    assert isinstance(cloud.peer, Cloud)
+    assert list(cloud.peer.uploads) == ["ct-01"]
+
+
+def test_the_cloud_refuses_what_is_no_upload() -> None:
+    run = toy(Ring(names=("a", "b")).build(1), rounds=1)
+    twin = run.simulate("a")
+    twin.begin(0.0)
+    twin.advance(1e9)  # training has begun
+    (parcel,) = twin.advance(1e9).envelopes
+    settings = replace(run.settings, cloud=CloudSettings(1, 1.0, 1.0))
+    cloud = replace(run, settings=settings).simulate(CLOUD)
+    cloud.post(replace(parcel, receiver=CLOUD, arrival_times=(0.5,)))
+    (refusal,) = cloud.advance(1.0).events
+    assert isinstance(refusal, events.MessageRefused)
+    assert refusal.code == "E410"
+
+
+def test_a_restored_cloud_knows_its_round_who_was_revived_and_what_its_policy_remembers() -> None:
+    run = cloudy()
+    cloud, again = cloud_of(run), cloud_of(run)
+    cloud.completed, cloud.mailbox.incarnations = 7, {"ct-02": 3}
+    cloud.memory = {
+        "models": [np.arange(3, dtype=np.float32)],
+        "homes": {"ct-02": 1},
+        "none": None,
+        "deep": [[1, [2.5]]],
+    }
+    again.restore(cloud.snapshot(), 2)
+    assert (again.completed, again.mailbox.incarnations, again.incarnation) == (7, {"ct-02": 3}, 2)
+    assert again.snapshot() == cloud.snapshot()
+    assert (again.memory["models"][0] == [0, 1, 2]).all()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda saved: b"",
+        lambda saved: saved[:-1],
+        lambda saved: b"x" + saved[1:],
+        lambda saved: saved + b"x",
+    ],
+)
+def test_a_damaged_state_is_e502(damage: Callable[[bytes], bytes]) -> None:
+    run = cloudy()
+    with pytest.raises(CheckpointError, match="E502"):
+        cloud_of(run).restore(damage(bytes(cloud_of(run).snapshot())), 2)

@@ -1,0 +1,674 @@
+"""Test how a scanner's state affects learning: quarantine, withdrawn images, shared status."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import numpy as np
+import pytest
+
+from p2pftl.core import events as facts
+from p2pftl.core.errors import CheckpointError
+from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Cohort, Shard
+from p2pftl.data.scanner import Scanner
+from p2pftl.learning.interfaces import CurrentData, RoundWorkload
+from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.mixing import Metropolis, Similarity
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.scanner.simulator.faults import ScheduledFault
+from p2pftl.scanner.synthetic.study_stream import LEARNING_PARTS, Arrivals, StudyArchive
+from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.local import LocalExecutor
+from p2pftl.topology.incidents import Crash
+from p2pftl.topology.topologies import Complete, Ring
+from p2pftl.twin.device_link import DeviceLink
+from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
+from p2pftl.twin.settings import CloudSettings
+from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
+from tests.cases import cross
+from tests.history import check_history
+from tests.toys import Grey, Judged, Outcome, Pull, Toy, Ward, play, toy
+
+FOUR = Ring(twins=4).build(1)
+BROKEN = {
+    "ct-02": (ScheduledFault("hu_step", 26.5, params={"hu": 8.0}),)
+}  # seen on day 27, virtual 2 s; repaired, verified and back by 6 s
+UPGRADED = {"ct-02": (ScheduledFault("software_upgrade", 27, params={"kernel": "bone"}),)}
+PACES = pytest.mark.parametrize(
+    "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
+)
+
+
+def ward(**more: Any) -> Ward:
+    return Ward(**{"arrivals": Arrivals(rate=10_000)} | more)
+
+
+def felt(rounds: int = 20, *, device_link: Ward | None = None, **more: Any) -> Toy:
+    chosen = {
+        "mixing": Similarity(),
+        "device_link": device_link or ward(troubles=BROKEN),
+        "task": Judged,
+        "rate": 0.2,
+    }
+    return toy(FOUR, rounds=rounds, **chosen | more)
+
+
+@pytest.fixture(scope="module")
+def outcome(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
+    return play(felt(), tmp_path_factory.mktemp("felt"))
+
+
+def select_events(outcome: Outcome, kind: type, twin: str = "ct-02") -> list[Any]:
+    return [event for event in outcome.of(kind) if event.twin == twin]
+
+
+def rounds_of(events: Iterable[Any]) -> set[int]:
+    return {event.round for event in events}
+
+
+# ---------------------------------------------------------------------- a device that fails
+
+
+def test_a_device_that_fails_is_told_from_the_first_sign_to_its_return(outcome: Outcome) -> None:
+    told = [
+        (event.lifecycle, event.quality, event.status)
+        for event in select_events(outcome, facts.DeviceChanged)
+    ]
+    assert told == [
+        ("active", 1.0, "pass"),
+        ("quarantined", 0.0, "fail"),
+        ("maintenance", 0.0, "fail"),
+        ("verifying", 0.0, "pass"),
+        ("active", 0.5, "pass"),
+        ("active", 1.0, "pass"),
+    ]
+    assert "allowed 5" in select_events(outcome, facts.DeviceChanged)[1].reason
+    assert all(
+        len(select_events(outcome, facts.DeviceChanged, twin)) == 1
+        for twin in ("ct-01", "ct-03", "ct-04")
+    )
+
+
+class Counting(Pull):
+    """Gives the share of the eight training images that it has as its score."""
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        return {"accuracy": len(data.cohorts.get("train", ())) / 8}
+
+
+def test_twin_is_tested_with_its_present_studies(tmp_path: Path) -> None:
+    outcome = play(felt(3, task=Counting), tmp_path)
+    *_, last = (event for event in select_events(outcome, facts.Scored) if event.split == "test")
+    assert last.metrics["accuracy"] == select_events(outcome, facts.StudiesArrived)[-1].held / 8
+
+
+def test_the_log_of_a_device_is_told_whole_once_and_in_order(outcome: Outcome) -> None:
+    for twin in FOUR.names:
+        entries = [
+            entry
+            for event in select_events(outcome, facts.DeviceLogged, twin)
+            for entry in event.entries
+        ]
+        assert [entry["n"] for entry in entries] == list(range(len(entries)))
+        assert all(after["previous"] == before["hash"] for before, after in pairwise(entries))
+        assert entries[0]["t"] == -25.0
+        assert all(
+            entry["t"] <= event.t
+            for event in select_events(outcome, facts.DeviceLogged, twin)
+            for entry in event.entries
+        )
+    lone = ward(troubles=BROKEN)("ct-02")
+    lone.device.advance(outcome.events[-1].t)
+    told = [
+        entry["hash"]
+        for event in select_events(outcome, facts.DeviceLogged)
+        for entry in event.entries
+    ]
+    assert told == [entry.hash for entry in lone.device.log.entries][: len(told)]
+
+
+def test_studies_of_the_quarantine_window_are_left_out_and_both_facts_are_told(
+    outcome: Outcome,
+) -> None:
+    opened, closed = select_events(outcome, facts.StudiesWithdrawn)
+    assert (opened.until, closed.images, closed.since) == (None, 0, opened.since)
+    assert opened.since == 1.0, "back to the last phantom that passed"
+    assert (
+        opened.images
+        == sum(
+            event.images
+            for event in select_events(outcome, facts.StudiesArrived)
+            if 1.0 < event.t <= opened.t
+        )
+        > 0
+    )
+    assert opened.t < closed.until <= closed.t
+    arrived = [event.t for event in select_events(outcome, facts.StudiesArrived)]
+    assert not [t for t in arrived if opened.t < t < closed.until], (
+        "a scanner that stands still scans nobody"
+    )
+    assert max(arrived) > closed.t
+    assert outcome.of(facts.StudiesWithdrawn) == [opened, closed]
+
+
+def test_no_study_of_the_window_is_learnt_from_again_and_scans_go_on_afterwards() -> None:
+    device_link, never = (
+        ward(troubles=BROKEN)("ct-02"),
+        ward(troubles=BROKEN, quarantine=False)("ct-02"),
+    )
+    for one in (device_link, never):
+        one.advance(0.0)
+        assert one.current_data() is one.current_data()
+    for t in (1.9, 2.5, 9.0):
+        for one in (device_link, never):
+            one.advance(t)
+            one.current_data()
+    used = [
+        study.acquired_at
+        for part in device_link.archive._selected_studies.values()
+        for _, study in part
+    ]
+    assert used
+    assert not [at for at in used if 1.0 <= at < 6.0]
+    assert never.archive.quarantined_images == 0
+    assert not [event for event in never.advance(30.0) if isinstance(event, facts.StudiesWithdrawn)]
+
+
+def test_a_withheld_update_is_neither_merged_nor_waited_for(
+    outcome: Outcome, tmp_path: Path
+) -> None:
+    withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
+    assert len(withheld) >= 5
+    for event in outcome.of(facts.Merged):
+        if event.twin == "ct-02" and event.round in withheld:
+            assert event.weights == {}
+        elif event.round in withheld:
+            assert "ct-02" not in event.weights
+        assert event.missing == ()
+    sent = {event.round: event.bytes for event in select_events(outcome, facts.MessageSent)}
+    assert all((sent[round] < min(sent[0], sent[1])) == (round in withheld) for round in sent)
+    healthy = play(felt(device_link=ward(arrivals=None)), tmp_path)
+    same_work = play(felt(device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
+    assert same_work.events[-1].t == pytest.approx(healthy.events[-1].t, abs=0.1)
+    assert {event.reason.split(":")[0] for event in outcome.of(facts.UpdateWithheld)} == {
+        "quarantined",
+        "maintenance",
+        "verifying",
+    }
+
+
+def test_who_withholds_keeps_its_own_trained_model(tmp_path: Path) -> None:
+    outcome = play(felt(14, device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
+    losses = {event.round: event.loss for event in select_events(outcome, facts.TrainingFinished)}
+    rest = sorted(rounds_of(select_events(outcome, facts.UpdateWithheld)))
+    assert all(losses[late] < losses[early] for early, late in pairwise(rest)), (
+        "nearer to its own goal every round"
+    )
+
+
+@PACES
+@pytest.mark.slow_after_first
+def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path) -> None:
+    run = felt(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
+    outcome = play(run, tmp_path)
+    check_history(outcome, run)
+    withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
+    uploads = rounds_of(
+        event for event in select_events(outcome, facts.MessageSent) if event.to == "cloud"
+    )
+    assert withheld
+    assert uploads == set(range(20)) - withheld
+    assert all(
+        event.weights == {}
+        for event in select_events(outcome, facts.Merged)
+        if event.round in withheld
+    )
+    assert not withheld & rounds_of(select_events(outcome, facts.CloudMissed))
+
+
+@cross(
+    mixing={
+        "metropolis": Metropolis(),
+        "similarity": Similarity(),
+        "no quality": Similarity(by_quality=False),
+    },
+    pace={"synchronous": Synchronous(5.0), "asynchronous": Asynchronous()},
+)
+@pytest.mark.slow_after_first
+def test_under_every_mixing_and_pace_the_history_is_possible_and_repeats(
+    mixing: Any, pace: Any, tmp_path: Path
+) -> None:
+    run = felt(14, mixing=mixing, pace=pace)
+    outcome = play(run, tmp_path)
+    check_history(outcome, run)
+    assert not outcome.degraded
+    withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
+    assert not [
+        event
+        for event in select_events(outcome, facts.Merged)
+        if event.round in withheld and event.weights
+    ]
+    assert play(run, tmp_path, shuffle=5).digest == outcome.digest
+
+
+@pytest.mark.slow
+def test_with_quarantine_switched_off_quality_still_shows_and_the_mixing_alone_decides(
+    tmp_path: Path,
+) -> None:
+    for mixing, merged in ((Similarity(), False), (Metropolis(), True)):
+        outcome = play(
+            felt(
+                12,
+                device_link=ward(troubles=BROKEN, quarantine=False),
+                mixing=mixing,
+            ),
+            tmp_path,
+        )
+        assert not outcome.of(facts.UpdateWithheld)
+        assert not outcome.of(facts.StudiesWithdrawn)
+        assert 0.0 in {event.quality for event in select_events(outcome, facts.DeviceChanged)}
+        empty = [event for event in select_events(outcome, facts.Merged) if not event.weights]
+        assert bool(empty) != merged
+        assert all(event.missing == () for event in outcome.of(facts.Merged)), (
+            "weight 0 is not missing"
+        )
+
+
+# ---------------------------------------------------------------------- weights
+
+
+SCANNERS = {
+    "ct-01": Scanner(),
+    "ct-02": Scanner(slice_mm=5.0),
+    "ct-03": Scanner(kvp=100.0),
+    "ct-04": Scanner(),
+}
+LATE = {"ct-03": (ScheduledFault("missed_qa", 26, 31.5),)}
+
+
+def weights_of(outcome: Outcome, round: int) -> dict[tuple[str, str], float]:
+    return {
+        (event.twin, peer): w
+        for event in outcome.of(facts.Merged)
+        if event.round == round
+        for peer, w in event.weights.items()
+    }
+
+
+def test_two_levels_of_quality_leave_the_weights_symmetric_and_the_mean_where_it_was(
+    tmp_path: Path,
+) -> None:
+    """One phantom is missing for days: stale, q = 0.5.
+
+    All models together keep their mean, to the last bit of float32.
+    """
+    speeds = {"ct-01": 0.7, "ct-04": 1.6}
+    run = toy(
+        FOUR,
+        rounds=20,
+        mixing=Similarity(),
+        device_link=Ward(troubles=LATE, scanners=SCANNERS),
+        speeds=speeds,
+        pace=Synchronous(1.0),
+    )
+    outcome = play(run, tmp_path)
+    check_history(outcome, run)
+    assert {event.quality for event in select_events(outcome, facts.DeviceChanged, "ct-03")} == {
+        1.0,
+        0.5,
+    }
+    levels = set()
+    for round in range(20):
+        weights = weights_of(outcome, round)
+        assert len(weights) == 8
+        assert all(weights[a, b] == weights[b, a] for a, b in weights), "to the bit"
+        assert weights["ct-01", "ct-02"] < 0.32, "another slice thickness"
+        levels.add(round_to(weights["ct-03", "ct-04"]))
+    assert len(levels) >= 2
+    assert max(levels) > 1.8 * min(levels), "half the quality, half the weight"
+    starts = np.stack([run(name).vector for name in FOUR.names])  # type: ignore[attr-defined]
+    ends = np.stack(list(outcome.vectors.values()))
+    assert np.abs(ends.mean(axis=0) - starts.mean(axis=0)).max() < 1e-6
+    assert (
+        np.square(ends - ends.mean(axis=0)).sum()
+        < 1e-3 * np.square(starts - starts.mean(axis=0)).sum()
+    )
+
+
+def round_to(weight: float) -> float:
+    return round(weight, 2)
+
+
+def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: Path) -> None:
+    """What came meanwhile waits and is merged when the twin is back."""
+    run = toy(
+        Complete(twins=4).build(1),
+        rounds=25,
+        aggregator=PushSum(),
+        device_link=Ward(troubles=BROKEN),
+    )
+    swarm = LocalExecutor()
+    events = list(
+        Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
+    )
+    twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
+    assert len([event for event in events if isinstance(event, facts.UpdateWithheld)]) > 3
+    assert math.fsum(twin.shared_model.mass for twin in twins) == pytest.approx(4, rel=1e-12)
+    ends, starts = (
+        np.stack([twin.shared_model.mass * twin.shared_model.vector for twin in twins]),
+        np.stack([run(name).vector for name in run.names]),
+    )  # type: ignore[attr-defined]
+    assert np.abs(ends.sum(axis=0) - starts.sum(axis=0)).max() < 1e-5
+
+
+class Water(Grey):
+    """Images of nothing but water, in HU."""
+
+    def read(self, samples: Sequence[Any]) -> Cohort:
+        return replace(
+            super().read(samples),
+            pixels=np.zeros((len(samples), 24, 24), np.int16),
+            unit="HU",
+            pixel_mm=1.0,
+        )
+
+
+def watered(made: Ward) -> DeviceLink:
+    device_link = made("ct-02")
+    old, source = device_link.archive, Water()
+    shard = Shard(
+        *(
+            tuple(
+                sample
+                for one in old.patients.values()
+                if one.part == part
+                for sample in one.samples
+            )
+            for part in LEARNING_PARTS
+        ),
+        (),
+    )
+    cohorts = {part: source.read(getattr(shard, part)) for part in LEARNING_PARTS}
+    device_link.archive = StudyArchive(
+        "ct-02", made.seed, shard, source, cohorts, old.usual_scanner, made.arrivals
+    )
+    return device_link
+
+
+def test_images_change_with_their_scanner_even_if_its_phantoms_do_not_show_it() -> None:
+    misleading = {
+        "ct-02": (
+            ScheduledFault("missed_qa", 20),
+            ScheduledFault("hu_drift", 27, params={"rate": 4.0}),
+        )
+    }
+    calm, odd = watered(ward()), watered(ward(troubles=misleading))
+    shifts = []
+    for t in (0.0, 1.9, 6.0, 12.0):
+        odd.advance(t)
+        calm.advance(t)
+        assert not odd.withholding_reason
+        seen, usual = (
+            device_link.current_data().cohorts["train"].pixels.astype(float).mean()
+            for device_link in (odd, calm)
+        )
+        shifts.append(seen - usual)
+    assert shifts[:2] == [0.0, 0.0], "acquired before"
+    assert 4 < shifts[2] < 21, "4 HU a day since day 27, virtual 2 s"
+    assert shifts[2] + 8 < shifts[3] < 45
+
+
+# ---------------------------------------------------------------------- a device that changes
+
+
+def test_software_upgrade_that_passes_qa_withholds_nothing(tmp_path: Path) -> None:
+    outcome = play(felt(device_link=Ward(troubles=UPGRADED)), tmp_path)
+    assert select_events(outcome, facts.DeviceChanged)[-1].lifecycle == "baseline"
+    assert not outcome.of(facts.StudiesWithdrawn)
+    assert not outcome.of(facts.UpdateWithheld)
+
+
+# ---------------------------------------------------------------------- crash and revival
+
+
+def plain(events: Iterable[Any]) -> list[bytes]:
+    return [facts.pack_event(event) for event in events]
+
+
+@pytest.mark.parametrize("at", [0.0, 1.3, 2.1, 4.9, 6.4, 8.0])
+@pytest.mark.slow_after_first
+def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: float) -> None:
+    troubles = {
+        "ct-02": (*BROKEN["ct-02"], ScheduledFault("kvp_change", 33, params={"kvp": 100.0}))
+    }
+    made = Ward(troubles=troubles)
+    whole, times = made("ct-02"), [0.4 * k for k in range(40)]
+    for t in (t for t in times if t <= at):
+        whole.advance(t)
+    saved = msgpack.unpackb(msgpack.packb(whole.save_state()))
+    revived = made("ct-02")
+    revived.restore_state(saved)
+    for t in times:
+        if t > at:
+            assert plain(whole.advance(t)) == plain(revived.advance(t))
+            assert (whole.device_status, whole.withholding_reason) == (
+                revived.device_status,
+                revived.withholding_reason,
+            )
+            assert whole.current_data() == revived.current_data()
+    assert whole.save_state() == revived.save_state()
+
+
+def test_a_resumed_device_link_has_the_studies_it_had() -> None:
+    made = ward(troubles=BROKEN)
+    whole, revived = made("ct-02"), made("ct-02")
+    for t in (0.0, 0.7, 1.9, 2.6):
+        whole.advance(t)
+        whole.current_data()
+    revived.restore_state(whole.save_state())
+    for t in (2.6, 7.0):
+        assert plain(whole.advance(t)) == plain(revived.advance(t))
+        for part in ("train", "validation"):
+            one, other = (
+                device_link.current_data().cohorts[part] for device_link in (whole, revived)
+            )
+            assert one.pixels.tobytes() == other.pixels.tobytes()
+            assert one.labels.tobytes() == other.labels.tobytes()
+
+
+def test_another_life_is_not_resumed() -> None:
+    whole = ward(troubles=BROKEN)("ct-02")
+    whole.advance(3.0)
+    for other in (
+        ward(),
+        ward(troubles=BROKEN, arrivals=Arrivals(rate=5_000)),
+        ward(troubles=BROKEN, seed=2),
+    ):
+        with pytest.raises(CheckpointError, match="E502"):
+            other("ct-02").restore_state(whole.save_state())
+
+
+@PACES
+@pytest.mark.slow_after_first
+def test_a_crash_in_the_middle_changes_nothing_of_the_devices_life(
+    pace: Any, tmp_path: Path
+) -> None:
+    calm, struck = (
+        play(felt(16, pace=pace, incidents=crashes), tmp_path)
+        for crashes in ((), [Crash("ct-02", 2.7, 0.6)])
+    )
+    assert struck.of(facts.Revived)
+    assert not struck.degraded
+    first, second = (
+        {
+            entry["n"]: entry
+            for event in select_events(one, facts.DeviceLogged)
+            for entry in event.entries
+        }
+        for one in (calm, struck)
+    )
+    shared = first.keys() & second.keys()
+    assert len(shared) > 130
+    assert {n: first[n] for n in shared} == {n: second[n] for n in shared}
+    assert [
+        (event.since, event.images) for event in select_events(calm, facts.StudiesWithdrawn)
+    ] == [(event.since, event.images) for event in select_events(struck, facts.StudiesWithdrawn)]
+    lives = [
+        [event.lifecycle for event in select_events(one, facts.DeviceChanged)]
+        for one in (calm, struck)
+    ]
+    assert all(one == other for one, other in zip(*lives, strict=False))
+
+
+def test_training_that_is_computed_early_learns_from_the_same_studies() -> None:
+    run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2), pace=Synchronous(0.5))
+    steps: list[list[bytes]] = []
+    for early in (False, True):
+        member = run.simulate("ct-02")
+        twin: Any = member.twin
+        found = list(member.begin(0.0).events)
+        while not twin.retired:
+            found += member.advance(math.inf).events
+            if early and twin.started_training:
+                assert twin.started_training.data == twin.get_data()
+                member.compute_training()
+        steps.append(plain(found))
+    assert steps[0] == steps[1]
+
+
+# ---------------------------------------------------------------------- nothing to feel
+
+
+class Idle(Pull):
+    """Has no training sample."""
+
+    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
+        return RoundWorkload(self.layout.names, 0, 0)
+
+
+def test_a_round_without_any_training_sample_does_not_train_and_still_gossips(
+    tmp_path: Path,
+) -> None:
+    run = toy(FOUR, rounds=4, task=Idle)
+    outcome = play(run, tmp_path)
+    assert not outcome.of(facts.TrainingStarted)
+    assert not outcome.of(facts.TrainingFinished)
+    assert len(outcome.of(facts.TwinDone)) == 4
+    assert all(len(event.weights) == 2 for event in outcome.of(facts.Merged))
+
+
+def test_a_device_link_of_nothing_changes_nothing(tmp_path: Path) -> None:
+    with_, without = (
+        play(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
+        for device_link in (partial(DeviceLink), None)
+    )
+    assert with_.digest == without.digest
+
+
+def test_studies_can_arrive_where_no_device_is_known() -> None:
+    device_link = DeviceLink("ct-01", None, ward()("ct-01").archive)
+    (arrived,) = device_link.advance(5.0)
+    assert isinstance(arrived, facts.StudiesArrived)
+    assert arrived.held == len(device_link.current_data().cohorts["train"])
+    assert device_link.device_status == DeviceStatus()
+    assert device_link.withholding_reason == ""
+
+
+def test_a_device_that_was_just_installed_is_not_merged_before_its_first_days() -> None:
+    device_link = Ward()("ct-01")
+    device_link.device.config = replace(device_link.device.config, history=0)
+    logged, changed = device_link.advance(0.0)
+    assert isinstance(logged, facts.DeviceLogged)
+    assert (changed.lifecycle, changed.quality) in (("commissioning", 0.0), ("baseline", 1.0))
+
+
+# ---------------------------------------------------------------------- what peers learn
+
+
+class Wiretap(LocalExecutor):
+    """Keeps every message."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.heads: list[tuple[str, bytes, Any]] = []
+
+    def _deliver(self, turn: int) -> Any:
+        parcel = self._in_flight[turn]
+        self.heads.append((parcel.sender, parcel.head, parcel.payload))
+        return super()._deliver(turn)
+
+
+def test_peers_get_four_signs_of_a_device_and_nothing_else_of_it(tmp_path: Path) -> None:
+    run, swarm = felt(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
+    events = list(
+        Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
+    )
+    assert len(swarm.heads) > 80
+    entries = [
+        entry
+        for event in events
+        if isinstance(event, facts.DeviceLogged)
+        for entry in event.entries
+    ]
+    assert len(entries) > 400
+    texts = words(entries) - words(
+        [event.__dict__ for event in events if isinstance(event, facts.DeviceChanged)],
+        ("lifecycle",),
+    )
+    texts -= {"standard", "active", "quarantined", "maintenance", "verifying", *FOUR.names}
+    seen = set()
+    for _, head, payload in swarm.heads:
+        body = msgpack.unpackb(head[MESSAGE_PREFIX.size :])
+        assert set(body) == set(MessageHeader.__dataclass_fields__)
+        marks, quality, lifecycle, kernel = body["device_status"]
+        assert len(marks) == 6
+        seen.add((quality, lifecycle, kernel))
+        said = {
+            value
+            for value in flat({key: value for key, value in body.items() if key != "sha256"})
+            if isinstance(value, str)
+        }
+        assert not said & texts
+        assert (len(payload) == 0) == (quality == 0)
+    assert {(1.0, "active", "standard"), (0.0, "quarantined", "standard")} <= seen
+
+
+def words(found: Any, names: tuple[str, ...] = ()) -> set[str]:
+    """All texts among the values, or those of some keys."""
+    if names:
+        return {str(one[name]) for one in found for name in names}
+    return {value for value in flat(found) if isinstance(value, str)}
+
+
+def flat(value: Any) -> Iterable[Any]:
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from flat(item)
+    else:
+        yield value
+
+
+def test_weight_falls_with_the_difference_that_the_phantoms_of_two_scanners_show() -> None:
+    made = Ward(scanners=SCANNERS)
+    signs = {}
+    for name in SCANNERS:
+        device_link = made(name)
+        device_link.advance(0.0)
+        signs[name] = device_link.device_status
+    weight = {
+        name: Similarity().weight(EdgeEnd(2, signs["ct-01"]), EdgeEnd(2, signs[name]))
+        for name in SCANNERS
+    }
+    assert weight["ct-04"] > 0.95 * weight["ct-01"], "the same kind of scanner"
+    assert weight["ct-02"] < weight["ct-03"] < weight["ct-04"]

@@ -1,0 +1,211 @@
+"""Drive twins and cloud as a live node does: with their own clocks, and late or wrong receipts."""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import count, cycle
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core import events
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.attacks.interfaces import ScriptedAttack
+from p2pftl.policies.attacks.model_poisoning import LittleIsEnough, SignFlip
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.topology.topologies import Complete
+from p2pftl.topology.topology import CLOUD
+from p2pftl.twin import io
+from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.settings import CloudSettings
+from tests.policies.attacks.test_attacker import add_attacks
+from tests.policies.own_policies import OneWay
+from tests.toys import Outcome, Toy, play, toy
+
+ROUNDS, DEADLINE, LATENCY = 3, 5.0, 0.01
+VACANT = "ct-05"
+MODES: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "cloud": {"cloud": CloudSettings(1, 9.0, 4.0)},
+    "secure": {"secure_aggregation": SecureAggregation()},
+}
+in_every_mode = pytest.mark.parametrize("mode", MODES)
+
+
+def make_run(mode: str, twins: int = 4, **options: Any) -> Toy:
+    defaults = {"rounds": ROUNDS, "rate": 0.2, "pace": Synchronous(DEADLINE)}
+    return toy(Complete(twins=twins).build(1), **(defaults | MODES[mode] | options))
+
+
+@dataclass
+class Driver:
+    """Runs a toy in one queue. No peer learns another's clock, or when a message was sent.
+
+    Attributes:
+        clocks: what the clocks show at the start, s; the peers take them in turn
+        receipt_delay: seconds from sending to the receipt
+        denied: kind of messages that arrive, although their receipts say otherwise
+        loss: share of the messages that are lost, although their receipts say otherwise
+        vacant: twins that have no keys in the ring, and do not run
+    """
+
+    run: Toy
+    clocks: tuple[float, ...] = (0.0,)
+    training_time: float = 1.0
+    receipt_delay: float = 0.0
+    denied: str = ""
+    loss: float = 0.0
+    vacant: tuple[str, ...] = ()
+    sent: list[io.Send] = field(default_factory=list)
+    lost: int = 0
+
+    def play(self) -> Outcome:
+        peers: dict[str, Any] = {n: self.run(n) for n in self.run.names if n not in self.vacant}
+        for peer in peers.values():
+            ring = peer.keys.ring
+            public = {name: keys for name, keys in ring.public.items() if name not in self.vacant}
+            peer.keys.ring = replace(ring, public=public)
+        clocks = dict(zip(peers, cycle(self.clocks)))
+        generator, order, told = make_generator(1, "loss"), count(), []
+        queue: list[tuple[float, int, str, float, io.Input]] = []
+
+        def push(name: str, now: float, event: io.Input) -> None:
+            heapq.heappush(queue, (now - clocks[name], next(order), name, now, event))
+
+        for name in peers:
+            push(name, clocks[name], io.Start())
+        while queue:
+            t, _, name, now, event = heapq.heappop(queue)
+            for output in peers[name].handle(now, event):
+                match output:
+                    case io.SetTimer():
+                        push(name, output.at, output.event)
+                    case io.StartTraining():
+                        push(name, now + self.training_time, io.TrainingEnded(peers[name].train()))
+                    case io.Send(header):
+                        self.sent.append(output)
+                        delivered_at = None if header.kind == self.denied else now + LATENCY
+                        receipt = io.Receipt(output.number, delivered_at)
+                        push(name, now + self.receipt_delay, receipt)
+                        arrival = t + LATENCY + clocks[header.receiver]
+                        if generator.random() < self.loss:
+                            self.lost += 1
+                        else:
+                            push(
+                                header.receiver, arrival, io.Received(name, output.message, arrival)
+                            )
+                    case _:
+                        told.append(output)
+        return Outcome(told, {n: peer.vector for n, peer in peers.items() if n != CLOUD}, [])
+
+
+def list_models(outcome: Outcome) -> dict[str, bytes]:
+    return {name: vector.tobytes() for name, vector in outcome.vectors.items()}
+
+
+def assert_all_finish(outcome: Outcome) -> None:
+    ends = sorted((done.twin, done.rounds) for done in outcome.of(events.TwinDone))
+    assert ends == [(name, ROUNDS) for name in outcome.vectors]
+
+
+@cache
+def simulate_models(mode: str) -> dict[str, bytes]:
+    with TemporaryDirectory() as folder:
+        return list_models(play(make_run(mode), Path(folder)))
+
+
+def assert_as_simulated(mode: str, **conditions: Any) -> None:
+    outcome = Driver(make_run(mode), **conditions).play()
+    assert not outcome.of(events.MessageRefused)
+    assert not outcome.of(events.CloudMissed)
+    assert_all_finish(outcome)
+    assert all(merged.weights for merged in outcome.of(events.Merged))
+    assert list_models(outcome) == simulate_models(mode)
+
+
+@in_every_mode
+def test_clocks_need_not_agree(mode: str) -> None:
+    assert_as_simulated(mode, clocks=(0.0, 3600.0, 86_400.0))
+
+
+@in_every_mode
+@pytest.mark.parametrize("delay", [0.5, DEADLINE + 1], ids=["after messages", "after the deadline"])
+def test_late_receipts_change_no_model(mode: str, delay: float) -> None:
+    assert_as_simulated(mode, receipt_delay=delay)
+
+
+def test_without_lockstep_an_upload_after_late_receipts_is_accepted() -> None:
+    run = make_run("cloud", pace=Asynchronous())
+    outcome = Driver(run, receipt_delay=0.5).play()
+    assert [len(merged.twins) for merged in outcome.of(events.CloudMerged)] == [4] * ROUNDS
+
+
+def test_an_answer_counts_although_the_receipt_says_that_the_upload_is_lost() -> None:
+    assert_as_simulated("cloud", receipt_delay=0.5, denied="upload")
+
+
+@in_every_mode
+def test_all_finish_although_receipts_hide_lost_messages(mode: str) -> None:
+    driver = Driver(make_run(mode, twins=5), loss=0.1)
+    outcome = driver.play()
+    assert driver.lost >= 3
+    assert_all_finish(outcome)
+    assert all(np.abs(vector).max() < 5 for vector in outcome.vectors.values())
+
+
+@in_every_mode
+def test_training_may_take_longer_than_the_deadline(mode: str) -> None:
+    assert_as_simulated(mode, training_time=20 * DEADLINE)
+
+
+@pytest.mark.parametrize("attack", [SignFlip(3.0), LittleIsEnough(2)], ids=["flip", "rushing"])
+def test_an_attacker_takes_part_in_secure_sums(attack: Any) -> None:
+    def play_attacked(mode: str, attack: Any) -> Outcome:
+        return Driver(add_attacks(make_run(mode), ScriptedAttack(attack, ("ct-01",)))).play()
+
+    secure = play_attacked("secure", attack)
+    assert [done.members for done in secure.of(events.SecureSumCompleted)] == [3] * 4 * ROUNDS
+    if not attack.rushes:  # a rushing attacker finds no models to forge from
+        plain, honest = play_attacked("plain", attack), Driver(make_run("plain")).play()
+        for name, vector in secure.vectors.items():
+            assert vector == pytest.approx(plain.vectors[name], abs=1e-5)
+            assert np.abs(vector - honest.vectors[name]).max() > 0.1
+
+
+@pytest.mark.parametrize(
+    ("mode", "options"),
+    [
+        *((mode, {}) for mode in MODES),
+        ("plain", {"aggregator": PushSum(), "partners": OneWay(4)}),
+        ("secure", {"secure_aggregation": SecureAggregation(k=4)}),
+    ],
+    ids=[*MODES, "directed", "too few for a sum"],
+)
+def test_a_vacant_seat_gets_no_message_and_is_not_waited_for(
+    mode: str, options: dict[str, Any]
+) -> None:
+    driver = Driver(make_run(mode, twins=5, **options), vacant=(VACANT,))
+    outcome = driver.play()
+    assert_all_finish(outcome)
+    assert not outcome.of(events.MessageRefused)
+    assert {send.header.receiver for send in driver.sent} == {*driver.run.names} - {VACANT}
+    assert max(done.t for done in outcome.of(events.TwinDone)) < ROUNDS * (1 + 6 * LATENCY)
+    merges = 0 if "secure_aggregation" in options else 4 * ROUNDS
+    assert sum(bool(merged.weights) for merged in outcome.of(events.Merged)) == merges
+
+
+@in_every_mode
+def test_round_seconds_spaces_the_rounds_and_changes_no_model(mode: str, tmp_path: Path) -> None:
+    run = make_run(mode, round_seconds=30.0)
+    driven, simulated = Driver(run).play(), play(run, tmp_path)
+    assert {one.t for one in simulated.of(events.TrainingStarted)} == {0.0, 30.0, 60.0}
+    assert {one.t for one in driven.of(events.TrainingFinished)} == {1.0, 31.0, 61.0}
+    for outcome in (driven, simulated):
+        assert all(done.t < 63 for done in outcome.of(events.TwinDone))  # no pause after the last
+        assert list_models(outcome) == simulate_models(mode)

@@ -1,0 +1,132 @@
+"""Each message is accepted once.
+
+What was refused leaves no trace; what is taken out comes in one order whatever order it came in.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pftl.core.errors import MessageError
+from p2pftl.twin.interfaces import DecodedPayload
+from p2pftl.twin.transport.mailbox import (
+    DUPLICATE_WINDOW,
+    Mailbox,
+    ReceivedUpdate,
+    keep_latest_updates,
+)
+from tests.twin.mail import PART, header, mailbox, message
+
+POISON = PART.copy()
+POISON[0] = math.nan
+
+
+def get_refusal_code(box: Mailbox, part=PART, **changes: object) -> str:
+    with pytest.raises(MessageError) as caught:
+        box.accept(*message(part, **changes), 5.0)
+    return caught.value.code
+
+
+def test_a_message_is_accepted_once() -> None:
+    box = mailbox()
+    box.accept(*message(seq=3), 5.0)
+    assert get_refusal_code(box, seq=3) == "E407"
+    assert get_refusal_code(box, seq=3, round=9) == "E407"
+    box.accept(*message(seq=4), 5.0)
+    box.accept(*message(seq=3, sender="ct-03"), 5.0)
+
+
+def test_overtaken_messages_are_accepted() -> None:
+    box = mailbox()
+    for seq in (9, 2, 5):
+        box.accept(*message(seq=seq), 5.0)
+
+
+def test_messages_from_before_a_revival_are_refused_and_numbers_start_again() -> None:
+    box = mailbox()
+    box.accept(*message(seq=3), 5.0)
+    box.accept(*message(seq=3, incarnation=2), 5.0)
+    assert get_refusal_code(box, seq=4) == "E408"
+    assert get_refusal_code(box, seq=3, incarnation=2) == "E407"
+
+
+def test_a_refused_message_leaves_no_trace() -> None:
+    box = mailbox()
+    box.accept(*message(seq=1), 5.0)
+    assert get_refusal_code(box, POISON, seq=2, incarnation=5) == "E415"
+    assert get_refusal_code(box, PART[:4], seq=3, incarnation=5) == "E414"
+    assert box.incarnations == {"ct-02": 1}
+    box.accept(*message(seq=2), 5.0)
+
+
+def test_an_old_message_is_refused_however_much_came_since() -> None:
+    box = mailbox()
+    for seq in range(2 * DUPLICATE_WINDOW + 10):
+        box.accept(*message(seq=seq), 5.0)
+    for seq in (0, 1, DUPLICATE_WINDOW, 2 * DUPLICATE_WINDOW):
+        assert get_refusal_code(box, seq=seq) == "E407"
+    assert len(box.seen["ct-02"].numbers) <= DUPLICATE_WINDOW
+    box.accept(*message(seq=2 * DUPLICATE_WINDOW + 10), 5.0)
+
+
+updates = st.builds(
+    lambda sender, incarnation, round, seq: ReceivedUpdate(
+        header(sender=sender, incarnation=incarnation, round=round, seq=seq),
+        DecodedPayload(PART),
+        1.0,
+    ),
+    st.sampled_from(["ct-02", "ct-03"]),
+    st.integers(1, 2),
+    st.integers(0, 3),
+    st.integers(0, 5),
+)
+
+
+@settings(max_examples=40)
+@given(
+    waiting=st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key), data=st.data()
+)
+def test_taking_empties_in_one_order_whatever_order_they_came_in(
+    waiting: list[ReceivedUpdate], data: st.DataObject
+) -> None:
+    taken = []
+    for order in (waiting, data.draw(st.permutations(waiting))):
+        box = mailbox()
+        box.waiting.extend(order)
+        taken.append(box.take(lambda update: update.header.round < 2))
+        assert all(update.header.round >= 2 for update in box.waiting)
+        assert len(taken[-1]) + len(box.waiting) == len(waiting)
+    assert taken[0] == taken[1]
+    assert taken[0] == sorted(taken[0], key=lambda update: update.sort_key)
+
+
+@settings(max_examples=40)
+@given(st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key))
+def test_keeping_only_the_newest_of_each_sender_is_keeping_all_and_taking_the_newest(
+    came: list[ReceivedUpdate],
+) -> None:
+    one, all_ = mailbox(), mailbox()
+    for update in came:
+        one.store(update, keep_older=False)
+        all_.store(update, keep_older=True)
+    assert all_.waiting == came
+    assert [update.sort_key for update in keep_latest_updates(one.waiting)] == [
+        update.sort_key for update in keep_latest_updates(all_.waiting)
+    ]
+    assert len(one.waiting) == len({update.header.sender for update in came})
+
+
+@settings(max_examples=40)
+@given(st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key))
+def test_newest_keeps_each_senders_last(waiting: list[ReceivedUpdate]) -> None:
+    kept = keep_latest_updates(waiting)
+    assert [update.header.sender for update in kept] == sorted(
+        {update.header.sender for update in waiting}
+    )
+    for update, other in itertools.product(kept, waiting):
+        assert update.header.sender != other.header.sender or update.sort_key >= other.sort_key
