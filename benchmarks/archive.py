@@ -26,7 +26,7 @@ import yaml
 from benchmarks.results import print_medians, save
 from benchmarks.watch import Watched, watch
 from p2pftl.core.events import TrainingStarted
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
 SIDE = 224  # pixels
 FLOOR = f"""

@@ -32,7 +32,7 @@ import yaml
 from benchmarks.results import save
 from benchmarks.workload import Workload, scenario, write_noise
 from p2pftl.core.events import RoundDone, TrainingStarted, TwinDone
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
 P2PFTL = (sys.executable, "-m", "p2pftl")
 PATIENCE = 1500.0  # s

@@ -23,7 +23,7 @@ from p2pftl.core.events import (
     RunPlanned,
     TrainingStarted,
 )
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
 GIGABYTE = 1e9
 RUN_FOLDER = "run"

@@ -24,7 +24,7 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.results import save
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Backbone, Compute, ModelSpec, Precision, Recipe
+from p2pftl.learning.config import Backbone, Compute, ModelSpec, Precision, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.build import build_model
@@ -36,7 +36,7 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 
 BATCH, SIDE, CLASSES = 32, 64, 2
-RECIPE = Recipe(lr=0.01, momentum=0.0)
+RECIPE = TrainingConfig(lr=0.01, momentum=0.0)
 Way = Callable[[], object]
 
 
@@ -148,7 +148,7 @@ def accuracy(backbone: Backbone, seeds: int, epochs: int) -> list[dict[str, Any]
         row: dict[str, Any] = {"part": "accuracy", "backbone": backbone, "seed": seed}
         for precision in get_args(Precision):
             model = build_model(ModelSpec(backbone), CLASSES, seed, Compute(precision, "cpu"))
-            start, recipe = model.to_vector(), Recipe(lr=0.02, epochs=epochs)
+            start, recipe = model.to_vector(), TrainingConfig(lr=0.02, epochs=epochs)
             cohorts, now = {"train": train, "test": test}, CurrentData()
             task = ClassificationTask(
                 "a", model, start, cohorts, recipe, Full(), seed, CLASSES, policy=Classification()

@@ -33,7 +33,7 @@ from torch.nn.functional import cross_entropy
 from benchmarks.results import print_medians, save
 from benchmarks.watch import Watched, watch
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Compute, FeatureCache, PretrainedSpec, Recipe
+from p2pftl.learning.config import Compute, FeatureCache, PretrainedSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.pretrained.hub import pin_model
@@ -119,7 +119,7 @@ def prepare_twin(
         name="ct-01",
         data=DataShape(CLASSES, SIDE, spec, transfer),
         cohorts={},
-        recipe=Recipe(optimizer="adamw", lr=LR, batch=batch),
+        recipe=TrainingConfig(optimizer="adamw", lr=LR, batch=batch),
         transfer=transfer,
         seed=SEED,
         compute=Compute("fp32", "cpu"),

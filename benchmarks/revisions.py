@@ -21,7 +21,7 @@ import yaml
 
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
 from p2pftl.core.events import RoundDone
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
 
 def time_round(file: Path, checkout: Path, out: Path) -> float:

@@ -20,7 +20,7 @@ import torch
 
 from benchmarks.results import save
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.learning.config import Compute, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
@@ -56,7 +56,7 @@ def build_twin(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
         name="ct-01",
         data=DataShape(STRUCTURES, 0, ModelSpec()),
         cohorts={"train": volumes},
-        recipe=Recipe(optimizer="adam", lr=LR, batch=BATCH, steps=steps),
+        recipe=TrainingConfig(optimizer="adam", lr=LR, batch=BATCH, steps=steps),
         transfer=Full(),
         seed=SEED,
         compute=Compute(device="cpu"),

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from p2pftl.topology.topology import Topology, build_static_topology, resolve_twin_names
+from p2pftl.topology.graph import Topology, build_static_topology, resolve_twin_names
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from p2pftl.experiments.comparison.compare import (
 )
 from p2pftl.experiments.comparison.output.figures import combine_curves
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
-from p2pftl.reporting.results.run_record import load_run
+from p2pftl.reporting.results.finished_run import load_run
 from studies.study import Experiment, Variants, get_folder
 
 

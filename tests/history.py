@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from p2pftl.core import events
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.mixing import Metropolis
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from tests.toys import Outcome, Toy
 
 

@@ -24,7 +24,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.events import Event
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
 
 E = TypeVar("E", bound=Event)
@@ -106,7 +106,7 @@ class Ran:
         return (self.folder / "report.html").read_text(encoding="utf-8")
 
     def events(self) -> list[Event]:
-        return [event for _, event in record.read_events(self.folder / record.EVENTS_FILE)]
+        return [event for _, event in event_log.read_events(self.folder / event_log.EVENTS_FILE)]
 
     def of(self, kind: type[E], twin: str | None = None) -> list[E]:
         return [

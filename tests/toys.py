@@ -18,8 +18,8 @@ from p2pftl.core.events import Event, pack_event
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, Sample, Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -34,19 +34,19 @@ from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import AllNeighbours
 from p2pftl.policies.robust import RobustAggregator
 from p2pftl.policies.server.fedavg import FedAvg
-from p2pftl.reporting.results.record import EventDigest
+from p2pftl.reporting.results.event_log import EventDigest
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
+from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.topology.links import Link
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
-from p2pftl.topology.topology import CLOUD, Topology
-from p2pftl.topology.world import World
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.io import Peer
@@ -268,11 +268,11 @@ class Ward:
         from p2pftl.scanner.simulator.config import Ageing, SimulationConfig
         from p2pftl.scanner.simulator.device import SimulatedScanner
         from p2pftl.scanner.synthetic.study_stream import StudyArchive
-        from p2pftl.twin.device_link import DeviceLink
+        from p2pftl.twin.scanner_link import SimulatedScannerLink
 
         rules, scanner = (
             SimulationConfig(day_s=self.day_s, history=25, ageing=Ageing(day_hu=0.2)),
-            self.scanners.get(name, Scanner()),
+            self.scanners.get(name, AcquisitionSettings()),
         )
         device = SimulatedScanner.new(
             name,
@@ -293,7 +293,7 @@ class Ward:
             if self.arrivals
             else None
         )
-        return DeviceLink(name, device, archive, quarantine=self.quarantine)
+        return SimulatedScannerLink(name, device, archive, quarantine=self.quarantine)
 
 
 @dataclass(frozen=True)
@@ -301,7 +301,7 @@ class Toy:
     """Picklable participant factory: builds twins (and a cloud) over the toy task."""
 
     settings: ProtocolSettings
-    world: World
+    world: SimulatedNetwork
     rate: float = 0.0
     speeds: Mapping[str, float] = field(default_factory=dict)
     task: Callable[..., Any] = Pull
@@ -394,7 +394,7 @@ def toy(
         metrics=CLASSIFICATION_METRICS,
         **(chosen | policies),
     )
-    world = World(topology, link or Link(), tuple(incidents), seed=seed)
+    world = SimulatedNetwork(topology, link or Link(), tuple(incidents), seed=seed)
     return Toy(settings, world, rate, dict(speeds or {}), task, device_link)
 
 
@@ -483,23 +483,23 @@ def conduct(
     """
     store = QuickStore(folder) if isinstance(swarm, LocalExecutor) else CheckpointStore(folder)
     first = swarm.start(run, crews or [run.names], store)
-    conductor = Conductor(run.world, swarm, first, incident_events(run.world.timeline()))
+    scheduler = Scheduler(run.world, swarm, first, incident_events(run.world.timeline()))
     events = []
-    for event in conductor:
+    for event in scheduler:
         events.append(event)
         if watch:
             watch(event)
-    return make_outcome(events, conductor)
+    return make_outcome(events, scheduler)
 
 
-def make_outcome(events: list[Event], conductor: Conductor) -> Outcome:
+def make_outcome(events: list[Event], scheduler: Scheduler) -> Outcome:
     """Return what a run came to, with the models of the twins that were not lost."""
-    swarm, states = conductor.executor, conductor.participants
+    swarm, states = scheduler.executor, scheduler.participants
     living = [name for name, state in states.items() if name != CLOUD and not state.lost]
     return Outcome(
         events,
         {name: swarm.vector(name) for name in living},
-        conductor.degraded,
+        scheduler.degraded,
         {name: swarm.best_vector(name) for name in living},
     )
 

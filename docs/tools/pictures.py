@@ -19,7 +19,7 @@ from PIL import Image
 from rich.console import Console
 
 from p2pftl.reporting.report.terminal.live import LiveDisplay
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 
 IMAGES = Path(__file__).parents[1] / "images"
 WIDTH, HEIGHT = 126, 22  # cells
@@ -41,7 +41,7 @@ OPTIONS = (
 
 def terminal(run: Path, share: float) -> str:
     """Return the live view of `run` as SVG, at `share` of its virtual time."""
-    story = list(record.read_events(run / record.EVENTS_FILE))
+    story = list(event_log.read_events(run / event_log.EVENTS_FILE))
     end = max(event.t for _, event in story) * share
     past = [(wall, event) for wall, event in story if event.t <= end]
     console = Console(

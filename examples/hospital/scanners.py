@@ -20,7 +20,7 @@ from pydicom.dataset import FileDataset
 from examples.hospital.dose_report import create_dose_report
 from examples.hospital.network import Address, send_until_stored
 from p2pftl.core.utils.rng import derive_seed, make_generator
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.water_phantom import scan_water_phantom
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
@@ -65,7 +65,7 @@ class SimulatedCt:
     """
 
     station: str
-    settings: Scanner = field(default_factory=lambda: Scanner(slice_mm=3.0))
+    settings: AcquisitionSettings = field(default_factory=lambda: AcquisitionSettings(slice_mm=3.0))
     size: int = 64
     slices: int = 3
     condition: HardwareCondition = NO_FAULTS

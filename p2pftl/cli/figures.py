@@ -75,7 +75,7 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
     from p2pftl.cli.scanner.monitor import load_scanner_records
     from p2pftl.reporting.report.figures import list_figures
     from p2pftl.reporting.report.figures.devices import list_watch_figures
-    from p2pftl.reporting.results.record import EVENTS_FILE
+    from p2pftl.reporting.results.event_log import EVENTS_FILE
     from p2pftl.reporting.results.scanners.record import CHART_DAYS
     from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 

@@ -14,9 +14,9 @@ from annotated_types import Gt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.contrast import REFERENCE_KV
-from p2pftl.data.scanner import Scanner
 
 ProgressCallback = Callable[[int, int], None]
 """Called with the number of finished items and their total."""
@@ -247,7 +247,7 @@ class DataSource(Protocol):
         return 0
 
     @abstractmethod
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, and keep no pixels. Runs in the driver.
 
         Raises:
@@ -258,7 +258,7 @@ class DataSource(Protocol):
     def prepare(
         self,
         shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
+        scanners: Mapping[str, AcquisitionSettings],
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from p2pftl.core.plugins.policy_files import OwnFunction
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 Images = npt.NDArray[np.float32]
 
 
-def augment_images(images: Images, recipe: Recipe, generator: np.random.Generator) -> Images:
+def augment_images(
+    images: Images, recipe: TrainingConfig, generator: np.random.Generator
+) -> Images:
     """Return the images [B, 1, H, W], each shifted and perhaps mirrored as the recipe says.
 
     Where an image was shifted away from its border, the border is repeated.
@@ -57,7 +59,7 @@ class ImageMoves:
     shift: int
 
     @classmethod
-    def draw(cls, n: int, recipe: Recipe, generator: np.random.Generator) -> ImageMoves:
+    def draw(cls, n: int, recipe: TrainingConfig, generator: np.random.Generator) -> ImageMoves:
         """Draw the moves of n images."""
         offsets = generator.integers(-recipe.shift, recipe.shift + 1, (n, 2))
         return cls(offsets, generator.random(n) < (0.5 if recipe.flip else 0.0), recipe.shift)

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.transfer import Phase, TrainingPlan
 
 
-def samples_seen(recipe: Recipe, plan: TrainingPlan, n: int) -> int:
+def samples_seen(recipe: TrainingConfig, plan: TrainingPlan, n: int) -> int:
     """Return how many images local training on `n` images sees, repeats counted.
 
     Virtual compute time is proportional to it.
@@ -32,7 +32,7 @@ def samples_seen(recipe: Recipe, plan: TrainingPlan, n: int) -> int:
 
 
 def spread_shift(
-    shift: Vector, layout: ParameterLayout, recipe: Recipe, plan: TrainingPlan, n: int
+    shift: Vector, layout: ParameterLayout, recipe: TrainingConfig, plan: TrainingPlan, n: int
 ) -> Vector:
     """Divide each element of `shift` by the steps that train it, on `n` images.
 
@@ -55,7 +55,7 @@ def split_into_batches(n: int, batch: int) -> list[slice]:
     return [slice(start, stop) for start, stop in itertools.pairwise([0, *stops, n])]
 
 
-def iterate_batches(n: int, recipe: Recipe, phase: Phase) -> Iterator[tuple[int, slice]]:
+def iterate_batches(n: int, recipe: TrainingConfig, phase: Phase) -> Iterator[tuple[int, slice]]:
     """Yield (epoch, rows) for each batch; `rows` is a slice of that epoch's order of the images.
 
     The number of batches follows from the phase's epochs, else the recipe's steps, else the

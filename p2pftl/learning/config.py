@@ -263,7 +263,7 @@ _DRIFT_REQUIREMENTS = (
 
 
 @dataclass(frozen=True)
-class Recipe:
+class TrainingConfig:
     """Hyperparameters of local training in one round.
 
     Attributes:
@@ -350,7 +350,7 @@ class Recipe:
             **self.optimizer_args,
         }
 
-    def at_round(self, round: int) -> Recipe:
+    def at_round(self, round: int) -> TrainingConfig:
         """Return the recipe for `round` (from 0), whose `lr` is the learning rate of that round.
 
         The rate depends on the round alone, so it is the same for twins with different numbers of

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.core.params import ParameterLayout, Vector
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.transfer import Phase
 
@@ -37,7 +37,7 @@ class PhaseOptimizer:
         self,
         network: FlatParameters,
         phase: Phase,
-        recipe: Recipe,
+        recipe: TrainingConfig,
         state: FlatOptimizerState | None = None,
         step_shift: Vector | None = None,
     ) -> None:

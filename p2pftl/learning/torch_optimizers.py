@@ -13,7 +13,7 @@ from torch import nn
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.core.params import Vector
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 
 CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
     name.lower(): cls
@@ -38,7 +38,7 @@ class TorchOptimizer:
 
     def __init__(
         self,
-        recipe: Recipe,
+        recipe: TrainingConfig,
         parameters: Mapping[str, nn.Parameter],
         state: Mapping[str, Vector],
     ) -> None:
@@ -74,7 +74,7 @@ class TorchOptimizer:
         }
 
 
-def check_optimizer(recipe: Recipe) -> None:
+def check_optimizer(recipe: TrainingConfig) -> None:
     """Check the name and the arguments of the optimizer, and try it on small tensors.
 
     Raises:
@@ -106,7 +106,7 @@ def check_optimizer(recipe: Recipe) -> None:
         ) from None
 
 
-def _is_standard(recipe: Recipe) -> bool:
+def _is_standard(recipe: TrainingConfig) -> bool:
     """Return whether it is SGD, Adam or AdamW, with only arguments that have keys of their own."""
     return recipe.optimizer in ("sgd", "adam", "adamw") and not recipe.optimizer_args
 

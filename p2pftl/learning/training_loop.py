@@ -23,7 +23,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.learning.batching import iterate_batches
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, FlatParameters, PhaseOptimizer
@@ -118,7 +118,7 @@ def train_network(
     network: FlatNetwork,
     start: Vector,
     objective: Objective,
-    recipe: Recipe,
+    recipe: TrainingConfig,
     plan: TrainingPlan,
     transfer: Transfer,
     key: TrainingKey,
@@ -218,7 +218,7 @@ class BatchOrder:
     """
 
     objective: Objective
-    recipe: Recipe
+    recipe: TrainingConfig
     key: TrainingKey
     steps: int = 0
     epochs: int = 0
@@ -249,7 +249,7 @@ class _Training:
 
     network: FlatNetwork
     objective: Objective
-    recipe: Recipe
+    recipe: TrainingConfig
     transfer: Transfer
     key: TrainingKey
     anchor: Mapping[str, Tensor]

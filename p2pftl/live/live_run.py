@@ -27,7 +27,7 @@ from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.evaluation.summary import RunAnswers
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 
 
 @dataclass(frozen=True)

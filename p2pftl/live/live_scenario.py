@@ -22,8 +22,8 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
-from p2pftl.topology.topology import CLOUD
 from p2pftl.twin.cloud_interfaces import PreparableCoordinator
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.keys import KeyStore

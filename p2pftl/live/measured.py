@@ -19,13 +19,13 @@ from p2pftl.live.membership.site import Site
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.view import NetworkView
 from p2pftl.live.site_plan import TERMS_FOLDER, locate_data
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 from p2pftl.scenario.cost import predict_training_time
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import MAX_DELAY
-from p2pftl.topology.topology import CLOUD
 
 MAX_FACTOR = 1e6  # of an incident
 _HEADING = """\
@@ -137,7 +137,7 @@ def _find_pair_rates(
 def _list_outages(folder: Path) -> list[_Outage]:
     began: dict[str, float] = {}
     outages = []
-    for _, event in record.read_events(folder / record.EVENTS_FILE):
+    for _, event in event_log.read_events(folder / event_log.EVENTS_FILE):
         if isinstance(event, events.IncidentBegan):
             began[event.twin] = round(event.t, 1)
         elif isinstance(event, events.IncidentEnded) and event.twin in began:

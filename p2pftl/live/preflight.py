@@ -27,7 +27,7 @@ from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.records import RELEASE
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import QUOTA_MESSAGES, RESERVED_BYTES
-from p2pftl.live.network.station import STALL_SECONDS
+from p2pftl.live.network.transport_state import STALL_SECONDS
 from p2pftl.live.pacs.answers.service import check_destination
 from p2pftl.live.pacs.intake.service import check_intake
 from p2pftl.live.pacs.settings import PacsSettings

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
-from p2pftl.experiments.runner.closing import finish_run
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
+from p2pftl.experiments.runner.finalize import finish_run
 from p2pftl.experiments.runner.run_folder import (
     NODES_FOLDER,
     PREVIEWS_FOLDER,
@@ -28,7 +28,7 @@ from p2pftl.live.live_scenario import load_values, make_live_factory, make_live_
 from p2pftl.live.membership.cards import MemberList, Members
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import Site, create_site
-from p2pftl.live.node.driver import Occupant, RunClock
+from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.node import Node, find_first_error
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
@@ -37,7 +37,7 @@ from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
 
 WATCH_SECONDS = 0.05
@@ -173,6 +173,6 @@ def _build_nodes(plan: Plan, hosts: Hosts, results: LiveResults) -> list[Node]:
         members = Members(fingerprint, cards[0].key, signed, [card.fingerprint for card in cards])
         keys = KeyFolder(members.make_key_ring(), folder=site.keys_folder)
         factory = make_live_factory(plan, keys, outline, folder / PREVIEWS_FOLDER)
-        occupants = {name: Occupant(hosts.by_name[name], factory)}
-        nodes.append(Node(site, outline, members, site.folder, occupants, clock, results.journal))
+        hosteds = {name: HostedParticipant(hosts.by_name[name], factory)}
+        nodes.append(Node(site, outline, members, site.folder, hosteds, clock, results.journal))
     return nodes

@@ -26,7 +26,7 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 """Keys of `data` that say where the files are, which each site sets for itself."""
@@ -113,7 +113,7 @@ def build_site_federation(
     classes = get_declared_classes(scenario.data.source)
     return Federation(
         scenario=scenario,
-        world=World(topology, scenario.links, seed=scenario.seed),
+        world=SimulatedNetwork(topology, scenario.links, seed=scenario.seed),
         catalogue=catalogue or Catalogue((), classes, synthetic=False, unit="HU"),
         acquired_shards=shards or {},
         acquired_by={name: scenario.build_scanner(name) for name in topology.names},

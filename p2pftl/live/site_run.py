@@ -20,8 +20,8 @@ from p2pftl.core.errors import DataError, P2pftlError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
-from p2pftl.experiments.runner.closing import finish_run, repeat_status, write_results
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
+from p2pftl.experiments.runner.finalize import finish_run, repeat_status, write_results
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
@@ -31,11 +31,11 @@ from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
-from p2pftl.live.node.driver import Occupant, RunClock
+from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
-from p2pftl.live.node.mirror import Mirror
 from p2pftl.live.node.node import TICK_SECONDS, Node
-from p2pftl.live.node.tally import Tally
+from p2pftl.live.node.remote_events import RemoteEventFeed
+from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView, serve_metrics
 from p2pftl.live.organiser import get_today
 from p2pftl.live.preflight import check_disk, check_privacy_limit, plan_epsilon
@@ -47,8 +47,8 @@ from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.report.terminal.live import choose_display
-from p2pftl.reporting.results.record import EVENTS_FILE
-from p2pftl.topology.topology import CLOUD
+from p2pftl.reporting.results.event_log import EVENTS_FILE
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.key_files import KeyFolder
 
@@ -164,11 +164,11 @@ class _SiteRun:
             admission.file.terms.outline,
             admission.members,
             self.folder,
-            {name: self._make_occupant(name, journal.earlier) for name in site.config.seats},
+            {name: self._make_hosted(name, journal.earlier) for name in site.config.seats},
             RunClock(last + downtime if last else 0.0),
             self._record,
         )
-        self._mirror = Mirror(self.node, planned, journal.earlier)
+        self._remote_events = RemoteEventFeed(self.node, planned, journal.earlier)
         self._sent_statuses = AppendLog(self.folder / SENT_FOLDER / "statuses.jsonl")
         self._last_status: object = None
         self._saved_models: set[str] = set()  # of the twins that are done
@@ -184,7 +184,7 @@ class _SiteRun:
                 await self._tick()
                 if self._is_over:
                     break
-                await node.station.news.wait(TICK_SECONDS)
+                await node.transport_state.news.wait(TICK_SECONDS)
             self._save_state()
 
         error = None
@@ -237,11 +237,12 @@ class _SiteRun:
         for notice in self.pacs.take_notices(node.clock()) if self.pacs else ():
             self._record(notice)
         await self._save_results()
-        self._mirror.update()  # nothing is awaited from here on, so the report has what decides
+        # Nothing is awaited from here on, so the report has what decides.
+        self._remote_events.update()
         unfinished = node.presence.list_unfinished()
         if self._has_report and not unfinished and not node.board.leaving:
             node.board.leaving = True
-            node.courier.urgent.notify()
+            node.client.urgent.notify()
         self._is_over = get_today() > self.admission.file.terms.ends or self._may_leave(unfinished)
         if waiting := self._explain_waiting():
             self.view.show_status(waiting)
@@ -250,8 +251,8 @@ class _SiteRun:
 
     def _report_connection(self) -> None:
         """Say once that this site reaches no other, and once that this is over."""
-        node, problems = self.node, self.node.courier.problems
-        is_cut_off = node.courier.is_cut_off and bool(problems) and all(problems.values())
+        node, problems = self.node, self.node.client.problems
+        is_cut_off = node.client.is_cut_off and bool(problems) and all(problems.values())
         if is_cut_off == self._was_cut_off or not node.started.is_set() or node.board.leaving:
             return
         self._was_cut_off = is_cut_off
@@ -270,7 +271,7 @@ class _SiteRun:
         if not node.site.config.url and not node.site.config.cloud:
             # It keeps no inbox, and those who do pass on its last status and messages.
             owners = filter(None, map(node.members.find_owner, unfinished))
-            is_heard = "" in node.courier.problems.values() or not unfinished
+            is_heard = "" in node.client.problems.values() or not unfinished
             return is_heard and not any(board.is_present(card.site) for card in owners)
         statuses = filter(None, map(board.get_status, filter(board.is_present, node.members.cards)))
         return not unfinished and all(status.leaving for status in statuses)
@@ -285,7 +286,7 @@ class _SiteRun:
             if self._has_report or self._saved_models != self.node.site.config.twins.keys():
                 return
             if self._saved_models and self.node.presence.list_unfinished():
-                self._mirror.update()
+                self._remote_events.update()
                 wall = self.results.journal.wall_seconds
                 outcome = self._judge(None)
                 write_results(self.folder, outcome, None, self.executor, wall, report=False)
@@ -348,7 +349,8 @@ class _SiteRun:
         card = self.node.members.find_owner(name)
         assert card is not None
         is_present = self.node.board.is_present(card.site)
-        return f"{name} ({'starting' if is_present else self._mirror.explain_absence(card.site)})"
+        reason = "starting" if is_present else self._remote_events.explain_absence(card.site)
+        return f"{name} ({reason})"
 
     def _save_state(self) -> None:
         """Reread the consent, and write the view of the network; a full disk only delays it."""
@@ -374,12 +376,12 @@ class _SiteRun:
         node, sites, process = self.node, {}, psutil.Process()
         for name in {node.site.config.name: None, **node.members.cards}:
             status, is_present = node.board.get_status(name), node.board.is_present(name)
-            problem = node.courier.problems.get(name, "")
+            problem = node.client.problems.get(name, "")
             age = node.board.measure_age(name)
             sites[name] = SiteView(
                 present=is_present,
                 age=None if age is None or age >= 1e9 else round(age, 1),
-                problem=problem if is_present else self._mirror.explain_absence(name),
+                problem=problem if is_present else self._remote_events.explain_absence(name),
                 twins=status.twins if status else {},
             )
         return NetworkView(
@@ -458,20 +460,22 @@ class _SiteRun:
         }
         return replace(planned, facts={**planned.facts, "live": live})
 
-    def _make_occupant(self, name: str, earlier: Sequence[events.Event]) -> Occupant:
+    def _make_hosted(self, name: str, earlier: Sequence[events.Event]) -> HostedParticipant:
         assert self.plan is not None
         site, plan = self.admission.site, self.plan.twins.get(name, self.plan.dataless)
         keys = KeyFolder(self.admission.members.make_key_ring(), folder=site.keys_folder)
-        tally = Tally(tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else ())
+        accumulator = StatusAccumulator(
+            tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else ()
+        )
         for event in earlier:
             if event.twin == name:
-                tally(event)
+                accumulator(event)
         outline, least = self.admission.file.terms.outline, site.config.limits.min_patients
         factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
         build: Callable[[str], Any] = factory
         if name in site.config.scanners:
             plain_site = Site(site.folder, replace(site.config, sinks=()))
             build = ReceivingFactory(replace(factory, shards={}), plain_site)
-        return Occupant(
-            self.hosts.by_name[name], build, tally, partial(self._save_between_rounds, name)
+        return HostedParticipant(
+            self.hosts.by_name[name], build, accumulator, partial(self._save_between_rounds, name)
         )

@@ -16,7 +16,7 @@ from annotated_types import Interval
 
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.core.plugins.requirements import Requires
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 
 Numbers = npt.NDArray[np.float64]
@@ -58,7 +58,7 @@ class RobustAggregator(Aggregator):
         """Number of updates that it needs to merge."""
         return self.count_needed_neighbours(self.attackers)
 
-    def stands_label_skew(self, training: Recipe) -> bool:
+    def stands_label_skew(self, training: TrainingConfig) -> bool:
         """Return whether the models of honest twins with other classes are close enough for it.
 
         With epochs, the largest twin goes furthest; with the plain loss, each goes towards its own
@@ -129,7 +129,7 @@ class Krum(RobustAggregator):
     def count_needed_neighbours(self, attackers: int) -> int:
         return 2 * attackers + 2
 
-    def stands_label_skew(self, training: Recipe) -> bool:
+    def stands_label_skew(self, training: TrainingConfig) -> bool:
         return False  # it keeps the model of one twin
 
     def combine(self, models: Sequence[Vector]) -> Combination:

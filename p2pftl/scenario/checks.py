@@ -32,9 +32,9 @@ from p2pftl.scenario.robustness import find_rule_conflicts
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection, DataSection
 from p2pftl.topology.device_incidents import KernelChange, SoftwareUpgrade, convert_to_seconds
+from p2pftl.topology.graph import Topology
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.timeline import check_incidents
-from p2pftl.topology.topology import Topology
 
 # Their conflicts come first: no change of another policy would help against them.
 _LEADING_KEYS = ("task", "data", "privacy", "secure_aggregation")

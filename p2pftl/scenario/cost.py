@@ -12,7 +12,7 @@ from p2pftl.learning.distillation.extension import (
     has_extra_parameters,
 )
 from p2pftl.scenario.federation import Federation
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus, ExchangePolicy
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES

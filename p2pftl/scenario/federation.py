@@ -10,9 +10,9 @@ from typing import Any, Self
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.rng import derive_seed
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
 from p2pftl.learning.config import PretrainedSpec
@@ -26,9 +26,9 @@ from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.device_incidents import convert_to_seconds
+from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
 from p2pftl.topology.incidents import draw_absences
-from p2pftl.topology.topology import CLOUD, Topology, build_static_topology
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.cloud_interfaces import PreparableCoordinator
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 
@@ -48,10 +48,10 @@ class Federation:
     """
 
     scenario: Scenario
-    world: World
+    world: SimulatedNetwork
     catalogue: Catalogue
     acquired_shards: Mapping[str, Shard]
-    acquired_by: Mapping[str, Scanner]
+    acquired_by: Mapping[str, AcquisitionSettings]
     left_out_shards: Mapping[str, Shard] = field(default_factory=dict)
     source_facts: Mapping[str, Any] = field(default_factory=dict)
 
@@ -90,12 +90,12 @@ class Federation:
         return {POOLED_TWIN: Shard(train, validation, test, own_test=test)}
 
     @cached_property
-    def scanners(self) -> Mapping[str, Scanner]:
+    def scanners(self) -> Mapping[str, AcquisitionSettings]:
         """Scanner of each twin; the twin of a pooled run is as fast as all scanners together."""
         if not self.scenario.pooled:
             return self.acquired_by
         speed = sum(scanner.speed for scanner in self.acquired_by.values())
-        return {POOLED_TWIN: Scanner(speed=speed)}
+        return {POOLED_TWIN: AcquisitionSettings(speed=speed)}
 
     @property
     def test_samples(self) -> tuple[Sample, ...]:
@@ -319,7 +319,7 @@ def build_federation(scenario: Scenario) -> Federation:
     links = (cloud.links or scenario.links) if cloud else None
     return Federation(
         scenario=scenario,
-        world=World(topology, scenario.links, incidents, links, scenario.seed),
+        world=SimulatedNetwork(topology, scenario.links, incidents, links, scenario.seed),
         catalogue=catalogue,
         acquired_shards=shards,
         acquired_by=scanners,

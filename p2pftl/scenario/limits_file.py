@@ -14,8 +14,8 @@ from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.limits import LimitRule, SitePolicy
 from p2pftl.scanner.qa.phantom_ranges import PUBLISHED_RANGES
 from p2pftl.scanner.qa.verdicts import QaLimits
-from p2pftl.scenario.parsing.dataclass_forms import fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
+from p2pftl.scenario.parsing.validation import fill_form
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 
 _VALUES = ("limits", "charts", "inserts")

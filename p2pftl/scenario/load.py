@@ -18,7 +18,6 @@ from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import apply_within_method, expand_method, switch_method
-from p2pftl.scenario.parsing.dataclass_forms import Section, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
 from p2pftl.scenario.parsing.overrides import (
     apply_overrides,
@@ -27,6 +26,7 @@ from p2pftl.scenario.parsing.overrides import (
     select_overrides,
     split_variants,
 )
+from p2pftl.scenario.parsing.validation import Section, fill_form
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario

@@ -28,7 +28,8 @@ from p2pftl.learning.networks.pretrained.hub import (
     list_torchvision_classifiers,
 )
 from p2pftl.learning.tasks.interfaces import TaskPolicy
-from p2pftl.scenario.parsing.dataclass_forms import (
+from p2pftl.scenario.parsing.error_messages import explain_validation_error
+from p2pftl.scenario.parsing.validation import (
     Policy,
     Section,
     build_form,
@@ -39,7 +40,6 @@ from p2pftl.scenario.parsing.dataclass_forms import (
     make_validation_error,
     resolve_path,
 )
-from p2pftl.scenario.parsing.error_messages import explain_validation_error
 from p2pftl.scenario.parsing.yaml_text import Document
 
 _REFERENCE = rf"{REFERENCE_PATTERN}|[A-Za-z_]\w*(\.\w+)+:[A-Za-z_]\w*"  # or MODULE:NAME

@@ -16,10 +16,10 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.policy_files import PolicyFile
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard, number_patients
 from p2pftl.data.previews import write_preview
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
@@ -29,8 +29,8 @@ from p2pftl.scanner.simulator.faults import affects_images
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.privacy import TwinPrivacy
 from p2pftl.scenario.schema import Scenario
-from p2pftl.topology.topology import CLOUD
-from p2pftl.topology.world import World
+from p2pftl.topology.graph import CLOUD
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.io import Peer
 from p2pftl.twin.plain_exchange import PlainExchange
@@ -39,11 +39,11 @@ from p2pftl.twin.secure_exchange import SecureExchange
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.twin import Twin
-from p2pftl.twin.twin_parts import Behaviour, Exchange
+from p2pftl.twin.twin_parts import AttackHooks, Exchange
 
 if TYPE_CHECKING:  # it brings torch
     from p2pftl.learning.interfaces import Task
-    from p2pftl.twin.device_link import DeviceLink
+    from p2pftl.twin.scanner_link import SimulatedScannerLink
 
 RESULTS_SUFFIX = "-found"
 """Appended to the name of a twin in the name of the picture with its results in test images."""
@@ -76,10 +76,10 @@ class ParticipantFactory:
     files: frozenset[PolicyFile]
     scenario: Scenario
     settings: ProtocolSettings
-    world: World
+    world: SimulatedNetwork
     keys: KeyStore
     shards: Mapping[str, Shard]
-    scanners: Mapping[str, Scanner]
+    scanners: Mapping[str, AcquisitionSettings]
     layout: ParameterLayout
     simulated: bool
     previews: Path | None
@@ -154,7 +154,7 @@ class ParticipantFactory:
             self.world.topology,
             self.keys.get_keys(name),
             exchange=self._build_exchange,
-            behaviour=partial(self._build_behaviour, train=cohorts["train"]),
+            attack_hooks=partial(self._build_behaviour, train=cohorts["train"]),
             device_link=self._build_device_link(name, cohorts),
             description=self.describe(name, cohorts),
             privacy=self._build_privacy_budget(name, task),
@@ -234,9 +234,9 @@ class ParticipantFactory:
             return exchange
         return PlainExchange(twin)
 
-    def _build_behaviour(self, twin: Twin, train: Any) -> Behaviour:
+    def _build_behaviour(self, twin: Twin, train: Any) -> AttackHooks:
         if twin.name not in list_attackers(self.scenario.attacks):
-            return Behaviour()
+            return AttackHooks()
         return Attacker(twin, self.scenario.attacks, train, len(self.class_names))
 
     def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
@@ -270,14 +270,16 @@ class ParticipantFactory:
         is_all_own = getattr(self.source, "at_site", False)
         return tuple(range(len(shard.test))) if is_all_own else shard.find_own_test_rows()
 
-    def _build_device_link(self, name: str, cohorts: Mapping[str, Cohort]) -> DeviceLink | None:
+    def _build_device_link(
+        self, name: str, cohorts: Mapping[str, Cohort]
+    ) -> SimulatedScannerLink | None:
         """Return the link of a twin to its scanner, None without devices and arriving studies."""
         scenario = self.scenario
         if scenario.device is None and scenario.arrivals is None:
             return None
         from p2pftl.scanner.simulator.device import SimulatedScanner
         from p2pftl.scanner.synthetic.study_stream import StudyArchive
-        from p2pftl.twin.device_link import DeviceLink
+        from p2pftl.twin.scanner_link import SimulatedScannerLink
 
         scanner, seed = self.scanners[name], self.settings.seed
         faults = self.world.device_faults(name)
@@ -300,7 +302,7 @@ class ParticipantFactory:
             scanner_changes=scanner_changes, preview_folder=self.previews,
         )  # fmt: skip
         quarantine = scenario.device is not None and scenario.device.quarantine
-        return DeviceLink(name, device, archive, quarantine=quarantine)
+        return SimulatedScannerLink(name, device, archive, quarantine=quarantine)
 
     def _permute_labels(self, name: str, cohort: Cohort) -> Cohort:
         """Return the cohort with the classes numbered as the twin does."""
@@ -329,7 +331,12 @@ class ParticipantFactory:
 
 
 def describe_twin(
-    shard: Shard, scanner: Scanner, num_classes: int, *, simulated: bool, permuted: bool = False
+    shard: Shard,
+    scanner: AcquisitionSettings,
+    num_classes: int,
+    *,
+    simulated: bool,
+    permuted: bool = False,
 ) -> dict[str, Any]:
     """Describe a twin by numbers and settings, without anything that identifies a patient.
 

@@ -13,7 +13,7 @@ from p2pftl.data.cohort import Shard
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
 from p2pftl.scenario.schema import Scenario
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,10 @@ class TwinPrivacy:
 
 
 def plan_privacy(
-    scenario: Scenario, layout: ParameterLayout, shards: Mapping[str, Shard], world: World
+    scenario: Scenario,
+    layout: ParameterLayout,
+    shards: Mapping[str, Shard],
+    world: SimulatedNetwork,
 ) -> dict[str, TwinPrivacy]:
     """Return the noise and the steps of each twin; empty without the section `privacy`.
 

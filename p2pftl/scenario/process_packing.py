@@ -13,7 +13,7 @@ from typing import Literal
 import networkx as nx
 
 from p2pftl.core.utils.cpu_count import count_usable_cores
-from p2pftl.topology.topology import Topology
+from p2pftl.topology.graph import Topology
 
 TWINS_PER_CORE = 2
 """Number of processes per core up to which every twin has its own.

@@ -10,7 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.cohort import Shard
 from p2pftl.scenario.schema import Scenario
-from p2pftl.topology.topology import Topology
+from p2pftl.topology.graph import Topology
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
 from p2pftl.twin.interfaces import EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.twin.messaging import find_round_partners

@@ -16,7 +16,7 @@ from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.policies.partners import NoPartners
 from p2pftl.policies.robust import RobustAggregator, count_tolerated
 from p2pftl.scenario.schema import Scenario
-from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.topology.graph import CLOUD, Topology
 
 CHECKED_ROUNDS = 16
 NEARLY_ALL = 0.9  # of the training images of a class

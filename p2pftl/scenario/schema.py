@@ -15,10 +15,10 @@ from p2pftl.core.events import SinkPolicy
 from p2pftl.core.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.kernel_table import Kernel
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import Domains
-from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.tasks.interfaces import TaskPolicy
@@ -29,7 +29,7 @@ from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scanner.synthetic.study_stream import Arrivals
 from p2pftl.scenario.methods import METHODS, POLICY_KEYS
 from p2pftl.scenario.model_section import ModelSection
-from p2pftl.scenario.parsing.dataclass_forms import (
+from p2pftl.scenario.parsing.validation import (
     DefaultPolicy,
     Policy,
     Section,
@@ -61,7 +61,7 @@ from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.twin.security.section import SecuritySection
 
 if TYPE_CHECKING:
-    from p2pftl.topology.topology import Topology
+    from p2pftl.topology.graph import Topology
 
 SCHEMA_VERSION = 1
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -189,7 +189,7 @@ class Scenario:
     task: Annotated[TaskPolicy, Policy("task")] = field(
         default_factory=DefaultPolicy("task", "classification")
     )
-    training: Annotated[Recipe, Section()] = field(default_factory=Recipe)
+    training: Annotated[TrainingConfig, Section()] = field(default_factory=TrainingConfig)
     fine_tune: Annotated[int, Ge(0)] = 0
     privacy: Annotated[Privacy, Section()] | None = None
     compute: Annotated[Compute, Section()] = field(default_factory=Compute)
@@ -220,7 +220,7 @@ class Scenario:
     links: Annotated[Link, Section()] = field(default_factory=Link)
     live: Annotated[LiveSection, Section()] = field(default_factory=LiveSection)
     security: Annotated[SecuritySection, Section()] = field(default_factory=SecuritySection)
-    twins: dict[str, Annotated[Scanner, Section()]] = field(default_factory=dict)
+    twins: dict[str, Annotated[AcquisitionSettings, Section()]] = field(default_factory=dict)
     kernels: dict[str, Annotated[Kernel, Section()]] = field(default_factory=dict)
     incidents: tuple[Annotated[Incident, Policy("incident", key="kind")], ...] = ()
     attacks: tuple[Annotated[ScriptedAttack, Policy("attack", slot="attack")], ...] = ()
@@ -256,9 +256,9 @@ class Scenario:
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
 
-    def build_scanner(self, twin: str) -> Scanner:
+    def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return the scanner of a twin, which knows the added kernels."""
-        return replace(self.twins.get(twin, Scanner()), kernels=self.kernels)
+        return replace(self.twins.get(twin, AcquisitionSettings()), kernels=self.kernels)
 
     @property
     def gossips(self) -> bool:

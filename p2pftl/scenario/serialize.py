@@ -18,8 +18,8 @@ from p2pftl.core.plugins.registry import NestedPolicy
 from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
 from p2pftl.scenario.methods import DEFINING_KEYS
 from p2pftl.scenario.model_section import describe_named_model
-from p2pftl.scenario.parsing.dataclass_forms import Policy, find_registered_name
 from p2pftl.scenario.parsing.scalars import ScalarError, parse_scalar
+from p2pftl.scenario.parsing.validation import Policy, find_registered_name
 from p2pftl.scenario.schema import Scenario
 
 

@@ -57,7 +57,7 @@ class Envelope:
         sender: name of the participant at the other end of the link, whatever the header says
         arrival_times: virtual arrival times, one per copy, ascending
         message_number: order among messages of one sender that arrive at the same instant
-        payload: encoded values; None in the conductor, which needs only the times
+        payload: encoded values; None in the scheduler, which needs only the times
         cached_hash: hash of the payload from this process, so that receivers in the same process
             need not compute it again
         signature: see `Message`

@@ -1,4 +1,4 @@
-"""Interface between the conductor and the executor that runs the participants."""
+"""Interface between the scheduler and the executor that runs the participants."""
 
 from __future__ import annotations
 

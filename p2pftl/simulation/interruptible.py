@@ -17,7 +17,7 @@ class InterruptibleExecutor:
     """Executor wrapper that allows interrupts during blocking calls.
 
     Calls that take long run within `allow_interrupt()`. An interruption anywhere else could make
-    the conductor lose an event.
+    the scheduler lose an event.
 
     Args:
         allow_interrupt: returns a context in which Ctrl-C raises KeyboardInterrupt

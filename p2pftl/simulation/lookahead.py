@@ -18,8 +18,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pftl.topology.topology import CLOUD
-from p2pftl.topology.world import World
+from p2pftl.topology.graph import CLOUD
+from p2pftl.topology.simulated_network import SimulatedNetwork
 
 HEAP_SLACK = 64  # outdated heap entries that are tolerated even with few participants
 
@@ -216,7 +216,7 @@ class Reachability:
         return (*twins, CLOUD)
 
 
-def compute_reachability(world: World, names: Sequence[str]) -> Reachability:
+def compute_reachability(world: SimulatedNetwork, names: Sequence[str]) -> Reachability:
     """Return which of the participants `names` can send to which in `world`, at any time."""
     topology = world.topology
     twins = tuple(name for name in names if name != CLOUD)

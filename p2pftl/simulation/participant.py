@@ -16,7 +16,7 @@ from p2pftl.simulation.event_queue import (
     QueueEventKind,
     StepResult,
 )
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin import io
 from p2pftl.twin.transport.messages import ROUND_KINDS, Message
 from p2pftl.twin.twin import Twin
@@ -34,7 +34,7 @@ class SimulatedParticipant:
         twin: the peer if it is a twin, None for the cloud
     """
 
-    def __init__(self, peer: io.Peer, world: World, speed: float = 1.0) -> None:
+    def __init__(self, peer: io.Peer, world: SimulatedNetwork, speed: float = 1.0) -> None:
         self.peer, self.world, self.speed = peer, world, speed
         self.twin = twin = peer if isinstance(peer, Twin) else None
         self.event_queue = EventQueue()

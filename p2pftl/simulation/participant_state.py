@@ -1,4 +1,4 @@
-"""What the conductor knows about one participant."""
+"""What the scheduler knows about one participant."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
 from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.participant import SimulatedParticipant
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.io import Peer
 from p2pftl.twin.security.keys import KeyStore, PrivateKeys
 from p2pftl.twin.twin import Twin
@@ -29,7 +29,7 @@ class ParticipantBuilder(Protocol):
     """Factory of the participants of a simulated run."""
 
     @property
-    def world(self) -> World: ...
+    def world(self) -> SimulatedNetwork: ...
 
     def __call__(self, name: str) -> Peer:
         """Build a participant in the process that will run it, with its studies and model."""

@@ -16,8 +16,7 @@ import networkx as nx
 
 from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError, suggest_name
-from p2pftl.topology.links import MAX_DELAY, LinkOverride
-from p2pftl.topology.topology import (
+from p2pftl.topology.graph import (
     Graph,
     Pair,
     StaticGraph,
@@ -27,6 +26,7 @@ from p2pftl.topology.topology import (
     check_names,
     note_single_twin,
 )
+from p2pftl.topology.links import MAX_DELAY, LinkOverride
 
 MAX_FILE_BYTES = 10_000_000
 """Largest file that is read, bytes."""

@@ -6,7 +6,7 @@ from typing import Any
 
 import networkx as nx
 
-from p2pftl.topology.topology import Topology
+from p2pftl.topology.graph import Topology
 
 Point = tuple[float, float]
 

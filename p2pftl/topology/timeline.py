@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import (
     Crash,
     CutLink,
@@ -20,7 +21,6 @@ from p2pftl.topology.incidents import (
     SlowLink,
     SlowScanner,
 )
-from p2pftl.topology.topology import CLOUD, Topology
 
 
 def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud: bool) -> None:

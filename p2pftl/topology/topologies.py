@@ -18,8 +18,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.topology import graphml
-from p2pftl.topology.links import LinkOverride
-from p2pftl.topology.topology import (
+from p2pftl.topology.graph import (
     Graph,
     Pair,
     Topology,
@@ -29,6 +28,7 @@ from p2pftl.topology.topology import (
     note_single_twin,
     resolve_twin_names,
 )
+from p2pftl.topology.links import LinkOverride
 
 MAX_DRAWS = 100
 """Number of draws of a random graph before it is rejected as disconnected."""

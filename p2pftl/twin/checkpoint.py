@@ -130,7 +130,7 @@ class TwinState:
         aggregator_state: `SharedModel.state`
         memory: state of the optimiser, None before the first local training
         incarnations: highest known incarnation of each peer
-        device_link: see `DeviceLink.save_state`, None without a device and arriving studies
+        device_link: see `ScannerLink.save_state`, None without a device and arriving studies
         best_model: the best model so far, None if there is none
         private_steps: steps of DP-SGD spent, see `PrivacyBudget`
         drift: state of the drift correction, None without one

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from p2pftl.core import events
 from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
-from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CloudState
 from p2pftl.twin.cloud_interfaces import (

@@ -21,7 +21,7 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult
 from p2pftl.twin.settings import ProtocolSettings
 
@@ -66,7 +66,7 @@ class Drift:
         """Return the drift of a twin that shares other elements of its `size` from now on."""
         return Drift(ranges, gather_ranges(self._expand(size), ranges), self.round)
 
-    def compute_shift(self, recipe: Recipe, round: int, size: int) -> Vector:
+    def compute_shift(self, recipe: TrainingConfig, round: int, size: int) -> Vector:
         """Return what the training of `round` adds to all parameters, float32 [size]."""
         return self._expand(size) * np.float32(-recipe.at_round(round).lr * self._fade(round))
 

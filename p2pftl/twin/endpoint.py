@@ -12,7 +12,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.events import MessageReceived, MessageRefused
-from p2pftl.topology.topology import Topology
+from p2pftl.topology.graph import Topology
 from p2pftl.twin.io import Received, Send
 from p2pftl.twin.message_checks import check_claims
 from p2pftl.twin.messaging import number_message

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
-from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader

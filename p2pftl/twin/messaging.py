@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, scatter_ranges
 from p2pftl.learning.interfaces import CurrentData, Teacher
-from p2pftl.topology.topology import Topology
+from p2pftl.topology.graph import Topology
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, SharedModel, WeightedUpdate
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate, keep_latest_updates

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, gather_ranges
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.interfaces import WeightedUpdate
 from p2pftl.twin.merging import (
     align_update,

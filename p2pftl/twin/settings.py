@@ -8,9 +8,9 @@ from functools import cached_property
 
 from p2pftl.core.metrics import MetricSet
 from p2pftl.core.params import ParameterLayout
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.interfaces import (
     Aggregator,
     Codec,
@@ -84,7 +84,7 @@ class ProtocolSettings:
     encrypt: bool = False
     secure_aggregation: SecureAggregation | None = None
     exchange: ExchangePolicy | None = None
-    corrected: Recipe | None = None
+    corrected: TrainingConfig | None = None
     saved_every: int = 1
     round_seconds: float = 0.0
     max_samples: Mapping[str, int] = field(default_factory=dict)

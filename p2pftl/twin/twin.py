@@ -20,7 +20,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.metrics import count_scored_images
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import CurrentData, OptimizerState, Task, TrainingDiverged
-from p2pftl.topology.topology import CLOUD, Topology
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
@@ -52,7 +52,7 @@ from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
 from p2pftl.twin.transport.value_checks import clip_variances
-from p2pftl.twin.twin_parts import Behaviour, Exchange, ScannerLink
+from p2pftl.twin.twin_parts import AttackHooks, Exchange, ScannerLink
 
 NO_PAYLOAD: Bytes = np.empty(0, np.uint8)
 
@@ -71,7 +71,7 @@ class Twin:
 
     Args:
         exchange: makes the twin's exchange: plain gossip or secure aggregation
-        behaviour: makes an attacker's hooks, None for an honest twin
+        attack_hooks: makes an attacker's hooks, None for an honest twin
         device_link: the scanner and its studies, None for a fixed data set without a device
         description: fields of the event TwinReady that describe the data and the scanner
         privacy: trains by DP-SGD and counts its steps, None for training without noise
@@ -86,7 +86,7 @@ class Twin:
         keys: ParticipantKeys,
         *,
         exchange: Callable[[Twin], Exchange],
-        behaviour: Callable[[Twin], Behaviour] | None = None,
+        attack_hooks: Callable[[Twin], AttackHooks] | None = None,
         device_link: ScannerLink | None = None,
         description: Mapping[str, Any] | None = None,
         privacy: PrivacyBudget | None = None,
@@ -98,7 +98,7 @@ class Twin:
         self.shared_model = SharedModel(EMPTY_VECTOR)
         self.shared_ranges: Ranges = ()
         self.recent_teachers: list[WeightedUpdate] = []  # the next training distils from them
-        self.memory: OptimizerState | None = None
+        self.optimizer_state: OptimizerState | None = None
         self.drift = Drift((), EMPTY_VECTOR) if settings.corrected else None
         self.incarnation, self.completed, self.seq = 1, 0, 0
         self.last_merged: dict[str, int] = {}
@@ -109,7 +109,7 @@ class Twin:
         self.endpoint = Endpoint(keys, settings, topology)
         self.description = dict(description or {})
         self.exchange = exchange(self)
-        self.behaviour = behaviour(self) if behaviour else Behaviour()
+        self.attack_hooks = attack_hooks(self) if attack_hooks else AttackHooks()
         self._outputs: list[io.Output] = []
         self._unconfirmed: dict[int, str] = {}  # receiver by number, of the round's messages
         self._own_receipts: list[io.Receipt] = []  # of messages that the driver never got
@@ -169,8 +169,8 @@ class Twin:
             data = replace(data, shift=self.drift.compute_shift(recipe, number, len(vector)))
         try:
             if self.privacy:
-                return self.privacy.train_locally(vector, number, data, self.memory)
-            result = self.task.train_locally(vector, number, data, self.memory, **options)
+                return self.privacy.train_locally(vector, number, data, self.optimizer_state)
+            result = self.task.train_locally(vector, number, data, self.optimizer_state, **options)
         except TrainingDiverged as error:
             return error
         return check_shifted(result, data)
@@ -188,7 +188,7 @@ class Twin:
         self.emit(io.SetTimer(t, io.RoundDue()))
 
     def _start_round(self, t: float) -> None:
-        self.behaviour.start_round(t)
+        self.attack_hooks.start_round(t)
         limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
         number = next_round(self.mailbox.waiting, self.completed, self.settings, limit)
         if number >= self.settings.rounds:
@@ -214,10 +214,10 @@ class Twin:
             receives_only=work.receive_only,
         )
         self.shared_model = replace(self.shared_model, samples=work.available_samples)
-        self.behaviour.start_training(self.shared_model.vector)
+        self.attack_hooks.start_training(self.shared_model.vector)
 
     def _send_round(self, t: float, ended: io.TrainingEnded) -> None:
-        if (later := self.behaviour.hold_until(t)) is not None:
+        if (later := self.attack_hooks.hold_until(t)) is not None:
             self.emit(io.SetTimer(later, ended))
             return
         current = self.get_round()
@@ -227,7 +227,7 @@ class Twin:
         current.degree, current.sent_at = len(receivers), t
         current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
         if receivers:
-            vector = self.behaviour.present_model(self.shared_model.vector)
+            vector = self.attack_hooks.present_model(self.shared_model.vector)
             self.exchange.share(t, receivers, vector)
         if not self._unconfirmed:  # no partners, or an exchange with messages of its own only
             self._finish_sharing(t)
@@ -267,7 +267,7 @@ class Twin:
     def _upload_to_cloud(self, t: float, wait: float) -> None:
         current, payload = self.get_round(), NO_PAYLOAD
         if not current.receives_only:
-            vector = self.behaviour.present_model(self.shared_model.vector)
+            vector = self.attack_hooks.present_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, self.shared_model.age, 1.0)
         closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
@@ -306,7 +306,7 @@ class Twin:
         if result is None:  # no training samples, or no privacy left
             return
         self.model = self.model.replace_vector(result.vector, self.task.layout)
-        self.memory = result.optimizer_state
+        self.optimizer_state = result.optimizer_state
         self.shared_model = replace(
             self.shared_model,
             vector=gather_ranges(result.vector, self.shared_ranges),
@@ -385,7 +385,7 @@ class Twin:
         )
         cloud_done = passed >= current.cloud_deadline or bool(current.cloud_answers)
         if gossip_done and cloud_done:
-            self.behaviour.start_merge()
+            self.attack_hooks.start_merge()
             self.exchange.aggregate(t)
 
     def _score_model(self, t: float, round: int) -> None:
@@ -427,7 +427,7 @@ class Twin:
         header = replace(header, seq=self.seq)
         number, carried = (
             number_message(self.incarnation, self.seq),
-            self.behaviour.edit_header(header),
+            self.attack_hooks.edit_header(header),
         )
         if not self.keys.knows(header.receiver):  # a vacant seat
             self._own_receipts.append(io.Receipt(number, None))
@@ -560,7 +560,7 @@ class Twin:
             age=shared.age,
             mass=shared.mass,
             aggregator_state=shared.state,
-            memory=self.memory,
+            memory=self.optimizer_state,
             incarnations=self.mailbox.incarnations,
             device_link=self.device_link.save_state() if self.device_link else None,
             best_model=self.best_model,
@@ -598,7 +598,7 @@ class Twin:
             "mailbox": self.mailbox.save_state(),
             "round_proofs": self.endpoint.signer.proofs.save_state(),
             "exchange": self.exchange.save_state(),
-            "behaviour": self.behaviour.save_state(),
+            "behaviour": self.attack_hooks.save_state(),
             **{name: getattr(self, name) for name in LOST_IN_CRASH},
         }
 
@@ -617,7 +617,7 @@ class Twin:
         for name in LOST_IN_CRASH:
             setattr(self, name, saved[name])
         self.exchange.load_state(saved["exchange"])
-        self.behaviour.load_state(saved["behaviour"])
+        self.attack_hooks.load_state(saved["behaviour"])
         self.mailbox.restore_state(saved["mailbox"])
         self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
         started = saved["started_training"]
@@ -634,7 +634,7 @@ class Twin:
             self.privacy.restore(state.private_steps, incarnation - state.incarnation)
         self.incarnation = incarnation
         self.completed = state.completed
-        self.memory, self.drift = state.memory, state.drift
+        self.optimizer_state, self.drift = state.memory, state.drift
         self.model = ModelDelta(self.model.initial, state.ranges, state.values)
         self.best_model = state.best_model
         self.shared_ranges = state.shared_ranges
@@ -686,7 +686,7 @@ class Twin:
     def get_data(self) -> CurrentData:
         """Return the studies that the twin has now."""
         data = self.device_link.current_data() if self.device_link else CurrentData()
-        return self.behaviour.select_data(data)
+        return self.attack_hooks.select_data(data)
 
     def set_shared_model(self, merged: SharedModel) -> None:
         """Replace the shared elements of the model by the result of a merge."""

@@ -94,7 +94,7 @@ class ScannerLink(Protocol):
         """Continue with a saved state."""
 
 
-class Behaviour:
+class AttackHooks:
     """Hooks on a twin's data and messages. These are the honest ones; an attacker has others."""
 
     def start_round(self, now: float) -> None:

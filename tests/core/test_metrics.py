@@ -24,7 +24,7 @@ from p2pftl.learning.tasks.detection.policy import Detection
 from p2pftl.learning.tasks.encoder.policy import MaskedImages, UniversalEncoder
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.live import LiveDisplay
-from p2pftl.reporting.results.record import EventRecorder, compute_event_digest
+from p2pftl.reporting.results.event_log import EventRecorder, compute_event_digest
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from tests.experiments.comparison.analysis.test_table import make_record

@@ -11,7 +11,7 @@ from pydicom import dcmread
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import ExplicitVRLittleEndian, RTStructureSetStorage, generate_uid
 
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, write_slice
 
 SECRET = "Erika^Mustermann"
@@ -47,7 +47,7 @@ def write_series(folder: Path, hu: Array, patient: str = SECRET) -> list[Path]:
     study = DicomStudy(patient, (patient,), "F", 50)
     files = [folder / f"{(7 * k) % 11:02d}.dcm" for k in range(len(hu))]
     for k, (file, image) in enumerate(zip(files, hu, strict=True)):
-        write_slice(file, image, Scanner(), study, k + 1, k * SLICE_MM, PIXEL_MM)
+        write_slice(file, image, AcquisitionSettings(), study, k + 1, k * SLICE_MM, PIXEL_MM)
     return files
 
 

@@ -9,8 +9,8 @@ import pytest
 from PIL import Image
 
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Shard, measure_target_scale
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES
@@ -90,7 +90,7 @@ def test_targets_need_a_table(pictures: Path) -> None:
 def test_synthetic_slices_have_the_targets_of_their_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
-    scanners = {"ct-01": Scanner()}
+    scanners = {"ct-01": AcquisitionSettings()}
     catalogue = source.list_samples(scanners, 1)
     assert (len(catalogue.samples), catalogue.amounts) == (32, ("affected_lung",))
     test = catalogue.samples[8:16]
@@ -118,7 +118,7 @@ def test_a_site_does_not_know_what_it_did_not_contour(synthetic_cache: Path) -> 
     source = SyntheticSlices(
         patients=4, slices=8, size=32, contoured=0.4, cache=str(synthetic_cache)
     )
-    scanners = {f"ct-0{number}": Scanner() for number in (1, 2, 3)}
+    scanners = {f"ct-0{number}": AcquisitionSettings() for number in (1, 2, 3)}
     samples = source.list_samples(scanners, 1).samples
     shards = {name: Shard(samples[:8], (), samples[8:16]) for name in scanners}
     found = source.prepare(shards, scanners, 1, lambda *_: None)

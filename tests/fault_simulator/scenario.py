@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.config import CLASSIFICATION_METRICS, Recipe
+from p2pftl.learning.config import CLASSIFICATION_METRICS, TrainingConfig
 from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.codecs import Dense, Half, Int8
 from p2pftl.policies.exchanges.tree import SpanningTree
@@ -27,6 +27,7 @@ from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.scenario.sections import StopSection
 from p2pftl.topology import topologies
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import (
     Crash,
     CutLink,
@@ -39,9 +40,8 @@ from p2pftl.topology.incidents import (
     SlowScanner,
 )
 from p2pftl.topology.links import Link
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.timeline import check_incidents
-from p2pftl.topology.topology import CLOUD, Topology
-from p2pftl.topology.world import World
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.task import GoalTask, UnequalTask
 from tests.policies.own_policies import OneWay
@@ -133,7 +133,7 @@ def draw_scenario(seed: int) -> FaultScenario:
     speeds = {name: float(2 ** generator.uniform(-2, 2)) for name in topology.names}
     toy = Toy(
         settings,
-        World(topology, _draw_link(generator), incidents, seed=seed),
+        SimulatedNetwork(topology, _draw_link(generator), incidents, seed=seed),
         rate=_choose(generator, [0.0, 0.0, 0.1, 0.5]),
         speeds=speeds if generator.random() < 0.5 else {},
         task=GoalTask,
@@ -169,7 +169,7 @@ def _draw_exact(generator: np.random.Generator, toy: Toy) -> Toy:
             max_samples={name: UnequalTask(name).samples for name in topology.names},
         )
     if settings.aggregator == WeightedMean() and generator.random() < 0.5:
-        settings = replace(settings, corrected=Recipe(decay=0.9, drift_correction=0.5))
+        settings = replace(settings, corrected=TrainingConfig(decay=0.9, drift_correction=0.5))
     return replace(toy, settings=settings, task=UnequalTask if settings.exchange else toy.task)
 
 

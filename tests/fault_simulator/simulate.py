@@ -16,9 +16,9 @@ from p2pftl.core.events import Event
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.runner.early_stopping import EarlyStopping
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.held_events import MAX_HELD_EVENTS, incident_events
-from p2pftl.topology.world import World
+from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.io import Peer
 from p2pftl.twin.twin import Twin
 from tests.fault_simulator.invariants import check_events
@@ -57,7 +57,7 @@ class WatchedBuilder:
     trees: TreeLog
 
     @property
-    def world(self) -> World:
+    def world(self) -> SimulatedNetwork:
         return self.toy.world
 
     def get_speed(self, name: str) -> float:
@@ -94,7 +94,7 @@ class Simulation:
         self._logs: dict[str, MergeLog] = {}
         self._trees = TreeLog()
         self._swarm: SimulatedProcesses
-        self._conductor: Conductor
+        self._scheduler: Scheduler
         self._early_stopping: EarlyStopping | None = None
 
     def run(self) -> Outcome:
@@ -113,9 +113,9 @@ class Simulation:
         vectors = {
             name: self._swarm.vector(name)
             for name in self.scenario.toy.settings.everyone
-            if not self._conductor.participants[name].lost
+            if not self._scheduler.participants[name].lost
         }
-        outcome = Outcome(self.events, vectors, self._conductor.degraded)
+        outcome = Outcome(self.events, vectors, self._scheduler.degraded)
         check_events(outcome, self.scenario)
         return outcome
 
@@ -129,7 +129,7 @@ class Simulation:
             MemoryStore(Path(), self.scenario.saved_every),
             checkpoint,
         )
-        self._conductor = Conductor(
+        self._scheduler = Scheduler(
             toy.world,
             self._swarm,
             first_steps,
@@ -146,27 +146,27 @@ class Simulation:
     def _restart(self, folder: Path) -> None:
         """Save a checkpoint, kill all processes some time later, and continue from it."""
         reports = iter(range(int(self._generator.integers(100))))
-        self._conductor.pause_requested = lambda: next(reports, None) is None
+        self._scheduler.pause_requested = lambda: next(reports, None) is None
         self._advance()
-        self._conductor.pause_requested = lambda: False
-        if not self._conductor.paused:  # the run has ended before
+        self._scheduler.pause_requested = lambda: False
+        if not self._scheduler.paused:  # the run has ended before
             return
         files = self._swarm.save_checkpoint(folder)
-        checkpoint = Checkpoint(folder, files, self._conductor.save_state())
+        checkpoint = Checkpoint(folder, files, self._scheduler.save_state())
         events, logs = list(self.events), {name: log.copy() for name, log in self._logs.items()}
-        self._record(islice(self._conductor, int(self._generator.integers(50))))
+        self._record(islice(self._scheduler, int(self._generator.integers(50))))
         self.events, self._logs, self._deaths = events, logs, self._swarm.deaths
         self._start(checkpoint)
 
     def _advance(self) -> None:
         """Go on until the run ends or a pause was requested."""
         while True:
-            self._record(self._conductor)
-            if not self._conductor.paused:
+            self._record(self._scheduler)
+            if not self._scheduler.paused:
                 return
-            if self._early_stopping and (end := self._early_stopping.apply(self._conductor)):
+            if self._early_stopping and (end := self._early_stopping.apply(self._scheduler)):
                 self._record([end])
-            if self._conductor.pause_requested():
+            if self._scheduler.pause_requested():
                 return
 
     def _record(self, new_events: Iterable[Event]) -> None:

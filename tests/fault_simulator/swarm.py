@@ -155,7 +155,7 @@ class SimulatedProcesses:
                 raise InvariantViolation("the run does not end")
             actions = self._list_actions()
             if not actions:
-                raise InvariantViolation("the conductor waits for a report that never comes")
+                raise InvariantViolation("the scheduler waits for a report that never comes")
             actions[int(self.generator.integers(len(actions)))]()
             if self.deaths and self.generator.random() < 0.02:
                 self._end_random_process()

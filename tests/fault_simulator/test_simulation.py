@@ -14,7 +14,7 @@ from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.exchanges import tree_parts as tree
 from p2pftl.simulation.event_queue import EventQueue
 from p2pftl.simulation.lookahead import SafeTimes
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.interfaces import SharedModel
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
 from tests.fault_simulator.__main__ import explain_seed
@@ -90,7 +90,7 @@ BREAKAGES = {
         lambda parts, is_sum, combine=tree.combine_parts: combine(parts, ~is_sum),
         "not the mean of ct",
     ),
-    "a cut is ignored": (World, "_find_link_failure", lambda *arguments: "", "across a"),
+    "a cut is ignored": (SimulatedNetwork, "_find_link_failure", lambda *arguments: "", "across a"),
     "nobody waits for a message": (
         SafeTimes,
         "safe_time",

@@ -21,12 +21,12 @@ from p2pftl.policies.mixing import Similarity
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.policies.server.optimizers import FedAdam, FedAvgM
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
-from p2pftl.topology.world import World
+from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin import io
 from p2pftl.twin.security.encryption import Payload
 from p2pftl.twin.transport.messages import (
@@ -84,7 +84,9 @@ class FuzzedRun:
     outcomes: Counter[str] = field(default_factory=Counter)
     sent: int = 0
 
-    def build_member(self, peer: Any, world: World, speed: float) -> SimulatedParticipant:
+    def build_member(
+        self, peer: Any, world: SimulatedNetwork, speed: float
+    ) -> SimulatedParticipant:
         """Return a participant that counts bad messages and, as the attacker, sends them."""
         member: Any = SimulatedParticipant(peer, world, speed)
         send, receive = peer.endpoint.send, peer.endpoint.receive
@@ -172,8 +174,8 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
     ):
         warnings.simplefilter("error")
         first = swarm.start(toy, [toy.names], MemoryStore(Path()))
-        conductor = Conductor(toy.world, swarm, first, incident_events(toy.world.timeline()))
-        outcome = make_outcome(list(conductor), conductor)
+        scheduler = Scheduler(toy.world, swarm, first, incident_events(toy.world.timeline()))
+        outcome = make_outcome(list(scheduler), scheduler)
     for name, member in swarm.worker.members.items():
         if name != run.attacker:
             pack_state(member.save_checkpoint())

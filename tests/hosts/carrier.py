@@ -16,7 +16,7 @@ def main(fingerprint: str, message_bytes: str) -> None:
     admission = admit(open_site(Path("site")), Path("lung.federation"), lambda _: fingerprint)
     outline = admission.file.terms.outline.model_copy(update={"shared": int(message_bytes) // 4})
     node = Node(admission.site, outline, admission.members, admission.folder, {}, RunClock(), print)
-    node.station.deliver = print
+    node.transport_state.deliver = print
     asyncio.run(node.run(lambda _: asyncio.Event().wait()))
 
 

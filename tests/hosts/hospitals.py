@@ -18,7 +18,7 @@ import psutil
 from PIL import Image
 
 from p2pftl.core import events
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.hosts.namespaces import Arguments, Network
 from tests.runs import write_scenario

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 import pytest
 
 from p2pftl.core import codes, events
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from tests.hosts.hospitals import (
     COLUMNS,
     PORT,

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import CustomModelSpec, FeatureCache, Recipe
+from p2pftl.learning.config import CustomModelSpec, FeatureCache, TrainingConfig
 from p2pftl.learning.distillation.interfaces import Student
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
@@ -46,7 +46,7 @@ def uncached(model: FlatModule) -> CachedFeatures:
 def make_objective(
     model: FlatModule,
     cohort: Cohort,
-    recipe: Recipe,
+    recipe: TrainingConfig,
     key: TrainingKey,
     features: CachedFeatures | None = None,
 ) -> NetworkObjective:
@@ -58,7 +58,7 @@ def build_student(
     peer: FlatModule,
     vector: Vector,
     cohort: Cohort,
-    recipe: Recipe,
+    recipe: TrainingConfig,
     key: TrainingKey,
     features: CachedFeatures | None = None,
 ) -> Student:
@@ -71,7 +71,7 @@ def fit_model(
     model: FlatModule,
     start: Vector,
     cohort: Cohort,
-    recipe: Recipe,
+    recipe: TrainingConfig,
     plan: TrainingPlan,
     transfer: Transfer,
     *,

@@ -9,7 +9,7 @@ import numpy as np
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.augmentation import augment_images
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
@@ -21,7 +21,7 @@ IMAGES = make_generator(1, "images").random((64, 1, 16, 16), np.float32)
 
 
 def test_every_image_is_one_of_the_shifts_and_mirrors_the_recipe_allows() -> None:
-    seen = augment_images(IMAGES, Recipe(shift=2, flip=True), make_generator(1, "augment"))
+    seen = augment_images(IMAGES, TrainingConfig(shift=2, flip=True), make_generator(1, "augment"))
     found = set()
     for image, target in zip(IMAGES[:, 0], seen[:, 0], strict=True):
         padded = np.pad(image, 2, mode="edge")
@@ -37,7 +37,7 @@ def test_every_image_is_one_of_the_shifts_and_mirrors_the_recipe_allows() -> Non
 
 
 def test_the_same_key_gives_the_same_images_and_another_key_others() -> None:
-    recipe = Recipe(shift=3)
+    recipe = TrainingConfig(shift=3)
     first = augment_images(IMAGES, recipe, make_generator(1, "augment", "ct-01", 0, 0))
     assert np.array_equal(
         first, augment_images(IMAGES, recipe, make_generator(1, "augment", "ct-01", 0, 0))
@@ -49,17 +49,21 @@ def test_the_same_key_gives_the_same_images_and_another_key_others() -> None:
 
 def test_a_shift_alone_never_mirrors() -> None:
     ramp = np.tile(np.arange(16, dtype=np.float32), (8, 1, 16, 1))
-    seen = augment_images(ramp, Recipe(shift=2), make_generator(1, "augment"))
+    seen = augment_images(ramp, TrainingConfig(shift=2), make_generator(1, "augment"))
     assert (np.diff(seen, axis=3) >= 0).all()
 
 
-def trained(recipe: Recipe, *, round: int, moved: int | None = None) -> Vector:
+def trained(recipe: TrainingConfig, *, round: int, moved: int | None = None) -> Vector:
     """What a local training makes of the blobs
 
     Args:
         moved: of the blobs as that view shows them
     """
-    model, cohort, moving = build_model(ModelSpec(), 2, 1), blobs(12), Recipe(shift=3, flip=True)
+    model, cohort, moving = (
+        build_model(ModelSpec(), 2, 1),
+        blobs(12),
+        TrainingConfig(shift=3, flip=True),
+    )
     if moved is not None:
         seen = augment_images(cohort.images(), moving, make_generator(7, "view", "ct-01", moved))
         cohort = replace(cohort, pixels=np.rint(seen[:, 0] * 255).astype(np.uint8))
@@ -79,7 +83,7 @@ def trained(recipe: Recipe, *, round: int, moved: int | None = None) -> Vector:
 def test_a_fixed_view_is_a_cohort_that_was_moved_beforehand_and_comes_again_after_the_others() -> (
     None
 ):
-    still = Recipe(lr=0.02, batch=8)
+    still = TrainingConfig(lr=0.02, batch=8)
     views = replace(still, shift=3, flip=True, views=3)
     for round in (0, 1, 4):
         assert np.array_equal(
@@ -88,5 +92,5 @@ def test_a_fixed_view_is_a_cohort_that_was_moved_beforehand_and_comes_again_afte
 
 
 def test_views_without_any_movement_are_the_images_themselves() -> None:
-    still = Recipe(lr=0.02, batch=8, epochs=2)
+    still = TrainingConfig(lr=0.02, batch=8, epochs=2)
     assert np.array_equal(trained(replace(still, views=5), round=0), trained(still, round=0))

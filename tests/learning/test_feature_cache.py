@@ -14,7 +14,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.feature_cache import CachedFeatures, View
 from p2pftl.learning.feature_store import ENTRY_BYTES
 from p2pftl.learning.networks.backbones import BACKBONES
@@ -30,7 +30,7 @@ from tests.runs import keep_fast
 
 prepare_torch()
 COHORT = blobs(21)
-RECIPE = Recipe(lr=0.02, batch=8, epochs=2)
+RECIPE = TrainingConfig(lr=0.02, batch=8, epochs=2)
 OFF = FeatureCache(cache=False)
 START = build_model(ModelSpec(), 2, 1).to_vector()
 
@@ -49,7 +49,7 @@ def study(
     model: FlatModule,
     features: CachedFeatures | None,
     *,
-    recipe: Recipe = RECIPE,
+    recipe: TrainingConfig = RECIPE,
     policy: Transfer | None = None,
     round: int = 0,
     cohort: Cohort = COHORT,

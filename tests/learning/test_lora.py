@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.learning.config import CustomModelSpec, ModelSpec, Recipe
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.model_file import merge_lora
@@ -63,7 +63,7 @@ def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
     assert all("lora_" in name for name in model.layout.names[:-2])
     frozen = {name: tensor.clone() for name, tensor in model.list_constants().items()}
     start, plan = model.to_vector(), policy.plan(0, model.layout)
-    recipe = Recipe("adam", lr=0.02, batch=4, epochs=2)
+    recipe = TrainingConfig("adam", lr=0.02, batch=4, epochs=2)
     end = fit_model(model, start, COHORT, recipe, plan, policy, seed=1, twin="a", round=0).vector
     before, after = model.layout.unflatten(start), model.layout.unflatten(end)
     assert not [name for name in before if (before[name] == after[name]).all()]

@@ -16,7 +16,7 @@ from torch.optim import lr_scheduler
 from p2pftl.core.errors import ScenarioError, UsageError
 from p2pftl.core.utils.state_codec import join_pieces, pack_state, unpack_state
 from p2pftl.experiments.runner.checkpoints import check_resumable
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.distillation.interfaces import Student
 from p2pftl.learning.distillation.losses import PeerModel, train_with_distillation
 from p2pftl.learning.interfaces import Batch
@@ -92,7 +92,9 @@ def test_rounds_with_saved_state_are_a_plain_torch_loop(
 ) -> None:
     """The convolution joins in the second round, and pauses in the third."""
     network, plain = make_networks()
-    recipe = Recipe(name.upper(), 0.01, steps=2, reset_optimizer=False, max_gradient_norm=0.7)
+    recipe = TrainingConfig(
+        name.upper(), 0.01, steps=2, reset_optimizer=False, max_gradient_norm=0.7
+    )
     recipe = replace(recipe, optimizer_args=arguments, **keys)
     check_optimizer(recipe)
     optimizers = make_torch_optimizers(name, plain, keys | arguments)
@@ -126,7 +128,7 @@ def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
         return Limited(network)
 
     network, peer = make_networks()[0], make_networks()[0]
-    start, recipe = network.to_vector(), Recipe(lr=1.0, max_gradient_norm=given)
+    start, recipe = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=given)
     student = Student(network, peer, start, None, recipe, KEY, make_objective)
     loss = PeerModel(student, start, 1.0, keep_peer=False)
     result = train_with_distillation(student, loss, Full().plan(0, network.layout), Full())
@@ -136,7 +138,7 @@ def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
 
 def test_dp_sgd_clips_the_gradient_with_its_noise() -> None:
     network, _ = make_networks()
-    start, recipe = network.to_vector(), Recipe(lr=1.0, max_gradient_norm=0.5)
+    start, recipe = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=0.5)
     mechanism = GaussianMechanism(Privacy(noise=100.0), ((0, 1, 2), (3, 4, 5)), 1.0, 100.0)
     training = PrivateTraining(
         network, Regression(network), recipe, Full(), KEY, mechanism, NoiseSource(KEY)
@@ -204,18 +206,18 @@ def test_keys_that_would_be_ignored_or_mislead_are_refused(
 @pytest.mark.parametrize(
     ("recipe", "code"),
     [
-        (Recipe("LBFGS"), "E126"),
-        (Recipe("SparseAdam"), "E126"),
-        (Recipe("Optimizer"), "E126"),
-        (Recipe("nadam", momentum=0.9), "E118"),
-        (Recipe("rprop", weight_decay=0.1), "E118"),
-        (Recipe("adam", optimizer_args={"beta": 0.9}), "E118"),
-        (Recipe("adam", optimizer_args={"betas": [0.9, 2.0]}), "E118"),
-        (Recipe("adam", optimizer_args={"amsgrad": "false"}), "E118"),
-        (Recipe("adam", optimizer_args={"differentiable": True}), "E118"),
+        (TrainingConfig("LBFGS"), "E126"),
+        (TrainingConfig("SparseAdam"), "E126"),
+        (TrainingConfig("Optimizer"), "E126"),
+        (TrainingConfig("nadam", momentum=0.9), "E118"),
+        (TrainingConfig("rprop", weight_decay=0.1), "E118"),
+        (TrainingConfig("adam", optimizer_args={"beta": 0.9}), "E118"),
+        (TrainingConfig("adam", optimizer_args={"betas": [0.9, 2.0]}), "E118"),
+        (TrainingConfig("adam", optimizer_args={"amsgrad": "false"}), "E118"),
+        (TrainingConfig("adam", optimizer_args={"differentiable": True}), "E118"),
     ],
 )
-def test_an_optimizer_that_cannot_work_is_refused(recipe: Recipe, code: str) -> None:
+def test_an_optimizer_that_cannot_work_is_refused(recipe: TrainingConfig, code: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         check_optimizer(recipe)
     assert caught.value.code == code

@@ -11,7 +11,7 @@ from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.metrics import compute_log_priors
 from p2pftl.learning.networks.backbones import BACKBONES
@@ -26,7 +26,7 @@ from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 
 prepare_torch()
 COHORT = blobs(20)
-RECIPE = Recipe(lr=0.02, batch=8)
+RECIPE = TrainingConfig(lr=0.02, batch=8)
 ADAM = replace(RECIPE, optimizer="adam", lr=0.003)
 
 
@@ -44,7 +44,7 @@ def study(
     model: FlatModule,
     start: Vector,
     cohort: Cohort = COHORT,
-    recipe: Recipe = RECIPE,
+    recipe: TrainingConfig = RECIPE,
     policy: Transfer | None = None,
     *,
     twin: str = "ct-01",
@@ -75,7 +75,7 @@ def test_it_learns(model: FlatModule, start: Vector) -> None:
     "recipe", [replace(RECIPE, epochs=2, weight_decay=0.01), ADAM], ids=["sgd", "adam"]
 )
 def test_it_equals_the_plain_torch_loop_bit_for_bit(
-    model: FlatModule, start: Vector, recipe: Recipe
+    model: FlatModule, start: Vector, recipe: TrainingConfig
 ) -> None:
     """Adam to the last bits only: it takes torch's fused step, which rounds in another order."""
     network = BACKBONES["compact"](2)
@@ -144,7 +144,7 @@ def test_nothing_given_is_changed(model: FlatModule, start: Vector) -> None:
 
 @pytest.mark.parametrize("recipe", [RECIPE, ADAM], ids=["sgd", "adam"])
 def test_kept_memory_makes_two_rounds_one_long_fit(
-    model: FlatModule, start: Vector, recipe: Recipe
+    model: FlatModule, start: Vector, recipe: TrainingConfig
 ) -> None:
     """Full-batch steps: with the whole cohort in a batch the order of the images hardly matters."""
     keep = replace(recipe, batch=20, reset_optimizer=False, steps=2)
@@ -204,7 +204,7 @@ def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
 @pytest.mark.parametrize("policy", [Full(), HeadThenBody(head_epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
 def test_the_images_seen_are_those_predicted(
-    model: FlatModule, start: Vector, recipe: Recipe, policy: Transfer, n: int
+    model: FlatModule, start: Vector, recipe: TrainingConfig, policy: Transfer, n: int
 ) -> None:
     lesson = policy.plan(0, model.layout)
     assert samples_seen(recipe, lesson, n) == study(model, start, blobs(n), recipe, policy).samples
@@ -252,7 +252,7 @@ def test_the_balanced_loss_is_that_of_logits_plus_log_shares(
         [np.flatnonzero(COHORT.labels == 1)[:10], np.flatnonzero(COHORT.labels == 0)[:5]]
     )
     cohort = replace(COHORT, pixels=COHORT.pixels[rows], labels=COHORT.labels[rows])
-    recipe = Recipe(lr=0.02, momentum=0.0, batch=15, loss="balanced")
+    recipe = TrainingConfig(lr=0.02, momentum=0.0, batch=15, loss="balanced")
     network = BACKBONES["compact"](2)
     network.load_state_dict(
         {name: torch.from_numpy(values) for name, values in model.layout.unflatten(start).items()},

@@ -7,7 +7,7 @@ import torch
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.registry import find_policy, list_policies
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
@@ -60,7 +60,7 @@ def fit_once(
         model,
         start,
         COHORT,
-        Recipe(lr=0.1),
+        TrainingConfig(lr=0.1),
         policy.plan(round, model.layout),
         policy,
         seed=1,
@@ -128,7 +128,7 @@ def test_fedbn_on_a_network_without_batch_norm_is_full() -> None:
         squeezenet,
         start,
         COHORT,
-        Recipe(lr=0.01),
+        TrainingConfig(lr=0.01),
         FedBN().plan(0, squeezenet.layout),
         FedBN(),
         seed=1,
@@ -139,7 +139,7 @@ def test_fedbn_on_a_network_without_batch_norm_is_full() -> None:
         squeezenet,
         start,
         COHORT,
-        Recipe(lr=0.01),
+        TrainingConfig(lr=0.01),
         Full().plan(0, squeezenet.layout),
         Full(),
         seed=1,
@@ -157,7 +157,10 @@ def test_fedprox_without_a_pull_is_full_bit_for_bit(model: FlatModule, start: np
 
 
 def test_a_stronger_pull_ends_nearer_to_the_start(model: FlatModule, start: np.ndarray) -> None:
-    weights, recipe = model.layout.ranges(model.parameters), Recipe(lr=0.01, epochs=4, momentum=0)
+    weights, recipe = (
+        model.layout.ranges(model.parameters),
+        TrainingConfig(lr=0.01, epochs=4, momentum=0),
+    )
     lesson = Full().plan(0, model.layout)
     pulls = [FedProx(mu=mu) for mu in (0.0, 1.0, 5.0, 20.0)]
     moved = [

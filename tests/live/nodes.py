@@ -26,15 +26,15 @@ from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import Site, create_site
-from p2pftl.live.network.gateway import Gateway
+from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.remote import Remote
 from p2pftl.live.network.spool import MessageId, Spool
-from p2pftl.live.network.station import Station
 from p2pftl.live.network.status import StatusBoard
-from p2pftl.live.node.driver import Occupant, RunClock
+from p2pftl.live.network.transport_state import TransportState
+from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import ThreadHost
 from p2pftl.live.node.node import Node
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
 from tests.toys import LARGE, Toy
 
@@ -87,23 +87,28 @@ class Sites:
         confirmed = [card.fingerprint for card in cards]
         return Members(FINGERPRINT, cards[0].key, self.sign(names or [*self.by_name]), confirmed)
 
-    def make_station(self, name: str, members: Members | None = None) -> Station:
+    def make_station(self, name: str, members: Members | None = None) -> TransportState:
         site, members = self.by_name[name], members or self.list_members()
         board = StatusBoard(name, site.keys.signing, members, PATIENCE, dict)
         inbox = Spool(site.folder / "inbox", MESSAGE_BYTES)
-        return Station(name, site.identity_file, members, board, inbox, lambda message: None)
+        return TransportState(name, site.identity_file, members, board, inbox, lambda message: None)
 
     @asynccontextmanager
-    async def serve(self, name: str, members: Members | None = None) -> AsyncIterator[Station]:
+    async def serve(
+        self, name: str, members: Members | None = None
+    ) -> AsyncIterator[TransportState]:
         """Run the gateway of a site."""
-        station, address = self.make_station(name, members), self.by_name[name].config.bind_address
+        transport_state, address = (
+            self.make_station(name, members),
+            self.by_name[name].config.bind_address,
+        )
         assert address is not None
-        gateway = Gateway(station)
-        await gateway.start(*address)
+        peer_server = PeerServer(transport_state)
+        await peer_server.start(*address)
         try:
-            yield station
+            yield transport_state
         finally:
-            await gateway.stop()
+            await peer_server.stop()
 
     @asynccontextmanager
     async def dial(
@@ -150,9 +155,9 @@ class LiveToy:
         )
         keys = KeyFolder(members.make_key_ring(), folder=site.keys_folder)
         factory = replace(run, settings=replace(run.settings, encrypt=True), keys=keys)
-        occupants = {name: Occupant(ThreadHost(name, pool, training), factory)}
+        hosteds = {name: HostedParticipant(ThreadHost(name, pool, training), factory)}
         clock = RunClock(self.clocks.get(name, 0.0))
-        return Node(site, outline, members, site.folder, occupants, clock, self.log.append)
+        return Node(site, outline, members, site.folder, hosteds, clock, self.log.append)
 
     def play(
         self, script: Callable[[], Awaitable[None]] | None = None, expendable: str = ""

@@ -1,4 +1,4 @@
-"""The courier resumes broken transfers, and uses the next inbox when one is gone."""
+"""The client resumes broken transfers, and uses the next inbox when one is gone."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.live.network.courier import Courier
+from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.spool import Spool
-from p2pftl.live.network.station import Station
+from p2pftl.live.network.transport_state import TransportState
 from tests.live.nodes import MESSAGE_BYTES, Sites, make_id, wait_until
 
 CONTENT = os.urandom(MESSAGE_BYTES)
@@ -46,18 +46,18 @@ class BreakingProxy:
 
 
 @asynccontextmanager
-async def run_courier(
-    station: Station, proxy: BreakingProxy | None = None
-) -> AsyncIterator[Courier]:
+async def run_client(
+    station: TransportState, proxy: BreakingProxy | None = None
+) -> AsyncIterator[PeerClient]:
     server = await asyncio.start_server(proxy.serve if proxy else print, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" if proxy else None
     async with server, asyncio.TaskGroup() as tasks:
-        courier = Courier(
+        client = PeerClient(
             station, Spool(station.inbox.folder.with_name("out"), MESSAGE_BYTES), url, tasks
         )
-        courier.connect_members()
-        yield courier
-        courier.stop()
+        client.connect_members()
+        yield client
+        client.stop()
 
 
 @pytest.mark.slow
@@ -69,14 +69,14 @@ def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
     async def check() -> None:
         async with (
             sites.serve("a") as relay,
-            run_courier(sender, up) as courier,
-            run_courier(receiver, down),
+            run_client(sender, up) as client,
+            run_client(receiver, down),
         ):
-            courier.outbox.get_path(message).write_bytes(CONTENT)
-            courier.send(message)
+            client.outbox.get_path(message).write_bytes(CONTENT)
+            client.send(message)
             await wait_until(receiver.inbox.list_messages)
             await wait_until(
-                lambda: not (relay.inbox.list_messages() or courier.outbox.list_messages())
+                lambda: not (relay.inbox.list_messages() or client.outbox.list_messages())
             )
 
     asyncio.run(check())
@@ -91,11 +91,11 @@ def test_the_second_relay_carries_a_message_when_the_first_is_down(tmp_path: Pat
     message, sender, receiver = make_id("d", "c"), sites.make_station("c"), sites.make_station("d")
 
     async def check() -> None:
-        async with sites.serve("b"), run_courier(sender) as courier, run_courier(receiver):
-            courier.outbox.get_path(message).write_bytes(b"model")
-            courier.send(message)
+        async with sites.serve("b"), run_client(sender) as client, run_client(receiver):
+            client.outbox.get_path(message).write_bytes(b"model")
+            client.send(message)
             await wait_until(receiver.inbox.list_messages)
             await wait_until(lambda: sender.board.is_present("d"))
-            assert (courier.problems["a"], courier.problems["b"]) == ("connection refused", "")
+            assert (client.problems["a"], client.problems["b"]) == ("connection refused", "")
 
     asyncio.run(check())

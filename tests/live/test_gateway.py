@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.records import Signed, format_fingerprint
-from p2pftl.live.network.gateway import MAX_CONNECTIONS_PER_SITE
+from p2pftl.live.network.peer_server import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MAX_FILES_PER_PAIR, QUOTA_MESSAGES
-from p2pftl.live.network.station import FEDERATION_HEADER, MAX_PIECE_BYTES, Station
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SiteStatus
+from p2pftl.live.network.transport_state import FEDERATION_HEADER, MAX_PIECE_BYTES, TransportState
 from tests.live.nodes import FINGERPRINT, MESSAGE_BYTES, Sites, make_id, wait_until
 
 MEMBERS = ("a", "b", "c")
@@ -249,7 +249,7 @@ def test_a_restored_site_continues_above_its_newest_status(sites: Sites) -> None
     assert a.get_status("b").version == (2, 1)
 
 
-def make_head(station: Station, line: str, *headers: str) -> bytes:
+def make_head(station: TransportState, line: str, *headers: str) -> bytes:
     lines = [f"{line} HTTP/1.1", "Host: a", f"{FEDERATION_HEADER}: {station.federation}", *headers]
     return "\r\n".join([*lines, "", ""]).encode()
 
@@ -286,7 +286,7 @@ def mutate(data: bytes, generator: np.random.Generator) -> bytes:
 
 
 def make_request(
-    station: Station, sites: Sites, swap: bytes, generator: np.random.Generator
+    station: TransportState, sites: Sites, swap: bytes, generator: np.random.Generator
 ) -> bytes:
     """Return a valid request of b for one of the routes, with one part of it mutated."""
     number = generator.integers(20)

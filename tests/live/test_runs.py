@@ -15,7 +15,7 @@ import yaml
 
 from p2pftl.core import codes, events
 from p2pftl.experiments.inference.trained_model import load_model
-from p2pftl.reporting.results.record import read_events
+from p2pftl.reporting.results.event_log import read_events
 from p2pftl.scenario.load import load_scenario
 from tests.data.ct_volume import make_volume, write_nifti
 from tests.live.nodes import (

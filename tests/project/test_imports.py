@@ -11,7 +11,7 @@ import pytest
 from p2pftl.experiments import api
 from tests.project.check_source import MAX_FILES_PER_FOLDER, find_faults
 
-CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.conductor")
+CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.scheduler")
 
 
 def test_the_core_loads_without_ray_rich_pydantic_typer_and_torch() -> None:
@@ -58,6 +58,9 @@ def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -
 
 
 def test_completion_lists_the_public_names_without_importing_them() -> None:
-    program = "import sys, p2pftl; print(*dir(p2pftl), *{'torch', 'p2pftl.experiments.api'} & set(sys.modules))"
+    program = (
+        "import sys, p2pftl;"
+        "print(*dir(p2pftl), *{'torch', 'p2pftl.experiments.api'} & set(sys.modules))"
+    )
     listed = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert set(listed) == {*api.__all__, "__version__"}

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
 
 # material -> degrees clockwise from the right, HU; places as in pylinac
@@ -96,7 +96,9 @@ class Drawing:
         """Write a scan as DICOM; all files are of one study and series."""
         study = DicomStudy("QA", ("drawn",), "O", 0, "phantom")
         hu = self.scan(offset=offset, seed=number).astype(np.int16)
-        data = create_ct_slice(hu, Scanner(), study, number, z, self.pixel_mm, quality_control=True)
+        data = create_ct_slice(
+            hu, AcquisitionSettings(), study, number, z, self.pixel_mm, quality_control=True
+        )
         for keyword, value in header.items():
             setattr(data, keyword, value)
         path.parent.mkdir(exist_ok=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core.errors import P2pftlError, ScenarioError
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scenario.load import load_scenario
 from tests.learning import unfreezing
@@ -313,7 +313,7 @@ def test_twins_have_no_device_and_no_arrivals_unless_they_are_given(write: Write
 
 
 def test_phantom_follows_the_clinical_settings(write: Write) -> None:
-    bone = Scanner(kernel="bone", dose=0.5, slice_mm=3)
+    bone = AcquisitionSettings(kernel="bone", dose=0.5, slice_mm=3)
     device = load_scenario(write(device="{}")).device
     assert device is not None
     assert device.build_simulation_config(bone).protocol == PhantomProtocol(

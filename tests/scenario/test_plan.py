@@ -24,8 +24,8 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, DataSource
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.images import Images
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.transfer import Full, Head, Transfer
@@ -38,9 +38,9 @@ from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.device_incidents import HuDrift
+from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import DeviceFault
 from p2pftl.topology.topologies import Complete, Ring
-from p2pftl.topology.topology import CLOUD, Topology
 from tests.runs import Ran, here, write_scenario
 
 CALM: dict[str, Any] = {
@@ -324,7 +324,7 @@ def test_everybody_has_one_process_and_who_may_crash_has_it_alone(
         world=Crashing(topology, crashing),  # type: ignore[arg-type]
         catalogue=Catalogue((), (), True, "HU"),
         acquired_shards={},
-        acquired_by=defaultdict(Scanner),
+        acquired_by=defaultdict(AcquisitionSettings),
     )
     crews = plan.pack_processes(cores).workers
     assert sorted(name for crew in crews for name in crew) == sorted([*plan.topology.names, CLOUD])
@@ -396,7 +396,7 @@ def test_auto_starts_no_more_processes_than_a_pretrained_backbone_is_worth(
         world=Crashing(Ring(twins=twins).build(1), set()),  # type: ignore[arg-type]
         catalogue=Catalogue((), (), True, "HU"),
         acquired_shards={},
-        acquired_by=defaultdict(Scanner),
+        acquired_by=defaultdict(AcquisitionSettings),
     )
     assert len(plan.pack_processes(cores).workers) == processes
 

@@ -13,7 +13,7 @@ import pytest
 from p2pftl.core.errors import ScenarioError, UsageError
 from p2pftl.core.plugins import registry
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.parsing import dataclass_forms
+from p2pftl.scenario.parsing import validation
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
@@ -154,7 +154,7 @@ def outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         "[p2pftl.codec]\nrounded = guests:Rounded\nbroken = nowhere:Codec\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    caches = (registry.list_all_policies, registry.find_policy, dataclass_forms.build_form)
+    caches = (registry.list_all_policies, registry.find_policy, validation.build_form)
     for cached in caches:
         cached.cache_clear()
     yield

@@ -26,9 +26,9 @@ from p2pftl.core.utils.state_codec import STATE_MAGIC, STATE_PREFIX, STATE_SCHEM
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.simulation.worker import Worker
 from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
@@ -245,10 +245,10 @@ def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
         while not twin.retired:
             members[twin].advance(1e9)
     assert whole.vector.tobytes() == second.vector.tobytes()
-    assert whole.memory is not None
-    assert second.memory is not None
-    assert {key: value.tobytes() for key, value in whole.memory.items()} == {
-        key: value.tobytes() for key, value in second.memory.items()
+    assert whole.optimizer_state is not None
+    assert second.optimizer_state is not None
+    assert {key: value.tobytes() for key, value in whole.optimizer_state.items()} == {
+        key: value.tobytes() for key, value in second.optimizer_state.items()
     }
 
 
@@ -299,7 +299,7 @@ def test_a_crash_costs_the_rounds_since_the_last_saved_state(every: int, tmp_pat
     run = toy(rounds=8, rate=0.1, pace=Asynchronous(), incidents=[Crash("ct-03", 2.7, 1.0)])
     executor = LocalExecutor()
     first = executor.start(run, [run.names], CheckpointStore(tmp_path, every))
-    events = list(Conductor(run.world, executor, first))
+    events = list(Scheduler(run.world, executor, first))
     (revived,) = [event for event in events if isinstance(event, facts.Revived)]
     assert revived.round == (5 if every == 1 else 3)
     rounds = [

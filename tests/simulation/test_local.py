@@ -16,7 +16,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from tests.policies.own_policies import OneWay, SampleWeighted
 from tests.runs import keep_fast
 from tests.toys import Heavy, play, storm, toy

@@ -16,10 +16,10 @@ from p2pftl.simulation.lookahead import (
     SafeTimes,
     compute_reachability,
 )
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link, LinkOverride
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Clusters, Complete, Epidemic, OnePeerExponential, Ring, Star
-from p2pftl.topology.topology import CLOUD
-from p2pftl.topology.world import World
 
 Said = dict[str, tuple[float, float]]
 
@@ -187,7 +187,9 @@ def test_everybody_reaches_exactly_those_the_topology_allows_at_the_links_latenc
     policy: Any, cloud: bool
 ) -> None:
     topology = policy.build(1)
-    world = World(topology, Link(latency=0.3), cloud_link=Link(latency=0.7) if cloud else None)
+    world = SimulatedNetwork(
+        topology, Link(latency=0.3), cloud_link=Link(latency=0.7) if cloud else None
+    )
     names = (*topology.names, CLOUD) if cloud else topology.names
     links = spelt_out(compute_reachability(world, names))
     assert links.keys() == set(names)
@@ -206,6 +208,6 @@ def test_everybody_reaches_exactly_those_the_topology_allows_at_the_links_latenc
 def test_a_complete_graph_with_one_slower_link_is_no_crowd() -> None:
     topology = Complete(4).build(1)
     topology.links["ct-01", "ct-02"] = LinkOverride(latency=9.0)  # type: ignore[index]
-    ways = compute_reachability(World(topology, Link(latency=0.3)), topology.names)
+    ways = compute_reachability(SimulatedNetwork(topology, Link(latency=0.3)), topology.names)
     assert ways.crowd_latency is None
     assert dict(ways.links["ct-01"]) == {"ct-02": 9.0, "ct-03": 0.3, "ct-04": 0.3}

@@ -13,13 +13,13 @@ from p2pftl.core.events import Event
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.scheduler import Scheduler
 from tests.policies.own_policies import OneWay
 from tests.runs import keep_fast
 from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
-from tests.twin.test_device_link import UPGRADED, felt, ward
+from tests.twin.test_scanner_link import UPGRADED, felt, ward
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},
@@ -40,7 +40,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
         names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
         first = executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
         asked = iter(range(steps))
-        conductor = Conductor(
+        scheduler = Scheduler(
             run.world,
             executor,
             first,
@@ -48,13 +48,13 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
             pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
             saved=checkpoint.contents if checkpoint else None,
         )
-        events += conductor
-        if not conductor.paused:
+        events += scheduler
+        if not scheduler.paused:
             break
         target = history.create_folder()
         files = executor.save_checkpoint(target)
-        history.commit(Checkpoint(target, files, conductor.save_state()))
-    return make_outcome(events, conductor)
+        history.commit(Checkpoint(target, files, scheduler.save_state()))
+    return make_outcome(events, scheduler)
 
 
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))

@@ -14,6 +14,7 @@ import yaml
 
 from p2pftl.core.errors import P2pftlError, ScenarioError, TopologyError
 from p2pftl.core.plugins.registry import find_policy
+from p2pftl.topology.graph import CACHED_ROUNDS, Topology
 from p2pftl.topology.topologies import (
     Clusters,
     Complete,
@@ -28,7 +29,6 @@ from p2pftl.topology.topologies import (
     Ring,
     Star,
 )
-from p2pftl.topology.topology import CACHED_ROUNDS, Topology
 
 SHIPPED = sorted((Path(__file__).parents[2] / "topologies").glob("*.yaml"))
 

@@ -13,8 +13,8 @@ from p2pftl.core.metrics import Metric
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.twin import Twin
 from tests.toys import Judged, Pull, Toy, Validated, storm, toy
 
@@ -23,7 +23,7 @@ def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
     """Run a toy; return its twins and what the events say of them."""
     swarm, state = LocalExecutor(), RunState()
     first = swarm.start(run, [run.names], CheckpointStore(folder, every=2))
-    for event in Conductor(run.world, swarm, first):
+    for event in Scheduler(run.world, swarm, first):
         state.feed(event)
     members = swarm.worker.members
     return {name: member.twin for name, member in members.items() if member.twin}, state

@@ -22,10 +22,10 @@ from p2pftl.policies.codecs import Dense
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.policies.server.universal import UniversalFusion
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring
-from p2pftl.topology.topology import CLOUD
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import DecodedPayload
 from p2pftl.twin.settings import CloudSettings

@@ -22,10 +22,10 @@ from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import Crash, CutLink, Outage
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring
-from p2pftl.topology.topology import CLOUD
 from p2pftl.twin.checkpoint import CloudState
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
@@ -40,7 +40,7 @@ OURS: tuple[Coordinator, ...] = (
     ClusteredFL(after=0),
     ClusteredFL(after=0, linkage="single", gamma=0.0),
 )
-# fuses universal encoders and takes no other layout: tests/experiments/runner/end_to_end/test_universal.py
+# fuses universal encoders and takes no other layout: see test_universal.py
 ENCODERS = "universal"
 # answers only a majority with the same layers: tests/policies/test_robust.py
 ROBUST = "robust"

@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous
@@ -25,7 +25,7 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
 from tests.toys import LAYOUT, Pull, Toy, play, toy
 
-RECIPE = Recipe(lr=0.03, drift_correction=0.5)
+RECIPE = TrainingConfig(lr=0.03, drift_correction=0.5)
 EXCHANGES: dict[str, dict[str, Any]] = {
     "tree": {"exchange": SpanningTree()},
     "fedavg": {"partners": NoPartners(), "cloud": CloudSettings(1, 5.0, 2.0)},

@@ -19,8 +19,8 @@ from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.attacks.interfaces import ScriptedAttack
 from p2pftl.policies.attacks.model_poisoning import LittleIsEnough, SignFlip
 from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import Complete
-from p2pftl.topology.topology import CLOUD
 from p2pftl.twin import io
 from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.twin.settings import CloudSettings

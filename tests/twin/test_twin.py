@@ -30,14 +30,14 @@ from p2pftl.policies.partners import (
 )
 from p2pftl.policies.spectrum import build_mixing_matrix, spectral_gap
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology import topologies
+from p2pftl.topology.graph import Topology
 from p2pftl.topology.incidents import CutLink, Join, Outage, Partition, SlowLink, SlowScanner
 from p2pftl.topology.links import Link
-from p2pftl.topology.topology import Topology
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
 from tests.cases import cross
@@ -409,7 +409,7 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     """
     swarm = Tapped()
     events = list(
-        Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(folder)))
+        Scheduler(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(folder)))
     )
     twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
     shares = [

@@ -103,12 +103,12 @@ def load_scanner_records(
 ) -> list["ScannerRecord"]:
     """Read what the pages show at the time `now`, POSIX seconds; the rest as of `write_pages`."""
     from p2pftl.core.events import RunPlanned
-    from p2pftl.reporting.results import record
+    from p2pftl.reporting.results import event_log
     from p2pftl.reporting.results.plan_facts import PlanFacts
     from p2pftl.reporting.results.scanners.record import ScannerRecord, note_overdue_phantom
     from p2pftl.scanner.state.text_view import load_twin_log
 
-    events = record.read_events(run / record.EVENTS_FILE) if run else ()
+    events = event_log.read_events(run / event_log.EVENTS_FILE) if run else ()
     plans = (event.facts for _, event in events if isinstance(event, RunPlanned))
     facts = PlanFacts.read(next(plans, {}))
     scanners = []

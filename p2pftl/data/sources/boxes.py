@@ -15,6 +15,7 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_missing_names
@@ -29,7 +30,6 @@ from p2pftl.data.findings import (
     unwrap,
 )
 from p2pftl.data.patients import hash_samples
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.slice_geometry import Turn, place_in_square
 from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
 from p2pftl.data.sources.dicom import Dicom
@@ -93,7 +93,7 @@ class DicomBoxes(_BoxSource, DicomSource):
     def get_declared_classes(self) -> tuple[str, ...]:
         return self._slices.get_declared_classes()
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """Read the headers below `path`.
 
         Raises:
@@ -176,7 +176,7 @@ class CocoBoxes(_BoxSource):
         images = read_coco_file(self.annotations, self.classes)[1]
         return {0, *(kind for sample in samples for kind in images[sample.index].kinds)}
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the images of the COCO file, and check each.
 
         Raises:

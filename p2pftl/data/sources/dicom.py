@@ -16,6 +16,7 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
@@ -32,7 +33,6 @@ from p2pftl.data.findings import (
     count_reasons,
 )
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.slice_geometry import find_plane, place_in_square
 from p2pftl.data.sources.listing import (
     NO_ROW,
@@ -91,7 +91,7 @@ class Dicom(DicomSource):
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)
         return super().get_declared_classes() or (LESION_CLASSES if by_boxes else ())
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """Check the headers and pixels below `path`.
 
         Raises:

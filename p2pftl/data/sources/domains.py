@@ -19,6 +19,7 @@ from p2pftl.core.plugins.registry import NestedPolicy, find_policy, get_policy_n
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -30,7 +31,6 @@ from p2pftl.data.cohort import (
     Shard,
 )
 from p2pftl.data.files import resize_to_square
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.shards import split_into_shards
 from p2pftl.data.split import Iid
 
@@ -141,7 +141,7 @@ class Domains(DataSource):
         """Return whether the domain of `twin` is the one that is only used for testing."""
         return self.left_out is not None and self.assign_domains(twins).get(twin) == self.left_out
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples of all domains. Classes are numbered within their domain.
 
         Raises:
@@ -200,7 +200,7 @@ class Domains(DataSource):
     def prepare(
         self,
         shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
+        scanners: Mapping[str, AcquisitionSettings],
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:

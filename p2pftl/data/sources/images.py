@@ -16,6 +16,7 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import (
     explain_other_file,
     find_archive,
@@ -51,7 +52,6 @@ from p2pftl.data.manifest import (
 from p2pftl.data.patients import (
     name_by_path,
 )
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
     FORMATS,
@@ -122,7 +122,7 @@ class Images(SiteSource):
     dataset_range: tuple[tuple[float, float], ...] | None = None
     is_grey: ClassVar[bool] = True
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the images and check each.
 
         Raises:

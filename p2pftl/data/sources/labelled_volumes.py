@@ -13,12 +13,12 @@ from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.findings import Reason
 from p2pftl.data.manifest import ManifestRow, read_manifest
 from p2pftl.data.patients import name_by_path
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.listing import ListedItem, number_labels, unify_labels
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -98,7 +98,7 @@ class LabelledVolumes(VolumeSource):
     def volume_slices(self) -> int:
         return self.slices
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the volumes of the table, and decode those that the cache lacks.
 
         Raises:

@@ -16,11 +16,11 @@ from annotated_types import Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError, suggest_name
 from p2pftl.core.utils.optional import require_extra
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
 from p2pftl.data.findings import Finding, unwrap
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.npz import MEMBER_CAP, Npz
 
 _SUFFIXES = {28: "", 64: "_64", 128: "_128", 224: "_224"}  # of file names and keys, by resolution
@@ -72,7 +72,7 @@ class MedMnist(DataSource):
     def volume_slices(self) -> int:
         return self._side if self._info["python_class"].endswith("3D") else 0
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """Download the file if it is missing, check its MD5, and list its samples.
 
         Raises:

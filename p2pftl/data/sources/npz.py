@@ -17,12 +17,12 @@ from numpy.lib import format as npy
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import DecodeCache, Decoded, Decoder
 from p2pftl.data.cohort import Catalogue, Cohort, Identity, Sample, SiteSource
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
 from p2pftl.data.findings import Reason, count_reasons, unwrap
 from p2pftl.data.patients import hash_pixels, hash_samples
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.listing import explain_missing_patients
 
 ARCHIVE_PARTS = ("train", "val", "test")
@@ -62,7 +62,7 @@ class Npz(SiteSource):
     def volume_slices(self) -> int:
         return self.slices or 0
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples; a new or changed archive is inflated into the cache.
 
         Raises:

@@ -13,12 +13,12 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.class_names import check_missing_names
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.findings import Finding
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import name_by_path
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.listing import ListedItem
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -102,7 +102,7 @@ class Volumes(VolumeSource):
         """0, as volumes have different sizes."""
         return 0
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the volumes, and decode those that the cache lacks.
 
         Raises:

@@ -70,7 +70,7 @@ def run(
         P2pftlError: for everything that a user can correct
         KeyboardInterrupt: after the run was saved; `run(folder)` continues it
     """
-    from p2pftl.experiments.runner.closing import DEGRADED, DONE
+    from p2pftl.experiments.runner.finalize import DEGRADED, DONE
     from p2pftl.experiments.runner.run import run_scenario
 
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()

@@ -18,9 +18,9 @@ from p2pftl.reporting.report.figures import Figure, list_figures
 from p2pftl.reporting.report.narrative import describe_cloud_result
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages.verdict import judge_run
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
-from p2pftl.reporting.results.run_record import load_run
 from p2pftl.reporting.results.summary import SUMMARY_FILE, read_metrics
 from p2pftl.reporting.results.table import Table
 
@@ -76,7 +76,7 @@ class Run:
         `split` is train (the loss of local training), validation or test.
         """
         rows = []
-        for _, event in record.read_events(self.path / record.EVENTS_FILE):
+        for _, event in event_log.read_events(self.path / event_log.EVENTS_FILE):
             if isinstance(event, events.TrainingFinished):
                 rows.append((event.round + 1, event.t, event.twin, "train", "loss", event.loss))
             elif isinstance(event, events.Scored):

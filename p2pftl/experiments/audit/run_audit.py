@@ -35,8 +35,8 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.learning.privacy.settings import Privacy, group_rows
 from p2pftl.learning.tasks.local_task import LocalTask
 from p2pftl.reporting.report.pages.run_report import write_run_report
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.privacy import AUDIT_FILE
-from p2pftl.reporting.results.run_record import load_run
 from p2pftl.scenario.plan import Plan
 
 RISK = 0.05  # that the lower bound of epsilon of any attack is too high

@@ -54,7 +54,7 @@ from p2pftl.experiments.runner.run_folder import check_outside_scenario
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.config import GIVEN_NETWORK
 from p2pftl.policies.attacks.interfaces import list_attackers
-from p2pftl.reporting.results.run_record import load_run
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.sections import TuningSection

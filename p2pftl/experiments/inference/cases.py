@@ -30,7 +30,7 @@ from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import CASES_FILE
 from p2pftl.learning.tasks.probes import draw_probes
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.results.run_record import load_run
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import Federation
 
 MAX_ERRORS, MAX_CORRECT = 12, 8

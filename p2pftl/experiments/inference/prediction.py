@@ -49,7 +49,7 @@ from p2pftl.experiments.inference.series import (
     join_rows,
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
-from p2pftl.learning.tasks.familiarity import (
+from p2pftl.learning.tasks.out_of_distribution import (
     MIN_PATIENTS,
     Floats,
     compute_histogram,

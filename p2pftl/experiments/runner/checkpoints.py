@@ -17,14 +17,14 @@ from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.events import Event
 from p2pftl.experiments.runner.event_sinks import EventDispatcher
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, STATE_FOLDER
-from p2pftl.reporting.results import record, summary
-from p2pftl.reporting.results.record import EventRecorder
+from p2pftl.reporting.results import event_log, summary
+from p2pftl.reporting.results.event_log import EventRecorder
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import StopSection
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.interfaces import Executor
+from p2pftl.simulation.scheduler import Scheduler
 
 MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (
@@ -90,7 +90,7 @@ class RunSaver:
     def save(
         self,
         executor: Executor,
-        conductor: Conductor,
+        scheduler: Scheduler,
         recorder: EventRecorder,
         save_models: Callable[[], object],
     ) -> None:
@@ -104,7 +104,7 @@ class RunSaver:
             recorder.flush_to_disk()
             folder = self._history.create_folder()
             contents = {
-                "conductor": conductor.save_state(),
+                "conductor": scheduler.save_state(),
                 "events": {
                     "count": recorder.event_count,
                     "size": recorder.size,
@@ -155,7 +155,7 @@ class ResumePoint:
     def read_events(self) -> Iterator[tuple[float, Event]]:
         """Yield (wall seconds, event) until the checkpoint."""
         count = self.checkpoint.contents["events"]["count"]
-        for _, item in zip(range(count), record.read_events(self.events_file), strict=False):
+        for _, item in zip(range(count), event_log.read_events(self.events_file), strict=False):
             yield item
 
 
@@ -165,12 +165,12 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
     Args:
         scenario: the run as it shall be now, maybe with more rounds
     """
-    file = folder / record.EVENTS_FILE
+    file = folder / event_log.EVENTS_FILE
     end = _describe_end(scenario.rounds, scenario.stop)
 
     def is_usable(contents: Mapping[str, Any]) -> bool:
         known = contents["events"]
-        return record.has_recorded(file, known["size"], known["checksum"])
+        return event_log.has_recorded(file, known["size"], known["checksum"])
 
     def can_continue(contents: Mapping[str, Any]) -> bool:
         return contents["end"] == end or not contents["twin_ended"]
@@ -319,7 +319,7 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
         UsageError: E503 if they are not
     """
     try:
-        _, before = next(record.read_events(folder / record.EVENTS_FILE))
+        _, before = next(event_log.read_events(folder / event_log.EVENTS_FILE))
     except (CheckpointError, StopIteration):
         return  # it was stopped before it was planned
     assert isinstance(before, events.RunPlanned)

@@ -24,7 +24,7 @@ from p2pftl.core.utils.cpu_count import count_usable_cores
 from p2pftl.core.utils.optional import format_install_command, list_extras, list_missing_packages
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Compute, Device, Recipe
+from p2pftl.learning.config import Compute, Device, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.torch_setup import prepare_torch
@@ -135,7 +135,7 @@ def _train_one_step(device: Device) -> tuple[tuple[float, float], Vector]:
         cohorts=dict.fromkeys(
             ("train", "validation", "test"), Cohort(pixels, np.arange(count) % 2, "grey")
         ),
-        recipe=Recipe(batch=count, steps=1),
+        recipe=TrainingConfig(batch=count, steps=1),
         transfer=Full(),
         seed=0,
         compute=Compute("fp32", device),

@@ -9,7 +9,7 @@ from statistics import fmean
 from p2pftl.core import events
 from p2pftl.core.events import Event, StoppedEarly
 from p2pftl.scenario.sections import StopSection
-from p2pftl.simulation.conductor import Conductor
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.settings import ProtocolSettings
 
 
@@ -53,7 +53,7 @@ class EarlyStopping:
         elif isinstance(event, StoppedEarly):
             self._rounds = event.rounds
 
-    def apply(self, conductor: Conductor) -> StoppedEarly | None:
+    def apply(self, scheduler: Scheduler) -> StoppedEarly | None:
         """Let a paused run end early if it is time.
 
         All twins then end after the round that the first of them is in. It is decided only at the
@@ -67,10 +67,10 @@ class EarlyStopping:
             self._best is None
             or self._evaluations < self.stop.patience
             or rounds >= self._rounds
-            or not conductor.interval_ended
+            or not scheduler.interval_ended
         ):
             return None
-        conductor.end_after(rounds)
+        scheduler.end_after(rounds)
         return StoppedEarly(
             t=self._now,
             rounds=rounds,

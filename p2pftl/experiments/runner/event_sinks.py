@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pftl.core.events import Event, RunFinished, SinkPolicy, TrainingRejected
 from p2pftl.core.plugins.policy_files import locate_error
-from p2pftl.reporting.results.record import EventRecorder
+from p2pftl.reporting.results.event_log import EventRecorder
 
 EventSink = Callable[[Event], None]
 

@@ -17,8 +17,8 @@ from p2pftl.core.events import (
 )
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.secure_aggregation import SecureSums
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import DeviceFault, Incident
-from p2pftl.topology.topology import CLOUD
 
 LATE = codes.LATE_MESSAGE
 HARMLESS = (

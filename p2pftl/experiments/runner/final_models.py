@@ -25,9 +25,9 @@ from p2pftl.learning.networks.model_file import (
     hash_tensors,
     name_backbone_file,
 )
-from p2pftl.learning.tasks.familiarity import record_reference
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.model_info import read_constants
+from p2pftl.learning.tasks.out_of_distribution import record_reference
 from p2pftl.learning.tasks.probes import record_answers
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.formatting import format_bytes

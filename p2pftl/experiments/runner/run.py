@@ -21,8 +21,8 @@ from p2pftl.experiments.runner.checkpoints import (
     check_same_data,
     is_complete,
 )
-from p2pftl.experiments.runner.closing import finish_run, repeat_status
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
+from p2pftl.experiments.runner.finalize import finish_run, repeat_status
 from p2pftl.experiments.runner.run_folder import (
     LOCAL_BASELINE_FOLDER,
     PREVIEWS_FOLDER,

@@ -20,9 +20,9 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.pages import run_report
-from p2pftl.reporting.results import record, summary
+from p2pftl.reporting.results import event_log, summary
+from p2pftl.reporting.results.finished_run import LOCAL_BASELINE_FOLDER as LOCAL_BASELINE_FOLDER
 from p2pftl.reporting.results.privacy import AUDIT_FILE
-from p2pftl.reporting.results.run_record import LOCAL_BASELINE_FOLDER as LOCAL_BASELINE_FOLDER
 from p2pftl.reporting.results.scanners import device_logs
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 
@@ -39,7 +39,7 @@ NODES_FOLDER = "nodes"  # of a rehearsal
 LOCK_FILE = ".lock"
 SINKS_FOLDER = "sinks"
 KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
-RUN_FILES = (SCENARIO_FILE, record.EVENTS_FILE, summary.SUMMARY_FILE, run_report.REPORT_FILE)
+RUN_FILES = (SCENARIO_FILE, event_log.EVENTS_FILE, summary.SUMMARY_FILE, run_report.REPORT_FILE)
 RUN_SUBFOLDERS = (
     STATE_FOLDER,
     MODELS_FOLDER,
@@ -157,8 +157,8 @@ class RunFolder:
                 fix=fix,
             )
         has_run = (
-            record.EVENTS_FILE in existing
-            or (self.path / SOURCE_FOLDER / record.EVENTS_FILE).exists()
+            event_log.EVENTS_FILE in existing
+            or (self.path / SOURCE_FOLDER / event_log.EVENTS_FILE).exists()
         )
         # a foreign file may have the name of one of ours
         conflicts = sorted(existing & {*RUN_FILES, *RUN_SUBFOLDERS})

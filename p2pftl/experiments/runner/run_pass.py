@@ -11,13 +11,13 @@ from typing import Any
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import RunFinished, RunPlanned
+from p2pftl.experiments.runner.attack_impact import AttackImpactCheck
 from p2pftl.experiments.runner.checkpoints import (
     ResumePoint,
     RunSaver,
     find_resume_point,
     replay_past_events,
 )
-from p2pftl.experiments.runner.doubt_check import DoubtCheck
 from p2pftl.experiments.runner.early_stopping import EarlyStopping
 from p2pftl.experiments.runner.evaluation import collect_answers
 from p2pftl.experiments.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
@@ -33,15 +33,15 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, 
 from p2pftl.experiments.runner.run_keys import create_run_keys, load_run_keys
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
-from p2pftl.reporting.results import record, summary
+from p2pftl.reporting.results import event_log, summary
 from p2pftl.reporting.results.evaluation.summary import RunAnswers
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.cost import predict_evaluation_interval
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.interfaces import Executor
+from p2pftl.simulation.scheduler import Scheduler
 
 MAX_REASONS = 20
 
@@ -122,10 +122,10 @@ class RunPass:
         own_sinks: list[EventSink] = [run_summary, *flaws.sinks, saver]
         if early_stopping:
             own_sinks.append(early_stopping)
-        conductor: Conductor | None = None
-        file = self.folder / record.EVENTS_FILE
+        scheduler: Scheduler | None = None
+        file = self.folder / event_log.EVENTS_FILE
         begins_again = self.resume and point is None and file.exists()
-        with record.EventRecorder(file, resumed=point is not None) as recorder:
+        with event_log.EventRecorder(file, resumed=point is not None) as recorder:
             dispatch = EventDispatcher(recorder, [*own_sinks, *sinks])
             outcome = PassOutcome(run_summary, "", "interrupted")
             planned = create_planned_event(self.plan)
@@ -140,9 +140,9 @@ class RunPass:
                 state = run_summary.last_state
                 self.show_status(f"continuing after round {state.mean_round} of {state.rounds}")
             try:
-                conductor = flaws.conductor = self._start_participants(point, saver)
+                scheduler = flaws.scheduler = self._start_participants(point, saver)
                 self.has_started = True
-                results = self._conduct(conductor, dispatch, saver, early_stopping, flaws)
+                results = self._conduct(scheduler, dispatch, saver, early_stopping, flaws)
                 outcome.consensus, outcome.answers = results
                 outcome.status = flaws.make_last_event().status
             except KeyboardInterrupt:
@@ -152,7 +152,7 @@ class RunPass:
                     raise
                 outcome.status, outcome.error = "failed", error
             try:
-                for event in conductor.remaining() if conductor and not outcome.ran_to_end else ():
+                for event in scheduler.remaining() if scheduler and not outcome.ran_to_end else ():
                     dispatch(event)
                 dispatch(RunFinished(t=run_summary.last_state.now, status=outcome.status))
             except P2pftlError as error:  # the disk is full
@@ -166,7 +166,7 @@ class RunPass:
         outcome.reasons = summarize_reasons(flaws.list_reasons(), outcome.error)
         return outcome
 
-    def _start_participants(self, point: ResumePoint | None, saver: RunSaver) -> Conductor:
+    def _start_participants(self, point: ResumePoint | None, saver: RunSaver) -> Scheduler:
         """Start all participants, at the beginning or at `point`."""
         plan, checkpoint = self.plan, point.checkpoint if point else None
         workers = plan.pack_processes(self.cores).workers
@@ -187,7 +187,7 @@ class RunPass:
             ),
             checkpoint,
         )
-        return Conductor(
+        return Scheduler(
             plan.world,
             self.executor,
             first_steps,
@@ -201,7 +201,7 @@ class RunPass:
 
     def _conduct(
         self,
-        conductor: Conductor,
+        scheduler: Scheduler,
         dispatch: EventDispatcher,
         saver: RunSaver,
         early_stopping: EarlyStopping | None,
@@ -226,38 +226,38 @@ class RunPass:
 
         def save_models() -> None:
             if self.plan.scenario.models != "none":
-                self._save_models(conductor, complete_cards(cards, flaws.state), None)
+                self._save_models(scheduler, complete_cards(cards, flaws.state), None)
 
         with self.interrupts.save_first():
             while True:
-                for event in conductor:
+                for event in scheduler:
                     dispatch(event)
-                if not conductor.paused:
+                if not scheduler.paused:
                     self.interrupts.continue_saving()
                     digest = dispatch.recorder.preview_digest(flaws.make_last_event())
                     final = complete_cards(cards, flaws.state)
-                    consensus = self._save_models(conductor, final, digest)
-                    living = self._list_living(conductor)
+                    consensus = self._save_models(scheduler, final, digest)
+                    living = self._list_living(scheduler)
                     return consensus, collect_answers(self.plan, living, self.executor, flaws.state)
-                if early_stopping and (early_end := early_stopping.apply(conductor)):
+                if early_stopping and (early_end := early_stopping.apply(scheduler)):
                     dispatch(early_end)
                 if not saver.is_due():
                     continue
                 self.interrupts.continue_saving()
-                saver.save(self.executor, conductor, dispatch.recorder, save_models)
+                saver.save(self.executor, scheduler, dispatch.recorder, save_models)
                 if self.interrupts.stop_requested:
                     raise KeyboardInterrupt
 
-    def _list_living(self, conductor: Conductor) -> list[str]:
-        return [name for name in self.plan.topology.names if not conductor.participants[name].lost]
+    def _list_living(self, scheduler: Scheduler) -> list[str]:
+        return [name for name in self.plan.topology.names if not scheduler.participants[name].lost]
 
     def _save_models(
         self,
-        conductor: Conductor,
+        scheduler: Scheduler,
         cards: dict[str, dict[str, Any]],
         run_digest: str | None,
     ) -> float | None:
-        living, folder = self._list_living(conductor), self.folder / MODELS_FOLDER
+        living, folder = self._list_living(scheduler), self.folder / MODELS_FOLDER
         assert self.frozen is not None
         return save_final_models(
             self.plan, living, self.executor, folder, cards, self.frozen, run_digest
@@ -269,7 +269,7 @@ class RunFlaws:
 
     Attributes:
         sinks: must get all events
-        conductor: knows which participants were lost; None before they have started
+        scheduler: knows which participants were lost; None before they have started
     """
 
     def __init__(self, plan: Plan, state: RunState) -> None:
@@ -280,7 +280,7 @@ class RunFlaws:
             incidents=plan.world.incidents,
             attackers=list_attackers(scenario.attacks),
         )
-        self._doubts = DoubtCheck(
+        self._doubts = AttackImpactCheck(
             scenario.attacks,
             scenario.aggregator,
             getattr(scenario.cloud and scenario.cloud.coordinator, "rule", None),
@@ -294,11 +294,11 @@ class RunFlaws:
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts]
         if not scenario.at_site:  # a site does not see every round of the others
             self.sinks.append(self._skips)
-        self.conductor: Conductor | None = None
+        self.scheduler: Scheduler | None = None
 
     def list_reasons(self) -> list[str]:
         """Return one line for each flaw so far."""
-        losses = self.conductor.degraded if self.conductor else ()
+        losses = self.scheduler.degraded if self.scheduler else ()
         doubts = [*self._doubts.reasons, *self._skips.reasons]
         models = {row.model for row in self.state.rows.values() if row.model and self._gossips}
         doubts += self.state.records.list_flaws(models, has_faults=self._has_faults)

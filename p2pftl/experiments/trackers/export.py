@@ -8,7 +8,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, SINKS_FOLDER
 from p2pftl.experiments.trackers.tracker import Tracker
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.reporting.results.summary import SUMMARY_FILE
 
 

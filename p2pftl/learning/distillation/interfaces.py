@@ -16,7 +16,7 @@ from p2pftl.learning.transfer import Phase
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pftl.learning.config import Recipe
+    from p2pftl.learning.config import TrainingConfig
     from p2pftl.learning.interfaces import DistillationLoss
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.training_loop import Objective
@@ -37,7 +37,7 @@ class Student:
     peer_model: FlatModule
     vector: Vector
     cohort: Any
-    recipe: Recipe
+    recipe: TrainingConfig
     key: tuple[int, str, int]
     make_objective: Callable[[FlatModule], Objective]
 

@@ -54,7 +54,7 @@ class Checks:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class StatisticsCheckResult:
     """The result of the checks.
 
     Attributes:
@@ -75,7 +75,7 @@ def judge_statistics(
     hashes: Mapping[str, bytes],
     checks: Checks,
     suspects: Literal["name", "drop"] | None,
-) -> Verdict:
+) -> StatisticsCheckResult:
     """Refuse impossible statistics, and look for suspects among the others.
 
     Args:
@@ -102,7 +102,7 @@ def judge_statistics(
         weights = {s: w for s, w in cap_weights(valid, classes).items() if s not in found}
     images = sum(weight * counts[site] for site, weight in weights.items())
     shares = {site: weight * counts[site] / images for site, weight in weights.items()}
-    return Verdict(weights, shares, refused, found)
+    return StatisticsCheckResult(weights, shares, refused, found)
 
 
 def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:

@@ -3,7 +3,7 @@
 In each step every unit, a patient or an image, is in the batch with the same probability,
 independently of the others. The network sees each unit alone, so no layer and no loss can mix two.
 The gradient of each is clipped, normal noise is added to their sum, and the result is divided by
-the expected number of units. An empty batch is noise alone. `Recipe.max_gradient_norm` clips that
+the expected number of units. An empty batch is noise alone. `training.max_gradient_norm` clips that
 result, which costs no privacy; the task's own limit, made for gradients without noise, does not.
 """
 
@@ -25,7 +25,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector, gather_ranges
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.batching import iterate_batches
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
@@ -98,7 +98,7 @@ class PrivateTraining:
 
     network: FlatNetwork
     objective: Objective
-    recipe: Recipe
+    recipe: TrainingConfig
     transfer: Transfer
     key: TrainingKey
     mechanism: GaussianMechanism

@@ -14,7 +14,7 @@ from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cohort import Sample
 from p2pftl.learning.batching import iterate_batches
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, compute_epsilon
 from p2pftl.learning.transfer import TrainingPlan
 
@@ -117,7 +117,7 @@ def group_rows(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
     return tuple(map(tuple, rows.values()))
 
 
-def count_steps(images: int, recipe: Recipe, plan: TrainingPlan) -> int:
+def count_steps(images: int, recipe: TrainingConfig, plan: TrainingPlan) -> int:
     """Return the optimizer steps of one round on `images` images, the same as without privacy."""
     return sum(1 for phase in plan.phases for _ in iterate_batches(images, recipe, phase))
 

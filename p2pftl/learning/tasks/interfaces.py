@@ -19,7 +19,7 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.terminal_text import join_names as join_names
 from p2pftl.data.cohort import Catalogue
-from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import Batch as Batch
 from p2pftl.learning.transfer import Full, Transfer
@@ -91,7 +91,7 @@ class TwinSetup:
     name: str
     data: DataShape
     cohorts: Mapping[str, Any]
-    recipe: Recipe
+    recipe: TrainingConfig
     transfer: Transfer
     seed: int
     compute: Compute
@@ -298,7 +298,7 @@ class NetworkPolicy(Protocol):
         ...
 
     def make_batch(
-        self, cohort: Any, rows: RowIndices, recipe: Recipe, generator: np.random.Generator
+        self, cohort: Any, rows: RowIndices, recipe: TrainingConfig, generator: np.random.Generator
     ) -> Batch:
         """Return a training batch.
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pftl.core.params import ParameterLayout, Vector, count_elements
 from p2pftl.learning.batching import samples_seen, spread_shift
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
@@ -43,7 +43,7 @@ class LocalTask:
     model: FlatNetwork
     start: Vector = field(repr=False)
     cohorts: Mapping[str, Any]
-    recipe: Recipe
+    recipe: TrainingConfig
     transfer: Transfer
     seed: int
 
@@ -129,7 +129,7 @@ class LocalTask:
         return nullcontext()
 
     @abstractmethod
-    def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> Objective:
+    def make_objective(self, cohort: Any, recipe: TrainingConfig, key: TrainingKey) -> Objective:
         """Return the batches and the loss of local training.
 
         Args:

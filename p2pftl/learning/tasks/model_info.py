@@ -10,7 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.policy_files import OwnFunction
-from p2pftl.learning.config import Compute, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import (
     extend_layout,
     has_extra_parameters,
@@ -46,7 +46,7 @@ def inspect_network(
     data: DataShape,
     knowledge: DistillationPolicy | None,
     compute: Compute,
-    recipe: Recipe,
+    recipe: TrainingConfig,
 ) -> NetworkFacts:
     """Build the network of a run once, try it, and describe it. Imports torch (a second).
 

@@ -29,7 +29,7 @@ from p2pftl.learning.config import (
     FeatureCache,
     ModelSpec,
     PretrainedSpec,
-    Recipe,
+    TrainingConfig,
     find_feature_folder,
 )
 from p2pftl.learning.distillation.extension import ParameterExtension
@@ -190,7 +190,9 @@ class NetworkLearner(LocalTask):
             train_with_distillation(student, loss, plan, self.transfer, optimizer_state)
         )
 
-    def make_objective(self, cohort: Any, recipe: Recipe, key: TrainingKey) -> NetworkObjective:
+    def make_objective(
+        self, cohort: Any, recipe: TrainingConfig, key: TrainingKey
+    ) -> NetworkObjective:
         return NetworkObjective(self.cache, self.policy, cohort, recipe, key)
 
     def make_student(

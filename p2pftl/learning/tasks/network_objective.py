@@ -12,7 +12,7 @@ from torch import Tensor
 from p2pftl.core.plugins.policy_files import OwnFunction
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.augmentation import ImageMoves, call_augmentation
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.feature_cache import CachedFeatures, View
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.metrics import compute_log_priors
@@ -34,7 +34,7 @@ class NetworkObjective(Objective):
     features: CachedFeatures
     policy: NetworkPolicy
     cohort: Any
-    recipe: Recipe
+    recipe: TrainingConfig
     key: TrainingKey
 
     def __post_init__(self) -> None:

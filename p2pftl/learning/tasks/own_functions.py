@@ -12,12 +12,12 @@ from torch import Tensor
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, OwnFunction
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.network_task import NetworkTask
 
 
-def try_functions(recipe: Recipe, network: object, data: DataShape) -> None:
+def try_functions(recipe: TrainingConfig, network: object, data: DataShape) -> None:
     """Call the functions in `recipe` once, with a batch of noise.
 
     Args:

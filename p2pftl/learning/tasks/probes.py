@@ -25,7 +25,7 @@ MAX_VALUES = 64  # of an output for one image: a segmentation has thousands
 MAX_BOXES = 8
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
-Answers = list[list[float]]
+ScoredPredictions = list[list[float]]
 """For each probe image, some of the network's outputs."""
 
 
@@ -46,7 +46,7 @@ def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
 
 def record_answers(
     policy: TaskPolicy, data: DataShape, task: Task, vector: Vector
-) -> Answers | None:
+) -> ScoredPredictions | None:
     """Return what a twin's learner answers for the probe images. Runs in the process of the twin.
 
     Args:
@@ -70,7 +70,7 @@ def record_answers(
 
 
 def measure_difference(
-    policy: TaskPolicy, data: DataShape, recorded: Answers, outputs: Sequence[Tensor]
+    policy: TaskPolicy, data: DataShape, recorded: ScoredPredictions, outputs: Sequence[Tensor]
 ) -> float:
     """Return how far outputs for the probe images are from recorded answers; see TOLERANCE.
 
@@ -91,7 +91,7 @@ def measure_difference(
     return float(np.abs(found - expected).max() / max(1.0, np.abs(expected).max()))
 
 
-def select_answers(policy: TaskPolicy, outputs: Sequence[Tensor]) -> Answers:
+def select_answers(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
     """Return the best boxes of each image, or values from all over each of its outputs."""
     if policy.is_detector:
         return outputs[0][:, :MAX_BOXES].flatten(1).tolist()
@@ -102,7 +102,7 @@ def select_answers(policy: TaskPolicy, outputs: Sequence[Tensor]) -> Answers:
             places = np.arange(MAX_VALUES) * _GOLDEN_RATIO % 1 * values.shape[1]
             values = values[:, places.astype(int)]
         parts.append(values)
-    answers: Answers = np.concatenate(parts, 1).tolist()
+    answers: ScoredPredictions = np.concatenate(parts, 1).tolist()
     return answers
 
 

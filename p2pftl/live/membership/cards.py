@@ -14,7 +14,7 @@ from pydantic import AfterValidator, Field
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.live.membership.certificates import check_certificate
-from p2pftl.live.membership.records import Count, Key, Name, Record, Signed, format_fingerprint
+from p2pftl.live.membership.records import Count, Key, Name, Signed, StrictModel, format_fingerprint
 from p2pftl.twin.security.keys import KeyRing, PublicKeys
 
 CARD_SUFFIX = ".card"
@@ -27,7 +27,7 @@ def _check_exchange_key(key: bytes) -> bytes:
     return key
 
 
-class Seat(Record):
+class Seat(StrictModel):
     """Public keys of a twin or the cloud, and the most training samples that it may claim."""
 
     signing: Key
@@ -35,7 +35,7 @@ class Seat(Record):
     max_samples: Count
 
 
-class Card(Record):
+class Card(StrictModel):
     """Public description of a site. It holds no secret.
 
     Attributes:
@@ -68,7 +68,7 @@ class Card(Record):
         return f"{', '.join(self.seats) or 'relay'}; {', '.join(reached)}"
 
 
-class MemberList(Record):
+class MemberList(StrictModel):
     """The cards of all members. The organiser signs it; a higher version replaces a lower one."""
 
     version: Count

@@ -18,10 +18,10 @@ from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
-from p2pftl.live.membership.records import Record, Signed, format_fingerprint
+from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.load import iterate_texts
-from p2pftl.scenario.parsing.dataclass_forms import PATH_KEYS
+from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
@@ -30,7 +30,7 @@ LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 """Keys that would write, read or load something at a site, so that no terms may have them."""
 
 
-class Consent(Record):
+class Consent(StrictModel):
     """The operator's consent to one federation, with the fingerprints of the confirmed `cards`."""
 
     given_at: datetime
@@ -98,7 +98,7 @@ class ConsentStore:
         except (OSError, ValueError):
             raise _refuse_damaged(self._members_file) from None
 
-    def _write(self, file: Path, record: Record) -> None:
+    def _write(self, file: Path, record: StrictModel) -> None:
         with translate_disk_errors("the consent"):
             make_private_folder(file.parent)
             write_atomically(file, record.model_dump_json(indent=2), durable=True)

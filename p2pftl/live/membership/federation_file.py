@@ -20,7 +20,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import MemberList, Members, check_cards
-from p2pftl.live.membership.records import RELEASE, Amount, Count, Key, Name, Record, Signed
+from p2pftl.live.membership.records import RELEASE, Amount, Count, Key, Name, Signed, StrictModel
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 
 FEDERATION_SUFFIX = ".federation"
@@ -34,7 +34,7 @@ _EntryName = Annotated[
 ]
 
 
-class Outline(Record):
+class Outline(StrictModel):
     """Facts of the scenario that a site needs before it may load it, and checks afterwards.
 
     Attributes:
@@ -80,7 +80,7 @@ class Outline(Record):
         return 8 * self.shared + (1 << 16)
 
 
-class Terms(Record):
+class Terms(StrictModel):
     """What the sites agree on. The SHA-256 of these terms is the federation's fingerprint.
 
     Attributes:

@@ -20,7 +20,7 @@ Count = Annotated[int, Field(ge=0, lt=2**53)]
 Amount = Annotated[float, Field(ge=0, le=1e15)]
 
 
-class Record(BaseModel):
+class StrictModel(BaseModel):
     """Immutable record with a closed set of keys. Invalid content raises a ValueError."""
 
     model_config = ConfigDict(
@@ -33,17 +33,17 @@ class Record(BaseModel):
     )
 
 
-R = TypeVar("R", bound=Record)
+R = TypeVar("R", bound=StrictModel)
 
 
-class Signed(Record):
+class Signed(StrictModel):
     """A record as JSON text, with a signature that also covers its type and its federation."""
 
     content: str
     signature: bytes
 
     @classmethod
-    def sign(cls, record: Record, private_key: bytes, fingerprint: bytes) -> Signed:
+    def sign(cls, record: StrictModel, private_key: bytes, fingerprint: bytes) -> Signed:
         """Sign a record for the federation with this fingerprint."""
         content = record.model_dump_json()
         key = Ed25519PrivateKey.from_private_bytes(private_key)
@@ -68,5 +68,5 @@ def format_fingerprint(digest: bytes) -> str:
     return digest[:16].hex("-", 2)
 
 
-def _join(kind: type[Record], fingerprint: bytes, content: str) -> bytes:
+def _join(kind: type[StrictModel], fingerprint: bytes, content: str) -> bytes:
     return f"p2pftl {kind.__name__} ".encode() + fingerprint + content.encode()

@@ -21,12 +21,12 @@ from p2pftl.live.membership.cards import URL_PATTERN, Card, Seat
 from p2pftl.live.membership.certificates import make_tls_context, read_certificate, write_identity
 from p2pftl.live.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.live.pacs.store import StudyStore
-from p2pftl.scenario.parsing.dataclass_forms import Policy, Section, fill_form
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
+from p2pftl.scenario.parsing.validation import Policy, Section, fill_form
 from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.serialize import dump_yaml
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import check_permissions, read_private_keys, write_key_files
 from p2pftl.twin.security.keys import PrivateKeys
 

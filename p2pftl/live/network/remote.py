@@ -15,8 +15,12 @@ import aiohttp
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.records import RELEASE, format_fingerprint
-from p2pftl.live.network.station import FEDERATION_HEADER, STALL_SECONDS, describe_federation
 from p2pftl.live.network.status import MAX_SWAP_BYTES
+from p2pftl.live.network.transport_state import (
+    FEDERATION_HEADER,
+    STALL_SECONDS,
+    describe_federation,
+)
 
 _NOT_A_MEMBER = "it does not accept this site, which was removed or is not confirmed there yet"
 _REFUSALS: dict[int, str] = {

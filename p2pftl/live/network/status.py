@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from p2pftl.live.membership.cards import Members
-from p2pftl.live.membership.records import Amount, Count, Name, Record, Signed
+from p2pftl.live.membership.records import Amount, Count, Name, Signed, StrictModel
 
 MAX_STATUS_BYTES = 1 << 18
 MAX_SWAP_BYTES = 1 << 24
@@ -21,7 +21,7 @@ TwinState = Literal[
 ]
 
 
-class Scores(Record):
+class Scores(StrictModel):
     """One evaluation of a twin on its own test patients.
 
     Attributes:
@@ -34,7 +34,7 @@ class Scores(Record):
     confusion: tuple[tuple[_Images, ...], ...] = ()
 
 
-class TwinStatus(Record):
+class TwinStatus(StrictModel):
     """State of a twin or the cloud, as all members see it.
 
     Attributes:
@@ -70,7 +70,7 @@ class TwinStatus(Record):
     scores: Annotated[tuple[Scores, ...], Field(max_length=16)] = ()
 
 
-class SiteStatus(Record):
+class SiteStatus(StrictModel):
     """State of a site. It holds no time of day, so that no clock matters.
 
     Attributes:
@@ -85,14 +85,14 @@ class SiteStatus(Record):
     twins: dict[Name, TwinStatus]
 
 
-class RelayedStatus(Record):
+class RelayedStatus(StrictModel):
     """A signed `SiteStatus`, and the seconds since it was made, as far as its carrier knows."""
 
     status: Signed
     age: Amount
 
 
-class Swap(Record):
+class Swap(StrictModel):
     """Request and reply of `POST /status`.
 
     Attributes:

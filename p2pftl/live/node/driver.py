@@ -18,14 +18,14 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
-from p2pftl.live.network.courier import Courier
+from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.spool import MessageId
-from p2pftl.live.network.station import Signal, Station
 from p2pftl.live.network.status import TwinState, TwinStatus
+from p2pftl.live.network.transport_state import Signal, TransportState
 from p2pftl.live.node.cycles import find_goal
 from p2pftl.live.node.host import Arrival, HostDied, HostHandle, Step
 from p2pftl.live.node.presence import Presence
-from p2pftl.live.node.tally import Tally
+from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
 
@@ -50,18 +50,18 @@ class RunClock:
 
 
 @dataclass(frozen=True)
-class Occupant:
+class HostedParticipant:
     """A twin or the cloud at its node.
 
     Attributes:
         factory: builds it, in its host
-        tally: has seen its events of earlier starts
+        accumulator: has seen its events of earlier starts
         between_rounds: gets the number of completed rounds, at a time when the twin is at rest
     """
 
     host: HostHandle
     factory: Callable[[str], Any]
-    tally: Tally = field(default_factory=Tally)
+    accumulator: StatusAccumulator = field(default_factory=StatusAccumulator)
     between_rounds: Callable[[int], Awaitable[None]] | None = None
 
 
@@ -74,8 +74,8 @@ class Surroundings:
     """
 
     folder: Path
-    station: Station
-    courier: Courier
+    transport_state: TransportState
+    client: PeerClient
     presence: Presence
     clock: RunClock
     started: asyncio.Event
@@ -93,9 +93,14 @@ class Driver:
         wake: notify it when statuses or members have changed
     """
 
-    def __init__(self, name: str, occupant: Occupant, node: Surroundings) -> None:
-        self.name, self.host, self.tally, self.node = name, occupant.host, occupant.tally, node
-        self._factory, self._between_rounds = occupant.factory, occupant.between_rounds
+    def __init__(self, name: str, hosted: HostedParticipant, node: Surroundings) -> None:
+        self.name, self.host, self.accumulator, self.node = (
+            name,
+            hosted.host,
+            hosted.accumulator,
+            node,
+        )
+        self._factory, self._between_rounds = hosted.factory, hosted.between_rounds
         self._goal = self._shown_goal = 0
         self._scanner = ""
         self.state: TwinState = "starting"
@@ -112,13 +117,13 @@ class Driver:
 
     def describe(self) -> TwinStatus:
         """Return the status of the twin."""
-        status = self.tally.make_status(
-            state="done" if self.tally.is_done else self.state,  # also while it starts again
+        status = self.accumulator.make_status(
+            state="done" if self.accumulator.is_done else self.state,  # also while it starts again
             incarnation=self._incarnation,
             goal=self._shown_goal,
             scanner=self._scanner,
             busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
-            rates=self.node.courier.measure_rates(self.name),
+            rates=self.node.client.measure_rates(self.name),
         )
         # The other sites keep only the newest status, and a restored site depends on these.
         earlier, keys = self._recall_earlier(), ("incarnation", "steps", "epsilon")
@@ -128,7 +133,7 @@ class Driver:
     def deliver(self, message: MessageId) -> None:
         """Queue a message that is complete in the inbox."""
         now = self.node.clock()
-        self._push(now, Arrival(message, self.node.station.inbox.get_path(message), now))
+        self._push(now, Arrival(message, self.node.transport_state.inbox.get_path(message), now))
 
     async def run(self) -> None:
         """Run until cancelled; a twin that is done may still have to answer its partners.
@@ -158,7 +163,7 @@ class Driver:
         self._queue, self._held, self._known_seats, self._known_steps = [], set(), None, 0
         self._push(node.clock(), io.Start())
         # Before the first round starts, so that the twin joins the round of its partners.
-        for message in node.station.inbox.list_messages():
+        for message in node.transport_state.inbox.list_messages():
             if message.receiver == self.name:
                 self.deliver(message)
         async with asyncio.TaskGroup() as tasks:
@@ -221,12 +226,12 @@ class Driver:
             self._set_state("alone")
         elif self.node.clock() >= self._tell_alone_at:
             self._tell_alone_at = math.inf
-            if not self.node.courier.is_cut_off:  # else the node names the cause
+            if not self.node.client.is_cut_off:  # else the node names the cause
                 self._tell(f"{self.name} waits: none of its partners is present")
         return False
 
     async def _follow_members(self) -> None:
-        members = self.node.station.members
+        members = self.node.transport_state.members
         if (seats := members.seats) != self._known_seats:
             ceilings = {name: seat.max_samples for name, seat in seats.items()}
             await self.host.call("set_members", members.make_key_ring(), ceilings)
@@ -251,7 +256,7 @@ class Driver:
         step: Step = await self._wait_for_disk(lambda: self.host.call(*next(calls, ("flush",))))
         self._busy_seconds += time.monotonic() - began
         for message in step.sent:
-            self.node.courier.send(message)
+            self.node.client.send(message)
         for timer in step.timers:
             self._push(timer.at, timer.event)
         if step.is_behind:
@@ -276,7 +281,7 @@ class Driver:
             self._held.add(event.message)
         for message in [m for m in self._held if (m.sender, m.number) not in step.held]:
             self._held.remove(message)
-            self.node.station.inbox.remove(message)
+            self.node.transport_state.inbox.remove(message)
 
     def _update_state(self, event: io.Input | Arrival, step: Step) -> None:
         if step.completed > self._completed and not isinstance(event, io.Start):
@@ -291,7 +296,7 @@ class Driver:
         if isinstance(event, io.TrainingEnded) and self._goal != self._shown_goal:
             # Only now, or the others' deadline would run while this twin reads and trains.
             self._shown_goal = self._goal
-            self.node.courier.urgent.notify()
+            self.node.client.urgent.notify()
 
     async def _train(self, work: io.StartTraining) -> None:
         began = time.monotonic()
@@ -318,7 +323,7 @@ class Driver:
         return incarnation
 
     def _recall_earlier(self) -> TwinStatus:
-        earlier = self.node.station.board.earlier
+        earlier = self.node.transport_state.board.earlier
         return (earlier.twins.get(self.name) if earlier else None) or TwinStatus()
 
     async def _wait_for_disk(self, write: Callable[[], Any]) -> Any:
@@ -348,13 +353,13 @@ class Driver:
         is_routine = self.state == "waiting" and state == "training"
         self.state = state
         if not is_routine:  # others wait for this, or must stop waiting
-            self.node.courier.urgent.notify()
-            self.node.station.news.notify()
+            self.node.client.urgent.notify()
+            self.node.transport_state.news.notify()
 
     def _record(self, event: events.Event) -> None:
-        self.tally(event)
+        self.accumulator(event)
         if isinstance(event, events.PrivacySpent):  # after a restore, only the others know it
-            self.node.courier.urgent.notify()
+            self.node.client.urgent.notify()
         if isinstance(event, events.MessageReceived | events.MessageRefused):
             # Far more than any protocol sends; so a flood cannot fill the disk.
             if self._recorded[event.sender] >= RECORDED_PER_ROUND * (self._completed + 10):

@@ -12,7 +12,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.runner.event_sinks import EventSink, SinkGroup
 from p2pftl.live.node.append_log import AppendLog
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 
@@ -30,14 +30,14 @@ class Journal(SinkGroup):
         self, folder: Path, planned: events.RunPlanned, sinks: Sequence[EventSink]
     ) -> None:
         super().__init__(sinks)
-        file = folder / record.EVENTS_FILE
+        file = folder / event_log.EVENTS_FILE
         past = []
         with suppress(CheckpointError):  # no file yet, or a power failure has damaged its end
-            for entry in record.read_events(file):
+            for entry in event_log.read_events(file):
                 if not isinstance(entry[1], events.RunPlanned | events.RunFinished):
                     past.append(entry)  # noqa: PERF401
         self.earlier = [event for _, event in past]
-        self._digest, self._log = record.EventDigest(), AppendLog(file)
+        self._digest, self._log = event_log.EventDigest(), AppendLog(file)
         self._start = time.monotonic() - (past[-1][0] if past else 0.0)
         # Written anew, because a node that was killed may have left half an event.
         entries = [self._pack(event, wall) for wall, event in [(0.0, planned), *past]]
@@ -65,4 +65,4 @@ class Journal(SinkGroup):
     def _pack(self, event: events.Event, wall: float) -> bytes:
         packed = events.pack_event(event)
         self._digest.feed(events.select_digest_bytes(event, packed))
-        return record.add_wall_time(packed, wall)
+        return event_log.add_wall_time(packed, wall)

@@ -1,4 +1,4 @@
-"""Assemble a node: the gateway, the courier, and a driver for each twin of the site."""
+"""Assemble a node: the gateway, the client, and a driver for each twin of the site."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.live.membership.cards import Card, Members
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.membership.site import Site
-from p2pftl.live.network.courier import Courier
-from p2pftl.live.network.gateway import Gateway
+from p2pftl.live.network.peer_client import PeerClient
+from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.spool import MessageId, Spool
-from p2pftl.live.network.station import Station
 from p2pftl.live.network.status import StatusBoard, Swap, TwinStatus
-from p2pftl.live.node.driver import Driver, Occupant, RunClock, Surroundings
+from p2pftl.live.network.transport_state import TransportState
+from p2pftl.live.node.driver import Driver, HostedParticipant, RunClock, Surroundings
 from p2pftl.live.node.host import OUTBOX_FOLDER
 from p2pftl.live.node.presence import Presence
 
@@ -38,14 +38,14 @@ class Node:
 
     Attributes:
         folder: holds its messages, saved states and records
-        occupants: its twins and cloud, by name
+        hosteds: its twins and cloud, by name
     """
 
     site: Site
     outline: Outline
     members: Members
     folder: Path
-    occupants: Mapping[str, Occupant]
+    hosteds: Mapping[str, HostedParticipant]
     clock: RunClock
     record: Callable[[Event], None]
     drivers: dict[str, Driver] = field(default_factory=dict, init=False)
@@ -58,8 +58,10 @@ class Node:
         self.presence = Presence(self.board, self.outline)
         inbox, self._outbox = (Spool(self.folder / f, size) for f in (INBOX_FOLDER, OUTBOX_FOLDER))
         identity = self.site.identity_file
-        self.station = Station(name, identity, self.members, self.board, inbox, self._deliver)
-        self._gateway = Gateway(self.station)
+        self.transport_state = TransportState(
+            name, identity, self.members, self.board, inbox, self._deliver
+        )
+        self._peer_server = PeerServer(self.transport_state)
         self._known_cards: dict[str, Card] = {}
 
     @property
@@ -77,26 +79,28 @@ class Node:
         self._load_statuses()
         try:
             async with asyncio.TaskGroup() as tasks:
-                self.courier = Courier(self.station, self._outbox, self.site.config.proxy, tasks)
+                self.client = PeerClient(
+                    self.transport_state, self._outbox, self.site.config.proxy, tasks
+                )
                 parts = Surroundings(
-                    self.folder, self.station, self.courier, self.presence, self.clock,
+                    self.folder, self.transport_state, self.client, self.presence, self.clock,
                     self.started, self.record,
                 )  # fmt: skip
-                self.drivers = {n: Driver(n, one, parts) for n, one in self.occupants.items()}
+                self.drivers = {n: Driver(n, one, parts) for n, one in self.hosteds.items()}
                 if address := self.site.config.bind_address:
-                    await self._gateway.start(*address)
+                    await self._peer_server.start(*address)
                 loops = [self._supervise(), *(driver.run() for driver in self.drivers.values())]
                 running = [tasks.create_task(loop) for loop in loops]
                 result = await watch(self)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self.courier.swap_with_all(), LAST_SWAP_SECONDS)
+                    await asyncio.wait_for(self.client.swap_with_all(), LAST_SWAP_SECONDS)
                 for task in running:
                     task.cancel()
-                self.courier.stop()
+                self.client.stop()
         except BaseExceptionGroup as group:
             raise find_first_error(group) from None
         finally:
-            await self._gateway.stop()
+            await self._peer_server.stop()
         return result
 
     def save_statuses(self) -> None:
@@ -117,7 +121,7 @@ class Node:
             if not self.started.is_set() and not self.presence.list_awaited():
                 self.clock.start()
                 self.started.set()
-            await self.station.news.wait(TICK_SECONDS)
+            await self.transport_state.news.wait(TICK_SECONDS)
 
     def _apply_members(self) -> None:
         members, name = self.members, self.site.config.name
@@ -126,9 +130,9 @@ class Node:
             raise UsageError(codes.NOT_A_MEMBER, problem, fix="ask the organiser")
         self._known_cards = members.cards
         self.board.forget_others()
-        self._gateway.trust_members()
-        self.courier.connect_members()
-        self.station.inbox.remove_where(lambda m: not all(map(members.find_owner, m.pair)))
+        self._peer_server.trust_members()
+        self.client.connect_members()
+        self.transport_state.inbox.remove_where(lambda m: not all(map(members.find_owner, m.pair)))
         for driver in self.drivers.values():
             driver.wake.notify()
 
@@ -138,7 +142,7 @@ class Node:
     def _deliver(self, message: MessageId) -> None:
         self.drivers[message.receiver].deliver(message)
         if not self.started.is_set():  # somebody has begun, so this site's statuses are stale
-            self.courier.urgent.notify()
+            self.client.urgent.notify()
 
 
 def find_first_error(error: BaseException) -> BaseException:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.network.status import StatusBoard, TwinStatus
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 
 RUNNING = ("ready", "training", "waiting", "alone", "idle")
 

@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.live.membership.records import Record
+from p2pftl.live.membership.records import StrictModel
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.simulation.processes import find_process, is_process_alive
 
@@ -25,7 +25,7 @@ _TWIN_GAUGES = {
 }
 
 
-class SiteView(Record):
+class SiteView(StrictModel):
     """One member as this node sees it.
 
     Attributes:
@@ -39,7 +39,7 @@ class SiteView(Record):
     twins: dict[str, TwinStatus]
 
 
-class NetworkView(Record):
+class NetworkView(StrictModel):
     """All members as one node sees them.
 
     Attributes:

@@ -28,7 +28,7 @@ from p2pftl.live.pacs.model_files import (
     locate_model,
     require_card,
 )
-from p2pftl.live.pacs.store import Say, StudyStore, Tone
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore, Tone
 
 KEPT_MODELS = 3
 """Of each twin, so many of the newest are kept, and so many of those that answered before."""
@@ -68,7 +68,7 @@ def offer_model(
     source: DataSource,
     validation: Sequence[Sample],
     run_with_torch: RunWithTorch,
-    say: Say,
+    say: NoticeCallback,
 ) -> bool:
     """Keep a copy of a model, and let it answer if it is no worse than the one that does.
 
@@ -188,7 +188,7 @@ def _decide(
     patients: int,
     rival: str,
     scores: Scores,
-    say: Say,
+    say: NoticeCallback,
 ) -> bool:
     """Record the scores of a model against `rival`, promote it if it may be, and say so."""
     with store.transaction():

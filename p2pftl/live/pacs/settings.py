@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.scenario.parsing.dataclass_forms import Section
+from p2pftl.scenario.parsing.validation import Section
 
 # PS3.5 table 6.2-1: up to 16 characters, no backslash; spaces at the ends do not count
 _AE_TITLE = re.compile(r"(?! )[ -\[\]-~]{1,16}(?<! )")

@@ -33,7 +33,7 @@ LOCK_TIMEOUT_S = 60.0
 OUT_OF_SERVICE = ("quarantined", "maintenance", "verifying", "offline", "retired")
 
 Tone = Literal["good", "info", "warn", "bad"]
-Say = Callable[[str, Tone], None]
+NoticeCallback = Callable[[str, Tone], None]
 """Writes one line to the node's log, from any thread. The line must hold no patient data."""
 
 _SCHEMA = """

@@ -21,7 +21,7 @@ from p2pftl.twin.merging import align_update
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
 from p2pftl.twin.twin import Twin
-from p2pftl.twin.twin_parts import Behaviour
+from p2pftl.twin.twin_parts import AttackHooks
 
 ATTACKER_FIELDS = ("round_started_at", "start", "overheard", "training_ended_at")
 CHECKS_PER_DEADLINE = 64
@@ -29,7 +29,7 @@ CHECKS_PER_DEADLINE = 64
 LARGEST_VALUE = float(np.finfo(np.float32).max)
 
 
-class Attacker(Behaviour):
+class Attacker(AttackHooks):
     """Byzantine behaviour: the twin trains and merges as usual, with altered data and messages.
 
     Args:

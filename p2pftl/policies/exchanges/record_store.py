@@ -38,7 +38,7 @@ _WANTED: Stamp = 1, bytes(16)  # in a request
 
 
 @dataclass(frozen=True)
-class Record:
+class StatisticsRecord:
     """A record as it is sent.
 
     Attributes:
@@ -73,7 +73,7 @@ class RecordStore:
         self._keys, self._origins, self._sizes = keys, origins, sizes
         self._context = b"p2pftl record" + context.encode()
         self.conflict = len(sizes)
-        self.records: dict[Key, Record] = {}
+        self.records: dict[Key, StatisticsRecord] = {}
 
     def publish(self, part: int, values: Vector, least_version: int) -> bool:
         """Sign a new version of an own record unless it has these values; return whether it did."""
@@ -86,7 +86,7 @@ class RecordStore:
         packed = signed + self._keys.sign(self._context + signed) + body
         return self.add(self.read(np.frombuffer(packed, np.uint8)))
 
-    def read(self, packed: Bytes) -> Record:
+    def read(self, packed: Bytes) -> StatisticsRecord:
         """Return the verified record or proof of a conflict in a payload.
 
         Raises:
@@ -97,11 +97,11 @@ class RecordStore:
         if hashlib.sha256(body.data).digest() == digest:
             if body.nbytes not in (0, 4 * self._sizes[key[1]]):
                 raise MessageError(codes.INVALID_PAYLOAD, "a record of another size")
-            return Record(key, (version, digest[:16]), packed, signer)
+            return StatisticsRecord(key, (version, digest[:16]), packed, signer)
         *same, other_digest = self._read_head(body)
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:
             raise MessageError(codes.INVALID_PAYLOAD, "neither a record nor two in conflict")
-        return Record((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
+        return StatisticsRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
 
     def _read_head(self, packed: Bytes) -> tuple[Key, int, bytes]:
         head = packed[:HEAD_BYTES].tobytes()
@@ -118,7 +118,7 @@ class RecordStore:
             raise MessageError(codes.INVALID_SIGNATURE, "a record that its origin did not sign")
         return (origin, part), version, digest
 
-    def add(self, record: Record) -> bool:
+    def add(self, record: StatisticsRecord) -> bool:
         """Keep a verified record if it is new, and return whether the store has changed."""
         if not self.lacks(record.key, record.stamp):
             return False
@@ -139,7 +139,7 @@ class RecordStore:
         """Return the stamp of the record held, NO_STAMP if there is none."""
         return self.records[key].stamp if key in self.records else NO_STAMP
 
-    def select(self, part: int) -> dict[str, Record]:
+    def select(self, part: int) -> dict[str, StatisticsRecord]:
         """Return the records of one part by origin, sorted; an origin in conflict has no other."""
         return {
             origin: self.records[origin, part]
@@ -186,4 +186,4 @@ class RecordStore:
 
     def load_state(self, saved: Sequence[tuple[Any, ...]]) -> None:
         """Continue with saved records."""
-        self.records = {fields[0]: Record(*fields) for fields in saved}
+        self.records = {fields[0]: StatisticsRecord(*fields) for fields in saved}

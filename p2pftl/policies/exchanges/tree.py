@@ -22,7 +22,7 @@ from p2pftl.policies.exchanges.tree_parts import KINDS, TreeCodec, measure_depth
 from p2pftl.policies.exchanges.tree_sweep import TreeExchange
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.partners import AllNeighbours, NoPartners
-from p2pftl.topology.topology import Graph
+from p2pftl.topology.graph import Graph
 from p2pftl.twin.interfaces import Codec, ExchangeCost
 
 

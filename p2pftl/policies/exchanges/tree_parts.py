@@ -16,7 +16,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.policies.codecs import Dense
-from p2pftl.topology.topology import Graph
+from p2pftl.topology.graph import Graph
 from p2pftl.twin.interfaces import Bytes, DecodedPayload
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate

@@ -17,7 +17,7 @@ from p2pftl.core.params import (
     scatter_ranges,
 )
 from p2pftl.core.plugins.requirements import Requires
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import ParameterExtension
 from p2pftl.learning.distillation.interfaces import (
     NoDistillation,
@@ -169,7 +169,7 @@ class LinearCorrection(NoDistillation):
         return loss
 
 
-def sum_step_lengths(recipe: Recipe, steps: int) -> float:
+def sum_step_lengths(recipe: TrainingConfig, steps: int) -> float:
     """Return how far `steps` steps of SGD move along a constant gradient of length 1."""
     beta: float = recipe.optimizer_arguments["momentum"]
     return recipe.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))

@@ -15,8 +15,8 @@ from p2pftl.core.errors import DataError, MessageError
 from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
 from p2pftl.core.plugins.registry import NestedPolicy
 from p2pftl.core.utils.rng import derive_seed
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import DataSource, ImageLocation, Sample, Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import REGION_SOURCES, Domains, convert_to_grey, domain_of
 from p2pftl.learning.tasks.encoder.config import EncoderSpec, Fusion, Masking
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
@@ -76,7 +76,7 @@ class UniversalFusion(Masking, Fusion):
             return prepared
         names = tuple(self.images.domains) if isinstance(self.images, Domains) else ("cloud",)
         images_seed = derive_seed(seed, "cloud images")
-        scanners = {name: Scanner() for name in names}
+        scanners = {name: AcquisitionSettings() for name in names}
         listed = self.images.list_samples(scanners, images_seed).samples
         shards = {}
         for name in names:

@@ -16,8 +16,8 @@ from p2pftl.core import codes, events
 from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet, count_scored_images
 from p2pftl.reporting.results.formatting import format_count, format_metric, format_scanner
+from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.reporting.results.plan_facts import PlanFacts
-from p2pftl.reporting.results.records import RecordTracker
 from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.reporting.results.secure_aggregation import SecureSums
 from p2pftl.reporting.results.suspicion import SuspicionTracker
@@ -596,7 +596,7 @@ class RunState:
             row.is_remote = event.site != self.site
         if not row.is_remote:  # its own events tell the rest
             return
-        if event.state == VACANT:  # its next occupant does not inherit scores or a finished run
+        if event.state == VACANT:  # its next hosted does not inherit scores or a finished run
             row.metrics, row.headline_scores, row.tested_after, row.done = {}, {}, None, False
             event = events.TwinReported(t=event.t, site="", state=VACANT)
         row.round, row.partners, row.sent = event.round, event.partners, event.bytes_sent

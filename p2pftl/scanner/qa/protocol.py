@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, Mtf, find_kernel
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.hardware_condition import RING_AT_50_MM
 
 MAX_MAS = 10_000.0
@@ -59,7 +59,7 @@ class PhantomProtocol:
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
 
     @classmethod
-    def from_scanner(cls, scanner: Scanner) -> PhantomProtocol:
+    def from_scanner(cls, scanner: AcquisitionSettings) -> PhantomProtocol:
         """Return a phantom protocol with the clinical settings of `scanner`."""
         kernel = find_kernel(scanner.kernel, scanner.kernels)
         return cls(
@@ -79,9 +79,9 @@ class PhantomProtocol:
         return self.mtf or self.kernel
 
     @property
-    def scanner(self) -> Scanner:
+    def scanner(self) -> AcquisitionSettings:
         kernels: dict[str, Kernel] = {self.kernel: Kernel(self.kernel, self.mtf)}
-        return Scanner(
+        return AcquisitionSettings(
             kernel=self.kernel, kvp=self.kvp, mas=self.mas, slice_mm=self.slice_mm, kernels=kernels
         )
 

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa import lifecycle, water_phantom
 from p2pftl.scanner.qa import update as qa_update
 from p2pftl.scanner.qa.dosimeter import OUTPUT_DAYS, estimate_tube_output
@@ -108,12 +108,12 @@ class SimulatedScanner:
         name: str,
         *,
         seed: int,
-        scanner: Scanner | None = None,
+        scanner: AcquisitionSettings | None = None,
         config: SimulationConfig | None = None,
         scheduled_faults: Sequence[ScheduledFault] = (),
     ) -> SimulatedScanner:
         """Install a scanner on device day 0."""
-        config, scanner = config or SimulationConfig(), scanner or Scanner()
+        config, scanner = config or SimulationConfig(), scanner or AcquisitionSettings()
         defaults = asdict(TubeConstants())
         wear = {key: value for key, value in asdict(config.wear).items() if value != defaults[key]}
         installed = -config.history * config.day_s + 0.0  # + 0.0: no negative zero

@@ -10,8 +10,8 @@ from typing import Any, get_args, get_type_hints
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.kernel_table import Kernel, find_kernel
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.state.device_state import DeviceState
@@ -150,7 +150,7 @@ class ScannerGroundTruth:
 
     tube: Tube
     fails_at: float
-    scanner: Scanner
+    scanner: AcquisitionSettings
     offset: float = 0.0
     gain: float = 0.0
     cupping: float = 0.0
@@ -207,7 +207,7 @@ def apply_fault(truth: ScannerGroundTruth, fault: ScheduledFault) -> ScannerGrou
 
 
 def end_fault(
-    truth: ScannerGroundTruth, fault: ScheduledFault, original_scanner: Scanner
+    truth: ScannerGroundTruth, fault: ScheduledFault, original_scanner: AcquisitionSettings
 ) -> ScannerGroundTruth:
     """Return `truth` after `fault` ended by itself; the error left by a drift remains.
 
@@ -287,7 +287,9 @@ def update_phantom_protocol(
 
 
 def validate_faults(
-    scanner: Scanner, protocol: PhantomProtocol, scheduled_faults: Sequence[ScheduledFault]
+    scanner: AcquisitionSettings,
+    protocol: PhantomProtocol,
+    scheduled_faults: Sequence[ScheduledFault],
 ) -> None:
     """Check before a simulation that no fault leads to a protocol the model does not cover.
 

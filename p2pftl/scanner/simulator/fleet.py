@@ -17,7 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, ScenarioError, UsageError, suggest_name
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import FAULT_KINDS, ScheduledFault
@@ -29,10 +29,10 @@ MAX_PARAMETER = 1e6
 SIGNED_PARAMETERS = frozenset({"rate", "hu"})
 FIRST_DATE = date(2020, 1, 1)  # day 0 in the headers of phantoms
 FLEET_SCANNERS = (
-    Scanner("SIEMENS", "standard", mas=100, slice_mm=1.5),
-    Scanner("GE", "soft", mas=120, slice_mm=2.5),
-    Scanner("PHILIPS", "bone", mas=150, slice_mm=1.0),
-    Scanner("TOSHIBA", "standard", mas=110, slice_mm=2.0),
+    AcquisitionSettings("SIEMENS", "standard", mas=100, slice_mm=1.5),
+    AcquisitionSettings("GE", "soft", mas=120, slice_mm=2.5),
+    AcquisitionSettings("PHILIPS", "bone", mas=150, slice_mm=1.0),
+    AcquisitionSettings("TOSHIBA", "standard", mas=110, slice_mm=2.0),
 )
 _EXAMPLE = 'as in "hu_drift twin=ct-02 at=60 rate=0.5"'
 

@@ -12,8 +12,8 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, P2pftlError, ScenarioError
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, DataSource
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.qa import protocol as phantoms
 from p2pftl.scanner.simulator.config import SimulationConfig
 from p2pftl.scanner.simulator.faults import (
@@ -24,7 +24,7 @@ from p2pftl.scanner.simulator.faults import (
 )
 from p2pftl.topology.device_incidents import convert_to_seconds
 from p2pftl.topology.incidents import DeviceFault, Incident
-from p2pftl.topology.world import World
+from p2pftl.topology.simulated_network import SimulatedNetwork
 
 DAY_DIGITS = 9  # so that days converted to seconds and back are the same days
 
@@ -46,7 +46,7 @@ class DeviceSection:
     measure: Literal["sampled", "image"] = "sampled"
     quarantine: bool = True
 
-    def build_simulation_config(self, scanner: Scanner) -> SimulationConfig:
+    def build_simulation_config(self, scanner: AcquisitionSettings) -> SimulationConfig:
         """Return the settings for the simulation of a device with these clinical settings."""
         return SimulationConfig(
             day_s=self.day_s,
@@ -95,7 +95,7 @@ def check_devices(
     scenario: Any,
     incidents: Sequence[Incident],
     catalogue: Catalogue,
-    scanners: Mapping[str, Scanner],
+    scanners: Mapping[str, AcquisitionSettings],
 ) -> None:
     """Check that scanners can have the faults of the incidents, and that studies can show them.
 
@@ -124,12 +124,16 @@ def check_devices(
                 ) from None
 
 
-def _check_faults(device: DeviceSection, scanner: Scanner, faults: Sequence[DeviceFault]) -> None:
+def _check_faults(
+    device: DeviceSection, scanner: AcquisitionSettings, faults: Sequence[DeviceFault]
+) -> None:
     protocol = device.build_simulation_config(scanner).protocol
     validate_faults(scanner, protocol, convert_device_faults(faults, device))
 
 
-def list_invisible_faults(scenario: Any, world: World, catalogue: Catalogue) -> list[str]:
+def list_invisible_faults(
+    scenario: Any, world: SimulatedNetwork, catalogue: Catalogue
+) -> list[str]:
     """Return a note for each fault of a scanner that no image will show."""
     if scenario.arrivals is None:
         return [
@@ -145,13 +149,13 @@ def list_invisible_faults(scenario: Any, world: World, catalogue: Catalogue) -> 
 
 
 def describe_devices(
-    device: DeviceSection, scanners: Mapping[str, Scanner]
+    device: DeviceSection, scanners: Mapping[str, AcquisitionSettings]
 ) -> dict[str, dict[str, Any]]:
     """Return the facts that a plan shows about the device of each twin. Imports torch."""
     return {name: _describe_device(device, scanner) for name, scanner in scanners.items()}
 
 
-def _describe_device(device: DeviceSection, scanner: Scanner) -> dict[str, Any]:
+def _describe_device(device: DeviceSection, scanner: AcquisitionSettings) -> dict[str, Any]:
     from p2pftl.scanner.simulator.phantom_sampling import adapt_qa_policy
 
     config = device.build_simulation_config(scanner)

@@ -22,8 +22,8 @@ from torch import Tensor
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.kernel_table import KernelCurve, find_kernel
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.artefacts import apply_artefacts
 from p2pftl.scanner.synthetic.hardware_condition import (
     NO_FAULTS,
@@ -107,7 +107,7 @@ class AcquiredImages:
 
 def simulate_acquisition(
     hu: ImageBatch,
-    scanner: Scanner,
+    scanner: AcquisitionSettings,
     pixel_mm: float,
     generator: np.random.Generator,
     geometry: Geometry = TYPICAL_GEOMETRY,
@@ -144,7 +144,11 @@ def simulate_acquisition(
 
 
 def generate_added_noise(
-    hu: ImageBatch, scanner: Scanner, factor: float, pixel_mm: float, generator: np.random.Generator
+    hu: ImageBatch,
+    scanner: AcquisitionSettings,
+    factor: float,
+    pixel_mm: float,
+    generator: np.random.Generator,
 ) -> Tensor:
     """Return the noise that makes acquired images look like images at a lower dose.
 
@@ -173,7 +177,10 @@ def generate_added_noise(
 
 
 def noise_sigma(
-    hu: ImageBatch, scanner: Scanner, pixel_mm: float, geometry: Geometry = TYPICAL_GEOMETRY
+    hu: ImageBatch,
+    scanner: AcquisitionSettings,
+    pixel_mm: float,
+    geometry: Geometry = TYPICAL_GEOMETRY,
 ) -> tuple[Tensor, Tensor]:
     """Compute the local noise of images [B, n, n] in HU.
 
@@ -226,7 +233,7 @@ def generate_noise(
     return noise
 
 
-def photons_in_air(scanner: Scanner, geometry: Geometry = TYPICAL_GEOMETRY) -> float:
+def photons_in_air(scanner: AcquisitionSettings, geometry: Geometry = TYPICAL_GEOMETRY) -> float:
     """Return the detected photons per ray and view without a patient.
 
     A slice thicker than a detector row averages several rows. With many rows, every ray through the
@@ -317,7 +324,7 @@ def compute_mean_nps_frequency(kernel: KernelCurve, geometry: Geometry = TYPICAL
     return float((f * power).sum() / power.sum())
 
 
-def check_scanner_settings(scanner: Scanner) -> None:
+def check_scanner_settings(scanner: AcquisitionSettings) -> None:
     """Check that the settings are in the range to which the model was fitted.
 
     Raises:
@@ -338,7 +345,7 @@ def check_scanner_settings(scanner: Scanner) -> None:
     find_kernel(scanner.kernel, scanner.kernels)
 
 
-def _modulate_current(hu: Tensor, scanner: Scanner, pixel_mm: float) -> Tensor:
+def _modulate_current(hu: Tensor, scanner: AcquisitionSettings, pixel_mm: float) -> Tensor:
     """Return the factor on the tube current for each image of `hu`, [B] float64."""
     if not scanner.modulation:
         return torch.ones(len(hu), dtype=torch.float64)

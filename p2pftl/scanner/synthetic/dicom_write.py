@@ -18,7 +18,7 @@ from pydicom.dataset import Dataset, FileDataset, FileMetaDataset
 from pydicom.sequence import Sequence
 from pydicom.uid import UID, CTImageStorage, ExplicitVRLittleEndian
 
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 
 NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "https://p2pftl.invalid/synthetic")
 DATE, TIME = "20200101", "120000"  # fixed, so that the same study gives the same file
@@ -128,7 +128,7 @@ class DicomStudy:
     remark: str = ""
 
 
-def kernel_name(scanner: Scanner) -> str:
+def kernel_name(scanner: AcquisitionSettings) -> str:
     """Return the vendor's name of the kernel, such as "B70f"; an added one has its own."""
     return VENDOR_PROFILES[scanner.vendor].kernels.get(scanner.kernel, scanner.kernel)
 
@@ -141,7 +141,7 @@ def make_uid(*names: str | int) -> UID:
 def write_slice(
     path: Path | BinaryIO,
     image: npt.NDArray[Any],
-    scanner: Scanner,
+    scanner: AcquisitionSettings,
     study: DicomStudy,
     number: int,
     z_mm: float,
@@ -159,7 +159,7 @@ def write_slice(
 
 def create_ct_slice(
     image: npt.NDArray[Any],
-    scanner: Scanner,
+    scanner: AcquisitionSettings,
     study: DicomStudy,
     number: int,
     z_mm: float,
@@ -204,7 +204,7 @@ def _create_dataset(instance: UID) -> FileDataset:
 
 
 def _set_identity(
-    data: Dataset, vendor: VendorProfile, scanner: Scanner, study: DicomStudy
+    data: Dataset, vendor: VendorProfile, scanner: AcquisitionSettings, study: DicomStudy
 ) -> None:
     data.Modality = "CT"
     data.Manufacturer = vendor.manufacturer
@@ -234,7 +234,7 @@ def _set_identity(
     data.SeriesNumber = data.AcquisitionNumber = 1
 
 
-def _set_acquisition(data: Dataset, vendor: VendorProfile, scanner: Scanner) -> None:
+def _set_acquisition(data: Dataset, vendor: VendorProfile, scanner: AcquisitionSettings) -> None:
     mas = scanner.mas * scanner.dose
     data.ScanOptions = "HELICAL MODE"
     data.GantryDetectorTilt = 0

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 
 # assumed range of the generator, relative to the protocol: 40 to 1000 mA around 200 mA
 MIN_FACTOR, MAX_FACTOR = 0.2, 5.0
@@ -24,7 +24,7 @@ def measure_water_diameter(hu: npt.NDArray[Any], pixel_mm: float) -> npt.NDArray
     return diameter
 
 
-def compute_current_factor(scanner: Scanner, diameter_mm: float, mu: float) -> float:
+def compute_current_factor(scanner: AcquisitionSettings, diameter_mm: float, mu: float) -> float:
     """Return the factor on the tube current for a patient, 1 without modulation.
 
     The current follows the attenuation relative to that of the reference patient, to the power of

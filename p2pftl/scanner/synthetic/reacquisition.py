@@ -12,8 +12,8 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, DataSource, Sample
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 
 DOSE_TOLERANCE = 1e-9  # rounding error of a dose that was changed and changed back
@@ -27,7 +27,7 @@ class AcquiredStudy:
 
     number: int = -1
     acquired_at: float = -math.inf
-    scanner: Scanner = field(default_factory=Scanner)
+    scanner: AcquisitionSettings = field(default_factory=AcquisitionSettings)
     condition: HardwareCondition = NO_FAULTS
 
 
@@ -36,7 +36,7 @@ def reacquire_patient(
     samples: Sequence[Sample],
     stored: Cohort,
     study: AcquiredStudy,
-    usual: Scanner,
+    usual: AcquisitionSettings,
     generator: np.random.Generator,
 ) -> Pixels:
     """Simulate a new study of a patient.
@@ -89,7 +89,9 @@ def reacquire_patient(
     return images.clamp(MIN_HU, MAX_HU).round().numpy().astype(np.int16)
 
 
-def _compute_dose_factor(scanner: Scanner, usual: Scanner, condition: HardwareCondition) -> float:
+def _compute_dose_factor(
+    scanner: AcquisitionSettings, usual: AcquisitionSettings, condition: HardwareCondition
+) -> float:
     """Return the photons of a new study divided by those of the stored one.
 
     Raises:

@@ -27,8 +27,8 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.split import majority_label
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
 from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, Pixels, reacquire_patient
@@ -128,7 +128,7 @@ class StudyArchive:
         shard: Shard,
         source: DataSource,
         cohorts: Mapping[str, Cohort],
-        scanner: Scanner,
+        scanner: AcquisitionSettings,
         arrivals: Arrivals | None = None,
         *,
         scanner_changes: Iterable[ScannerChange] = (),
@@ -182,7 +182,7 @@ class StudyArchive:
 
     def acquire_study(
         self,
-        scanner: Scanner | None = None,
+        scanner: AcquisitionSettings | None = None,
         condition: HardwareCondition = NO_FAULTS,
         *,
         scanner_works: bool = True,

@@ -30,10 +30,10 @@ from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.ray.reports import (
     ActorFailure,
     ActorLocation,
-    ActorMoves,
-    ActorNews,
     ActorStep,
     MessageId,
+    RoutingUpdate,
+    StepReports,
     identify_machine,
 )
 from p2pftl.simulation.worker import (
@@ -91,7 +91,7 @@ class _Outbox:
     Attributes:
         steps: completed steps, for the next news
         received: messages that have arrived, for the next news
-        failed: see `ActorNews`
+        failed: see `StepReports`
         outgoing: (actor number, message) to send to other actors
         refused: messages of dead senders that must not be received any more
         states: states to save when the driver knows of `steps`
@@ -176,7 +176,7 @@ class WorkerActor:
         store: CheckpointStore,
         private_keys: Mapping[str, PrivateKeys],
         names: Sequence[str],
-        moves: ActorMoves,
+        moves: RoutingUpdate,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult] | ActorFailure:
         """Start participants, and return their first steps.
@@ -232,7 +232,7 @@ class WorkerActor:
 
         return self._run_in_worker(act)
 
-    def move(self, moves: ActorMoves) -> None:
+    def move(self, moves: RoutingUpdate) -> None:
         """Update the actors of other participants."""
         with self._change:
             if moves.version > self._version:
@@ -242,7 +242,7 @@ class WorkerActor:
 
     # ------------------------------------------------------------------ orders, messages, news
 
-    def order(self, orders: Iterable[AdvanceOrder], moves: ActorMoves | None = None) -> None:
+    def order(self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None) -> None:
         """Let participants advance, one after the other."""
         if moves is not None:
             self.move(moves)
@@ -252,14 +252,18 @@ class WorkerActor:
                 self._waiting += 1
                 self._jobs.put(lambda name=name, until=until: self._advance(name, until))  # type: ignore[misc]
 
-    def news(self, orders: Iterable[AdvanceOrder], moves: ActorMoves | None = None) -> ActorNews:
+    def news(
+        self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None
+    ) -> StepReports:
         """Take orders, and return the next news as soon as there are any."""
         self.order(orders, moves)
         self.save_reported_states()
         with self._change:
             self._wait_for_batch(self._has_news)
             outbox = self._outbox
-            news = ActorNews(self._run, tuple(outbox.steps), tuple(outbox.received), outbox.failed)
+            news = StepReports(
+                self._run, tuple(outbox.steps), tuple(outbox.received), outbox.failed
+            )
             outbox.steps, outbox.received, outbox.last_received = [], [], news.received
             outbox.reported_states |= outbox.states
             outbox.states = {}

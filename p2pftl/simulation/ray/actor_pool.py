@@ -31,7 +31,7 @@ class ActorRecord:
     Attributes:
         placement: machine and GPU share that it got
         location_ref: reference to its location, which is there once the actor has started
-        known_version: version of the last `ActorMoves` that it got
+        known_version: version of the last `RoutingUpdate` that it got
         location: where it runs, None until `location_ref` was read
         frozen: whether it was ended because it was frozen
     """

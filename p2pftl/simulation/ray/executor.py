@@ -4,7 +4,7 @@ Messages go directly from actor to actor. The driver gets their headers, their t
 them have arrived. Actors never wait for each other. At each actor one call waits for news and
 brings new orders, so the driver's work grows with time, not with the number of twins.
 
-Ray does not restart a dead actor, because its state would be reset without notice. The conductor
+Ray does not restart a dead actor, because its state would be reset without notice. The scheduler
 revives its participants from their last saved states in a new actor, with a higher incarnation.
 """
 
@@ -36,7 +36,7 @@ from p2pftl.simulation.interfaces import (
 from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ANSWER_TIMEOUT, ActorRegistry
 from p2pftl.simulation.ray.cluster import RayCluster
 from p2pftl.simulation.ray.placement import DeviceChoice, split_by_data_location
-from p2pftl.simulation.ray.reports import ActorFailure, ActorMoves, ActorNews, MessageId
+from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (
     AdvanceOrder,
@@ -44,7 +44,7 @@ from p2pftl.simulation.worker import (
     ParticipantBuilder,
     split_private_keys,
 )
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.keys import PrivateKeys
 
 ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
@@ -158,7 +158,7 @@ class RayExecutor:
         self._worker_arguments = ray.put(build_participant), ray.put(store)
         numbers = self._assign_actors(worker_groups)
         handles = {number: self._actors[number].actor for number in numbers}
-        moves = ray.put(ActorMoves(0, handles, dict(self._actor_numbers)))
+        moves = ray.put(RoutingUpdate(0, handles, dict(self._actor_numbers)))
 
         def begin(group: Sequence[str]) -> Any:
             number = self._actor_numbers[group[0]]
@@ -360,7 +360,7 @@ class RayExecutor:
             elif orders:
                 actor.order.remote(orders, self._collect_moves(number))
 
-    def _collect_moves(self, number: int) -> ActorMoves | None:
+    def _collect_moves(self, number: int) -> RoutingUpdate | None:
         """Return the moves that an actor does not know yet, None if there are none."""
         record, version = self._actors[number], len(self._moved)
         if record.known_version == version:
@@ -371,12 +371,12 @@ class RayExecutor:
             numbers = {name: numbers[name] for name in moved if name in numbers}
         record.known_version = version
         handles = {number: self._actors[number].actor for number in numbers.values()}
-        return ActorMoves(version, handles, numbers)
+        return RoutingUpdate(version, handles, numbers)
 
     def _handle_news(self, ref: Any) -> None:
         number = self._awaited.pop(ref)
         try:
-            news: ActorNews = ray.get(ref)
+            news: StepReports = ray.get(ref)
         except RayTaskError as error:
             raise P2pftlError(
                 codes.TWIN_FAILED,
@@ -431,7 +431,7 @@ class RayExecutor:
             for number, group in groups.items()
         ]
         for ref in refs:
-            with contextlib.suppress(RayActorError):  # the conductor calls this after a revival
+            with contextlib.suppress(RayActorError):  # the scheduler calls this after a revival
                 get_actor_result(ref, timeout=ACTOR_TIMEOUT)
 
     def vector(self, name: str) -> Vector:
@@ -558,7 +558,7 @@ class RayExecutor:
 def _translate_death() -> Iterator[None]:
     """Raise CheckpointError E610 if an actor dies while a paused run is saved.
 
-    The run goes on: the conductor learns of the death next, and revives the participants.
+    The run goes on: the scheduler learns of the death next, and revives the participants.
     """
     try:
         yield

@@ -53,7 +53,7 @@ class ActorStep:
 
 
 @dataclass(frozen=True)
-class ActorNews:
+class StepReports:
     """Steps and deliveries in an actor since its last report.
 
     Attributes:
@@ -69,7 +69,7 @@ class ActorNews:
 
 
 @dataclass(frozen=True)
-class ActorMoves:
+class RoutingUpdate:
     """The actors of participants that have moved."""
 
     version: int

@@ -11,10 +11,10 @@ import pytest
 from PIL import Image
 
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort, draw_box_frames, find_bounding_slices, project_boxes
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Sample, Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes, mark_test_fold
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View
@@ -40,10 +40,10 @@ def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> N
 
 
 def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
-    case = SMALL.build_case(ILL, Scanner(), seed=3)
+    case = SMALL.build_case(ILL, AcquisitionSettings(), seed=3)
     done, patient = case.render(), SyntheticPatient(case.seed, "nodule", 64)
     for level, boxes in zip(patient.choose_levels(2), done.facts["boxes"], strict=True):
-        lesion = patient.render_slice(level, Scanner().slice_mm)[2]
+        lesion = patient.render_slice(level, AcquisitionSettings().slice_mm)[2]
         assert len(boxes)
         boxed = np.zeros_like(lesion)
         for left, top, right, bottom in boxes.astype(int):
@@ -58,7 +58,7 @@ def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
 
 def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
     source = replace(SMALL, view="radiograph", task="consolidation")
-    case = source.build_case(ILL, Scanner(), seed=2)
+    case = source.build_case(ILL, AcquisitionSettings(), seed=2)
     ill, sound = case.render(), replace(case, pathology="normal").render()
     denser = ill.arrays["pixels"][0].astype(int) - sound.arrays["pixels"][0]
     inside = np.zeros((64, 64), bool)
@@ -80,7 +80,10 @@ def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
     source = replace(SMALL, view=view, cache=str(synthetic_cache))
     samples = source.list_samples({}, 7).samples
     assert len(samples) == (8 if view == "ct" else 4)
-    scanners = {"ct-01": Scanner(), "ct-02": Scanner(kernel="bone", dose=0.5)}
+    scanners = {
+        "ct-01": AcquisitionSettings(),
+        "ct-02": AcquisitionSettings(kernel="bone", dose=0.5),
+    }
     test = tuple(sample for sample in samples if sample.patient == samples[0].patient)
     rest = tuple(sample for sample in samples if sample.patient != samples[0].patient)
     shards = {"ct-01": Shard(rest, (), test), "ct-02": Shard(rest, (), test)}
@@ -118,7 +121,7 @@ def test_a_cache_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     source = replace(SMALL, cache=str(tmp_path))
     shards = {"ct-01": Shard(source.list_samples({}, 1).samples[:1], (), ())}
     with pytest.raises(DataError, match="E307"):
-        source.prepare(shards, {"ct-01": Scanner()}, 1, lambda done, of: None)
+        source.prepare(shards, {"ct-01": AcquisitionSettings()}, 1, lambda done, of: None)
 
 
 def test_an_image_counts_as_its_lowest_kind() -> None:

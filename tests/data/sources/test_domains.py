@@ -11,8 +11,8 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, Sample
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.domains import (
     Domain,
     Domains,
@@ -45,8 +45,8 @@ def domains(tmp_path: Path) -> Domains:
     )
 
 
-def scanners(names: tuple[str, ...] = TWINS) -> dict[str, Scanner]:
-    return dict.fromkeys(names, Scanner())
+def scanners(names: tuple[str, ...] = TWINS) -> dict[str, AcquisitionSettings]:
+    return dict.fromkeys(names, AcquisitionSettings())
 
 
 def catch_domain_error(what: Callable[[], object], code: str) -> str:

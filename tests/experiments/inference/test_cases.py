@@ -21,7 +21,11 @@ from p2pftl.experiments.inference.prediction import MAX_EXAMPLES, predict_files
 from p2pftl.experiments.inference.series import UNFAMILIAR, join_rows
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.run_folder import RunFolder
-from p2pftl.learning.tasks.familiarity import compute_histogram, fit_reference, measure_distances
+from p2pftl.learning.tasks.out_of_distribution import (
+    compute_histogram,
+    fit_reference,
+    measure_distances,
+)
 from tests.data.hospital import write_studies
 from tests.experiments.inference.conftest import describe_pictures, list_test_files, train
 

@@ -20,9 +20,9 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.sections import StopSection
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
@@ -78,14 +78,14 @@ def play_with_stop(
     """
     events: list[Event] = []
     history, scripted = CheckpointHistory(folder), incident_events(run.world.timeline())
-    conductor: Conductor | None = None
+    scheduler: Scheduler | None = None
     while True:
-        if conductor is None or steps is not None:
+        if scheduler is None or steps is not None:
             draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
             executor, checkpoint = LocalExecutor(shuffle=draw), history.load_newest()
             names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
             asked = iter(range(steps or 1_000_000))
-            conductor = Conductor(
+            scheduler = Scheduler(
                 run.world,
                 executor,
                 executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
@@ -97,18 +97,18 @@ def play_with_stop(
             stopping = EarlyStopping(STOP, run.settings)
             for event in events:
                 stopping(event)
-        for event in conductor:
+        for event in scheduler:
             events.append(event)
             stopping(event)
-        if not conductor.paused:
-            return make_outcome(events, conductor)
-        if early_end := stopping.apply(conductor):
+        if not scheduler.paused:
+            return make_outcome(events, scheduler)
+        if early_end := stopping.apply(scheduler):
             events.append(early_end)
             stopping(early_end)
         if steps is not None:
             target = history.create_folder()
             files = executor.save_checkpoint(target)
-            history.commit(Checkpoint(target, files, conductor.save_state()))
+            history.commit(Checkpoint(target, files, scheduler.save_state()))
 
 
 @pytest.mark.parametrize(

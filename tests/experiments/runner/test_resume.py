@@ -20,7 +20,7 @@ from p2pftl.core.utils.state_codec import pack_state
 from p2pftl.experiments.runner.event_sinks import DivergedRounds
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
 from p2pftl.experiments.runner.signals import TIME_LIMIT_EXIT_CODE
-from p2pftl.reporting.results.record import EventRecorder
+from p2pftl.reporting.results.event_log import EventRecorder
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, write_state_file
 from p2pftl.simulation.local import LocalExecutor

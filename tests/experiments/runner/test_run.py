@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.core import events as facts
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
 from tests.data import ct_file
 from tests.runs import STORM, Ran, finished, here, keep_fast, write_scenario
@@ -139,7 +139,7 @@ def test_the_summary_holds_what_tools_read(first: Ran) -> None:
 
 def test_the_recorded_events_are_the_printed_digest(first: Ran) -> None:
     events = first.events()
-    assert record.compute_event_digest(events) == first.digest == first.summary["digest"]
+    assert event_log.compute_event_digest(events) == first.digest == first.summary["digest"]
     assert isinstance(events[0], facts.RunPlanned)
     assert events[-1] == facts.RunFinished(t=events[-1].t, status="done")
     scripted = {event.kind for event in first.of(facts.IncidentBegan)}

@@ -17,7 +17,7 @@ import pytest
 from p2pftl.core import events as facts
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.pages import run_report
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
 from tests.runs import STORM, Watched, strays, write_scenario
 
@@ -63,12 +63,12 @@ def check_end(run: Watched, number: int, sent: float, patience: float = PATIENCE
 
 def check_folder(run: Watched) -> None:
     """Events, summary and report agree on what was done."""
-    events = [event for _, event in record.read_events(run.out / record.EVENTS_FILE)]
+    events = [event for _, event in event_log.read_events(run.out / event_log.EVENTS_FILE)]
     found = json.loads((run.out / "summary.json").read_text())
     assert isinstance(events[0], facts.RunPlanned)
     assert isinstance(events[-1], facts.RunFinished)
     assert events[-1].status == found["status"]
-    assert record.compute_event_digest(events) == found["digest"]
+    assert event_log.compute_event_digest(events) == found["digest"]
     assert [event.t for event in events] == sorted(event.t for event in events)
     whole = found["status"] == "done"
     assert whole or found["status"] == "interrupted"

@@ -10,7 +10,7 @@ import pytest
 
 from p2pftl.core.events import Event, Merged
 from p2pftl.experiments.runner.run import run_scenario
-from p2pftl.reporting.results.record import EVENTS_FILE, read_events
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.scenario.load import load_scenario
 from tests.runs import ROOT, here
 

@@ -13,7 +13,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2pftl.core.errors import ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
@@ -100,7 +100,7 @@ def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
             model,
             model.layout.flatten(start),
             COHORT,
-            Recipe(lr=0.02, batch=8),
+            TrainingConfig(lr=0.02, batch=8),
             policy.plan(0, model.layout),
             policy,
             seed=7,

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.learning.config import CustomModelSpec, Recipe
+from p2pftl.learning.config import CustomModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model, describe_normalisation
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.tasks.interfaces import DataShape
@@ -78,7 +78,7 @@ def name(network: str = "Net", own: Any = None, **arguments: Any) -> CustomModel
 def list_changed(model: FlatModule, transfer: Transfer) -> set[str]:
     before = {key: tensor.clone() for key, tensor in model.module.state_dict().items()}
     plan, start = transfer.plan(0, model.layout), model.to_vector()
-    fit_model(model, start, blobs(8), Recipe(), plan, transfer, seed=1, twin="a", round=0)
+    fit_model(model, start, blobs(8), TrainingConfig(), plan, transfer, seed=1, twin="a", round=0)
     return {key for key, t in model.module.state_dict().items() if not t.equal(before[key])}
 
 

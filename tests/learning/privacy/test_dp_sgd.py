@@ -12,7 +12,7 @@ import torch
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import gather_ranges
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, UnitGradients
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
@@ -29,12 +29,12 @@ prepare_torch()
 MODEL, COHORT, KEY = build_model(ModelSpec(), 2, 1), blobs(12, 16), (1, "ct-01", 0)
 START, LAYOUT = MODEL.to_vector(), MODEL.layout
 PATIENTS = ((0, 1, 2), (3, 4, 5), (6, 7, 8), (9, 10, 11))
-ONE_STEP = Recipe(lr=1.0, momentum=0.0, batch=12)
+ONE_STEP = TrainingConfig(lr=1.0, momentum=0.0, batch=12)
 
 
 def train_locally(
     cohort: Cohort = COHORT,
-    recipe: Recipe = ONE_STEP,
+    recipe: TrainingConfig = ONE_STEP,
     transfer: Transfer = Full(),
     *,
     clip: float = 1.0,

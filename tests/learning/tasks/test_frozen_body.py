@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pftl.learning.config import Backbone, Compute, FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import Backbone, Compute, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.network_learner import NetworkLearner, list_learner_fields
@@ -28,7 +28,7 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
         name="ct-01",
         data=DataShape(("size",), cohort.pixels.shape[1], ModelSpec(backbone)),
         cohorts={"train": cohort},
-        recipe=Recipe(lr=0.001, batch=4, epochs=2),
+        recipe=TrainingConfig(lr=0.001, batch=4, epochs=2),
         transfer=Head(),
         seed=1,
         compute=Compute(device="cpu"),

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Compute, Recipe
+from p2pftl.learning.config import Compute, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.network_objective import NetworkObjective, move_tensors
@@ -49,7 +49,7 @@ def make_images(count: int) -> Cohort:
 
 def build(policy: Brightness | None = None, batch: int = 8, images: int = 24) -> Task:
     cohorts = {"train": make_images(images), "validation": make_images(0), "test": make_images(10)}
-    recipe = Recipe(lr=0.5, batch=batch, epochs=10, shift=1, flip=True)
+    recipe = TrainingConfig(lr=0.5, batch=batch, epochs=10, shift=1, flip=True)
     setup = TwinSetup(
         name="ct-01",
         data=DataShape(("dark", "bright"), 8),
@@ -94,7 +94,7 @@ def test_targets_are_where_the_network_computes() -> None:
     network = Brightness().build_inference_network(DataShape(("a", "b"), 32), 0)
     network.device = torch.device("meta")
     objective = NetworkObjective(
-        uncached(network), Brightness(), make_images(4), Recipe(), (1, "ct-01", 0)
+        uncached(network), Brightness(), make_images(4), TrainingConfig(), (1, "ct-01", 0)
     )
     targets = objective.make_batch(np.arange(2), 0).targets
     assert targets.device.type == "meta"

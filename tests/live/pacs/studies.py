@@ -14,9 +14,9 @@ import pytest
 from pydicom import dcmread
 from pydicom.dataset import Dataset
 
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.live.pacs.intake.reception import Reception
 from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
@@ -43,7 +43,9 @@ def make_series(
     identity = DicomStudy(patient, (patient, study), "F", 50)
     slices = []
     for k, image in enumerate(make_volume(study)[0]):
-        data = create_ct_slice(image, Scanner(), identity, k + 1, k * SLICE_MM, PIXEL_MM)
+        data = create_ct_slice(
+            image, AcquisitionSettings(), identity, k + 1, k * SLICE_MM, PIXEL_MM
+        )
         data.SeriesInstanceUID = make_uid(patient, study, series)
         data.SOPInstanceUID = make_uid(patient, study, series, k)
         data.update(elements)

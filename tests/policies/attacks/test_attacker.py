@@ -39,7 +39,7 @@ class AttackedToy(Toy):
     def __call__(self, name: str) -> Any:
         twin: Any = super().__call__(name)
         if name in list_attackers(self.attacks):
-            twin.behaviour = Attacker(twin, self.attacks, train=range(10), classes=2)
+            twin.attack_hooks = Attacker(twin, self.attacks, train=range(10), classes=2)
         return twin
 
 

@@ -12,7 +12,7 @@ import torch
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.distillation.losses import EmbeddingHook, compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
@@ -43,7 +43,7 @@ def number(cohort: Cohort) -> Cohort:
 
 
 COHORTS = {"train": number(blobs(24)), "validation": blobs(0), "test": blobs(40, seed=9)}
-RECIPE = Recipe(lr=0.05, batch=8, epochs=2)
+RECIPE = TrainingConfig(lr=0.05, batch=8, epochs=2)
 
 
 def points(

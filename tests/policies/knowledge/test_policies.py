@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy, log_softmax, nll_loss, softmax
 
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import (
     DistillationPolicy,
     NoDistillation,
@@ -30,7 +30,7 @@ from tests.learning.classifiers import build_student
 
 prepare_torch()
 COHORT = blobs(24)
-RECIPE = Recipe(lr=0.05, momentum=0.9, batch=8)
+RECIPE = TrainingConfig(lr=0.05, momentum=0.9, batch=8)
 LOGITS = torch.tensor([[1.0, -2.0, 0.5], [0.0, 3.0, 1.0]])
 OTHERS = torch.tensor([[0.5, 1.0, -1.0], [2.0, 2.0, 2.0]])
 
@@ -333,7 +333,7 @@ def test_on_shards_of_one_class_each_mutual_learning_keeps_what_averaging_loses(
     """Two networks that see blobs, each in its own way: their mean sees none, and one class alone
     cannot teach it again.
     """
-    gentle, test = Recipe(lr=0.02, batch=8), blobs(60, seed=5)
+    gentle, test = TrainingConfig(lr=0.02, batch=8), blobs(60, seed=5)
     known = [
         build_student(
             *pair,

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.knowledge.scaffold import Scaffold, ScaffoldTask, sum_step_lengths
@@ -20,7 +20,7 @@ SIZE, NOW = len(START), CurrentData()
 
 def scaffold(name: str = "ct-01", **recipe: float) -> ScaffoldTask:
     cohorts = {**COHORTS, "train": blobs(24, seed=int(name[-1]))}
-    settings = Recipe(batch=24, **{"lr": 0.01, "momentum": 0.0, **recipe})  # type: ignore[arg-type]
+    settings = TrainingConfig(batch=24, **{"lr": 0.01, "momentum": 0.0, **recipe})  # type: ignore[arg-type]
     task = build_classifier(name, MODEL, START, cohorts, settings, FrozenStatistics(), 1, 3)
     return ScaffoldTask(task, Scaffold(), extend_layout(MODEL.layout, SPEC, Scaffold()))
 
@@ -59,7 +59,7 @@ def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_grad
 
 
 def test_with_momentum_the_length_of_the_steps_is_counted() -> None:
-    recipe = Recipe(lr=0.1, momentum=0.5)
+    recipe = TrainingConfig(lr=0.1, momentum=0.5)
     assert sum_step_lengths(recipe, 3) == pytest.approx(0.1 * (1 + 1.5 + 1.75))
 
 

@@ -14,9 +14,9 @@ from p2pftl.policies.partners import NoPartners
 from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.policies.server.similarity import bisect_by_similarity, compute_cosine_similarities
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Ring
-from p2pftl.topology.topology import CLOUD
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.settings import CloudSettings
 from tests.policies.server.opposed import Opposed, coordinated, group, rounds

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from p2pftl.core.params import Vector, gather_ranges, scatter_ranges
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, Shard
-from p2pftl.data.scanner import Scanner
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
@@ -24,7 +24,9 @@ NAMES = tuple(f"ct-{k}" for k in range(1, 7))
 PLANTED = (("ct-1", "ct-3", "ct-5"), ("ct-2", "ct-4", "ct-6"))
 SOURCE = "source"
 SCANNERS = {
-    name: Scanner("SIEMENS", "bone", hu_offset=20) if name in PLANTED[1] else Scanner()
+    name: AcquisitionSettings("SIEMENS", "bone", hu_offset=20)
+    if name in PLANTED[1]
+    else AcquisitionSettings()
     for name in (SOURCE, *NAMES)
 }
 PATIENTS = 8  # of each twin; the source has as many as all of them
@@ -83,7 +85,7 @@ def start(model: FlatModule, cohorts: dict[str, Cohort]) -> Vector:
     vector = model.to_vector()
     for round in range(4):
         lesson = Full().plan(round, model.layout)
-        recipe = Recipe("adam", lr=0.003, batch=16, epochs=3, shift=4, flip=True)
+        recipe = TrainingConfig("adam", lr=0.003, batch=16, epochs=3, shift=4, flip=True)
         vector = fit_model(
             model, vector, cohorts[SOURCE], recipe, lesson, Full(), seed=3, twin=SOURCE, round=round
         ).vector
@@ -106,7 +108,7 @@ def learnt(
     for round in range(rounds):
         uploads = {}
         for name in NAMES:
-            recipe = Recipe(lr=0.02, batch=8, epochs=2)
+            recipe = TrainingConfig(lr=0.02, batch=8, epochs=2)
             done = fit_model(
                 model,
                 models[name],

@@ -510,7 +510,7 @@ def save(run: Path, **options: Any) -> Path:
     """Write a run folder: events of the staged run and of its baseline, and previews (portrait,
     landscape and square ones).
     """
-    from p2pftl.reporting.results.record import EventRecorder
+    from p2pftl.reporting.results.event_log import EventRecorder
 
     with EventRecorder(run / "events.msgpack") as sink:
         for event in staged(**options):

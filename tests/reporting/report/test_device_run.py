@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core import events
+from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.history import build_history
-from p2pftl.reporting.results.record import read_events
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, load_twin_log
 from tests.reporting.report.pages.test_run_report import sound
 from tests.runs import STORM, Ran, here, write_scenario

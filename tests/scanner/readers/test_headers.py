@@ -7,8 +7,8 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.dicom.dicom_file import open_dicom_file
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.readers.header_text import Salt, clean_model_name, clean_software_version
 from p2pftl.scanner.readers.headers import (
     NUMERIC_ATTRIBUTES,
@@ -201,7 +201,7 @@ def test_two_scanners_of_one_model_differ_by_serial_number_else_by_station(tmp_p
 
 @pytest.mark.parametrize("vendor", VENDOR_PROFILES)
 def test_our_own_writer_is_read_back_with_its_vendors_oddities(tmp_path: Path, vendor: str) -> None:
-    scanner = Scanner(vendor=vendor, kernel="bone", kvp=100, mas=150, slice_mm=2)  # type: ignore[arg-type]
+    scanner = AcquisitionSettings(vendor=vendor, kernel="bone", kvp=100, mas=150, slice_mm=2)  # type: ignore[arg-type]
     write_slice(
         tmp_path / "a.dcm",
         np.zeros((16, 16), np.float32),

@@ -8,7 +8,7 @@ import pytest
 
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa import lifecycle
 from p2pftl.scanner.qa.lifecycle import compute_device_quality, is_quarantined
 from p2pftl.scanner.qa.protocol import PhantomProtocol
@@ -311,8 +311,8 @@ def test_a_changed_protocol_that_ends_is_the_usual_one_again(kind, params):
         simulate_device(27, ScheduledFault(kind, 25, 28, params)),
         simulate_device(30, ScheduledFault(kind, 25, 28, params)),
     )
-    assert during.truth.scanner != Scanner()
-    assert after.truth.scanner == Scanner()
+    assert during.truth.scanner != AcquisitionSettings()
+    assert after.truth.scanner == AcquisitionSettings()
     assert after.log.state.get("config.mas") == 100
 
 
@@ -365,9 +365,9 @@ def test_a_rehearsal_finds_what_would_lead_out_of_the_model_before_a_day_is_live
         ScheduledFault("dose_change", day, params={"factor": 10.0, "qa": True}) for day in (1, 2)
     ]
     with pytest.raises(ScenarioError, match="E118"):
-        validate_faults(Scanner(), PhantomProtocol(), dose)
+        validate_faults(AcquisitionSettings(), PhantomProtocol(), dose)
     validate_faults(
-        Scanner(),
+        AcquisitionSettings(),
         PhantomProtocol(),
         [ScheduledFault("kvp_change", 1, 4, {"kvp": 100.0, "qa": True}), dose[0]],
     )
@@ -492,7 +492,7 @@ def test_the_calibration_error_of_a_scanner_shows_in_its_phantom_and_once_in_ima
         "ct-03",
         seed=1,
         config=SimulationConfig(workload=PatientWorkload(exams=0)),
-        scanner=Scanner(hu_offset=30.0),
+        scanner=AcquisitionSettings(hu_offset=30.0),
     )
     device.simulate_day()
     assert device.log.state.get("qa.last.mean") == pytest.approx(30, abs=2.5)
@@ -506,7 +506,7 @@ def test_the_calibration_error_of_a_scanner_shows_in_its_phantom_and_once_in_ima
 
 
 def test_a_sharp_thin_low_dose_scanner_is_no_finding_by_its_noise_alone():
-    scanner = Scanner(kernel="bone", dose=0.5)
+    scanner = AcquisitionSettings(kernel="bone", dose=0.5)
     device = SimulatedScanner.new(
         "ct-03",
         seed=1,
@@ -524,7 +524,7 @@ def test_a_sharp_thin_low_dose_scanner_is_no_finding_by_its_noise_alone():
 
 def test_a_phantom_is_scanned_with_the_clinical_settings_of_its_scanner():
     assert PhantomProtocol.from_scanner(
-        Scanner(kernel="soft", kvp=100, mas=150, dose=2, slice_mm=3)
+        AcquisitionSettings(kernel="soft", kvp=100, mas=150, dose=2, slice_mm=3)
     ) == PhantomProtocol(kvp=100, mas=300, slice_mm=3, kernel="soft")
 
 
@@ -559,7 +559,8 @@ def test_false_quarantines_of_sound_scanners_are_rare(scanners: int):
 def test_two_years_of_twenty_scanners_take_less_than_a_minute_on_two_cores():
     began = time.process_time()
     devices = [
-        SimulatedScanner.new(f"ct-{number:02d}", seed=7, scanner=Scanner()) for number in range(20)
+        SimulatedScanner.new(f"ct-{number:02d}", seed=7, scanner=AcquisitionSettings())
+        for number in range(20)
     ]
     for device in devices:
         while device.day < 730:

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic import acquisition
 from p2pftl.scanner.synthetic.acquisition import Geometry, generate_noise, noise_sigma
 from p2pftl.scanner.synthetic.hardware_condition import ring_peak
@@ -17,7 +17,7 @@ ONE_FAST_KERNEL = ["standard", *(pytest.param(k, marks=pytest.mark.slow) for k i
 
 
 def protocol(kernel):
-    return Scanner(kernel=kernel, mas=200, slice_mm=5)
+    return AcquisitionSettings(kernel=kernel, mas=200, slice_mm=5)
 
 
 def local_ratio(kernel, side, fine):
@@ -97,7 +97,7 @@ PUBLISHED = [
 def test_noise_of_every_validation_case_is_the_published_one(
     diameter, kvp, mas, kernel, photons, published, xcist
 ):
-    scanner = Scanner(kvp=kvp, mas=mas, slice_mm=GEOMETRY.sample_mm)
+    scanner = AcquisitionSettings(kvp=kvp, mas=mas, slice_mm=GEOMETRY.sample_mm)
     behind = acquisition.photons_in_air(scanner, GEOMETRY) * np.exp(
         -acquisition.water_mu(kvp) * (diameter + 2 * 6.5 * 1.11)
     )

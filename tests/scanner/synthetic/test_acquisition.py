@@ -8,7 +8,7 @@ import torch
 
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.acquisition import (
     MIN_PHOTONS,
     Geometry,
@@ -54,7 +54,7 @@ def roi_sd(scanner, copies=20, key="roi"):
 
 @pytest.mark.parametrize(("diameter", "kvp", "mas", "kernel", "measured"), XCIST)
 def test_noise_at_the_centre_of_water_agrees_with_xcist(diameter, kvp, mas, kernel, measured):
-    scanner = Scanner(kvp=kvp, mas=mas, slice_mm=VALIDATION.sample_mm)
+    scanner = AcquisitionSettings(kvp=kvp, mas=mas, slice_mm=VALIDATION.sample_mm)
     photons = photons_in_air(scanner, VALIDATION) * math.exp(
         -water_mu(kvp) * (diameter + ACRYLIC_MM)
     )
@@ -66,7 +66,7 @@ def test_noise_at_the_centre_of_water_agrees_with_xcist(diameter, kvp, mas, kern
 
 @pytest.mark.parametrize("kernel", ["soft", "standard", "bone"])
 def test_noise_map_of_an_image_agrees_with_the_closed_formula(kernel):
-    scanner = Scanner(kvp=120, mas=200, kernel=kernel, slice_mm=VALIDATION.sample_mm)
+    scanner = AcquisitionSettings(kvp=120, mas=200, kernel=kernel, slice_mm=VALIDATION.sample_mm)
     photons = photons_in_air(scanner, VALIDATION) * math.exp(-water_mu(120) * 203)
     formula = image_noise(ray_variance(torch.tensor(photons), 120), 120, kernel, VALIDATION).item()
     sigma, starved = noise_sigma(water(203, pixel=360 / 256)[0], scanner, 360 / 256, VALIDATION)
@@ -75,9 +75,9 @@ def test_noise_map_of_an_image_agrees_with_the_closed_formula(kernel):
 
 
 def test_starved_rays_count_as_thirty_photons_and_the_image_is_flagged():
-    dark = Scanner(kvp=80, mas=2, slice_mm=VALIDATION.sample_mm)
+    dark = AcquisitionSettings(kvp=80, mas=2, slice_mm=VALIDATION.sample_mm)
     image, _ = water(300, pixel=360 / 256)
-    darker = Scanner(kvp=80, mas=1, slice_mm=VALIDATION.sample_mm)
+    darker = AcquisitionSettings(kvp=80, mas=1, slice_mm=VALIDATION.sample_mm)
     assert simulate_acquisition(
         image, dark, 360 / 256, make_generator(1, "dark"), VALIDATION
     ).out_of_model.tolist() == [True]
@@ -111,7 +111,7 @@ def test_noise_has_unit_variance_and_the_mean_frequency_of_its_kernel(kernel, fr
 
 def test_reference_protocol_gives_the_published_water_noise():
     image, radius = water(200, copies=20)
-    scanner = Scanner(kvp=120, mas=200, slice_mm=5)
+    scanner = AcquisitionSettings(kvp=120, mas=200, slice_mm=5)
     seen = simulate_acquisition(
         image, scanner, 250 / 256, make_generator(1, "reference")
     ).hu.double()
@@ -120,18 +120,20 @@ def test_reference_protocol_gives_the_published_water_noise():
 
 
 def test_kernel_slice_thickness_and_dose_change_the_noise_as_published():
-    usual = roi_sd(Scanner(mas=200, slice_mm=5))
-    assert roi_sd(Scanner(mas=200, slice_mm=5, kernel="bone")) / usual == pytest.approx(
+    usual = roi_sd(AcquisitionSettings(mas=200, slice_mm=5))
+    assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kernel="bone")) / usual == pytest.approx(
         1.95, abs=0.04
     )
-    assert roi_sd(Scanner(mas=200, slice_mm=5, kernel="soft")) / usual == pytest.approx(
+    assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kernel="soft")) / usual == pytest.approx(
         0.65, abs=0.04
     )
-    assert roi_sd(Scanner(mas=200, slice_mm=1.5)) / usual == pytest.approx(
+    assert roi_sd(AcquisitionSettings(mas=200, slice_mm=1.5)) / usual == pytest.approx(
         math.sqrt(5 / 1.5), rel=0.03
     )
-    assert roi_sd(Scanner(mas=200, slice_mm=5, dose=0.5)) / usual == pytest.approx(1.414, abs=0.04)
-    assert roi_sd(Scanner(mas=200, slice_mm=5, kvp=80)) / usual == pytest.approx(
+    assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, dose=0.5)) / usual == pytest.approx(
+        1.414, abs=0.04
+    )
+    assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kvp=80)) / usual == pytest.approx(
         10.6 / 5.71, rel=0.04
     )
 
@@ -140,7 +142,7 @@ def test_calibration_error_moves_every_tissue_by_the_same_amount():
     image, radius = water(200, copies=4)
     straight, shifted = (
         simulate_acquisition(
-            image, Scanner(hu_offset=offset), 250 / 256, make_generator(3, "offset")
+            image, AcquisitionSettings(hu_offset=offset), 250 / 256, make_generator(3, "offset")
         ).hu.double()
         for offset in (0, 8)
     )
@@ -150,7 +152,9 @@ def test_calibration_error_moves_every_tissue_by_the_same_amount():
 def test_result_is_whole_hounsfield_units_within_twelve_bits():
     image = torch.full((1, 64, 64), 3000.0)
     image[:, ::2] = -1000
-    seen = simulate_acquisition(image, Scanner(mas=1), 1.0, make_generator(3, "clamp")).hu
+    seen = simulate_acquisition(
+        image, AcquisitionSettings(mas=1), 1.0, make_generator(3, "clamp")
+    ).hu
     assert seen.dtype == torch.int16
     assert seen.min() >= -1024
     assert seen.max() <= 3071
@@ -159,7 +163,7 @@ def test_result_is_whole_hounsfield_units_within_twelve_bits():
 def test_same_names_give_the_same_noise_and_images_of_a_batch_differ():
     image, _ = water(200, side=64, pixel=4, copies=2)
     once, again, other = (
-        simulate_acquisition(image, Scanner(), 4.0, make_generator(4, name)).hu
+        simulate_acquisition(image, AcquisitionSettings(), 4.0, make_generator(4, name)).hu
         for name in ("a", "a", "b")
     )
     assert torch.equal(once, again)
@@ -170,13 +174,16 @@ def test_same_names_give_the_same_noise_and_images_of_a_batch_differ():
 @pytest.mark.parametrize("factor", [0.25, 0.5])
 def test_noise_added_to_acquired_images_makes_them_look_like_a_lower_dose(factor):
     image, radius = water(200, copies=20)
-    scanner = Scanner(mas=200, slice_mm=5)
+    scanner = AcquisitionSettings(mas=200, slice_mm=5)
     full = simulate_acquisition(image, scanner, 250 / 256, make_generator(5, "full")).hu
     fewer = full + generate_added_noise(
         full, scanner, factor, 250 / 256, make_generator(5, "added")
     )
     low = simulate_acquisition(
-        image, Scanner(mas=200 * factor, slice_mm=5), 250 / 256, make_generator(5, "low")
+        image,
+        AcquisitionSettings(mas=200 * factor, slice_mm=5),
+        250 / 256,
+        make_generator(5, "low"),
     ).hu.double()
     assert fewer[:, radius < 11.3].std(1).mean().item() == pytest.approx(
         low[:, radius < 11.3].std(1).mean().item(), rel=0.05
@@ -186,7 +193,7 @@ def test_noise_added_to_acquired_images_makes_them_look_like_a_lower_dose(factor
 def test_full_dose_adds_no_noise():
     image, _ = water(200, side=64, pixel=4)
     assert not generate_added_noise(
-        image.numpy().astype(np.int16), Scanner(), 1.0, 4.0, make_generator(5, "none")
+        image.numpy().astype(np.int16), AcquisitionSettings(), 1.0, 4.0, make_generator(5, "none")
     ).any()
 
 
@@ -194,7 +201,7 @@ def test_full_dose_adds_no_noise():
 def test_dose_of_acquired_images_cannot_rise_or_vanish(factor):
     with pytest.raises(ScenarioError, match="E118"):
         generate_added_noise(
-            torch.zeros(1, 64, 64), Scanner(), factor, 1.0, make_generator(5, "none")
+            torch.zeros(1, 64, 64), AcquisitionSettings(), factor, 1.0, make_generator(5, "none")
         )
 
 
@@ -212,5 +219,5 @@ def test_dose_of_acquired_images_cannot_rise_or_vanish(factor):
 def test_settings_outside_the_model_are_refused(broken):
     with pytest.raises(ScenarioError, match="E118"):
         simulate_acquisition(
-            torch.zeros(1, 64, 64), Scanner(**broken), 1.0, make_generator(5, "none")
+            torch.zeros(1, 64, 64), AcquisitionSettings(**broken), 1.0, make_generator(5, "none")
         )

@@ -7,7 +7,7 @@ import torch
 
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.acquisition import (
     compute_mean_nps_frequency,
     compute_mtf,
@@ -17,7 +17,7 @@ from p2pftl.scanner.synthetic.acquisition import (
 from p2pftl.scanner.synthetic.artefacts import make_cupping_artefact, make_ring_artefact
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 
-SHARP = Scanner(mas=1000, dose=10, slice_mm=10)  # next to no noise
+SHARP = AcquisitionSettings(mas=1000, dose=10, slice_mm=10)  # next to no noise
 
 
 def water(side=64, pixel=4.0, copies=1):
@@ -40,9 +40,9 @@ def difference(condition, key="same"):
 def test_a_scanner_without_fault_gives_the_bytes_it_always_gave():
     image, _ = water(copies=2)
     assert torch.equal(
-        simulate_acquisition(image, Scanner(), 4.0, make_generator(1, "a")).hu,
+        simulate_acquisition(image, AcquisitionSettings(), 4.0, make_generator(1, "a")).hu,
         simulate_acquisition(
-            image, Scanner(), 4.0, make_generator(1, "a"), condition=HardwareCondition()
+            image, AcquisitionSettings(), 4.0, make_generator(1, "a"), condition=HardwareCondition()
         ).hu,
     )
 
@@ -68,10 +68,10 @@ def test_cupping_lowers_the_centre_and_ends_with_the_body():
 
 def test_less_output_is_less_dose():
     image, _ = water()
-    half = Scanner(mas=100, dose=0.5, slice_mm=5)
+    half = AcquisitionSettings(mas=100, dose=0.5, slice_mm=5)
     weak = simulate_acquisition(
         image,
-        Scanner(mas=100, slice_mm=5),
+        AcquisitionSettings(mas=100, slice_mm=5),
         4.0,
         make_generator(1, "out"),
         condition=HardwareCondition(output=0.5),
@@ -112,7 +112,11 @@ def test_rings_are_concentric_fall_with_the_root_of_the_radius_and_belong_to_the
 def test_impossible_conditions_are_refused(wrong):
     with pytest.raises(ScenarioError, match="E118"):
         simulate_acquisition(
-            water()[0], Scanner(), 4.0, make_generator(1, "x"), condition=HardwareCondition(**wrong)
+            water()[0],
+            AcquisitionSettings(),
+            4.0,
+            make_generator(1, "x"),
+            condition=HardwareCondition(**wrong),
         )
 
 

@@ -10,9 +10,9 @@ import pydicom
 import pytest
 import torch
 
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Shard
 from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.simulator.fleet import simulate_fleet
@@ -39,7 +39,13 @@ dciodvfy = pytest.mark.skipif(
 def written(tmp_path, change=lambda data: None, **options):
     maker = options.pop("vendor", "SIEMENS")
     data = create_ct_slice(
-        IMAGE, Scanner(vendor=maker, kernel="bone", mas=80), STUDY, 3, -120.5, 2.8125, **options
+        IMAGE,
+        AcquisitionSettings(vendor=maker, kernel="bone", mas=80),
+        STUDY,
+        3,
+        -120.5,
+        2.8125,
+        **options,
     )
     change(data)
     path = tmp_path / "slice.dcm"
@@ -79,7 +85,9 @@ def anatomy(side):
 def test_acquired_slices_are_valid_images_whatever_ails_the_scanner(tmp_path, maker, side):
     ailing = HardwareCondition(output=0.6, gain=0.01, offset=30, cupping=12, ring=8)
     for number, kernel_group in enumerate(("soft", "standard", "lung", "bone"), 1):
-        scanner = Scanner(vendor=maker, kernel=kernel_group, mas=80, slice_mm=1.5, dose=0.4)
+        scanner = AcquisitionSettings(
+            vendor=maker, kernel=kernel_group, mas=80, slice_mm=1.5, dose=0.4
+        )
         seen = simulate_acquisition(
             anatomy(side), scanner, 360 / side, np.random.default_rng(number), condition=ailing
         )
@@ -123,7 +131,7 @@ def test_the_phantoms_of_simulated_scanners_are_valid_images_of_four_vendors(tmp
 def test_the_patients_of_a_run_are_valid_images_of_four_vendors(tmp_path):
     source, scanners = (
         SyntheticCT(patients=4, slices=1, cache=str(tmp_path)),
-        {maker: Scanner(vendor=maker) for maker in VENDOR_PROFILES},
+        {maker: AcquisitionSettings(vendor=maker) for maker in VENDOR_PROFILES},
     )
     samples = source.list_samples(scanners, 1).samples
     shards = {
@@ -146,7 +154,7 @@ def test_the_validator_would_have_noticed(tmp_path):
 
 
 def test_pixels_come_back_as_the_same_hounsfield_units(tmp_path):
-    write_slice(tmp_path / "x.dcm", IMAGE, Scanner(), STUDY, 1, 0.0, 2.5)
+    write_slice(tmp_path / "x.dcm", IMAGE, AcquisitionSettings(), STUDY, 1, 0.0, 2.5)
     data = pydicom.dcmread(tmp_path / "x.dcm")
     assert np.array_equal(
         data.pixel_array * data.RescaleSlope + data.RescaleIntercept, np.clip(IMAGE, -1024, 3071)
@@ -169,9 +177,11 @@ def test_the_same_image_is_the_same_file_to_the_byte(tmp_path):
 
 
 def test_uids_are_name_based_and_tell_studies_series_and_images_apart():
-    a = create_ct_slice(IMAGE, Scanner(), STUDY, 1, 0.0, 2.5)
-    b = create_ct_slice(IMAGE, Scanner(), STUDY, 2, -5.0, 2.5)
-    c = create_ct_slice(IMAGE, Scanner(), DicomStudy("p0008", ("study", 8), "M", 40), 1, 0.0, 2.5)
+    a = create_ct_slice(IMAGE, AcquisitionSettings(), STUDY, 1, 0.0, 2.5)
+    b = create_ct_slice(IMAGE, AcquisitionSettings(), STUDY, 2, -5.0, 2.5)
+    c = create_ct_slice(
+        IMAGE, AcquisitionSettings(), DicomStudy("p0008", ("study", 8), "M", 40), 1, 0.0, 2.5
+    )
     assert a.SOPInstanceUID != b.SOPInstanceUID
     assert a.SeriesInstanceUID == b.SeriesInstanceUID != c.SeriesInstanceUID
     assert a.StudyInstanceUID == b.StudyInstanceUID != c.StudyInstanceUID
@@ -183,14 +193,16 @@ def test_uids_are_name_based_and_tell_studies_series_and_images_apart():
 @pytest.mark.parametrize("group", ["soft", "standard", "lung", "bone"])
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
 def test_our_reader_knows_every_kernel_that_is_written(maker, group):
-    name = kernel_name(Scanner(vendor=maker, kernel=group))
+    name = kernel_name(AcquisitionSettings(vendor=maker, kernel=group))
     assert parse_vendor(VENDOR_PROFILES[maker].manufacturer) == maker
     assert parse_kernel(maker, name) == (name, group)
 
 
 def test_odd_vendors_write_exposure_in_units_of_their_own():
     def exposure(maker):
-        return create_ct_slice(IMAGE, Scanner(vendor=maker, mas=200), STUDY, 1, 0.0, 2.5)
+        return create_ct_slice(
+            IMAGE, AcquisitionSettings(vendor=maker, mas=200), STUDY, 1, 0.0, 2.5
+        )
 
     assert exposure("SIEMENS").Exposure == 160
     assert exposure("GE").Exposure == 10

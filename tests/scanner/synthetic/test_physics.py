@@ -8,9 +8,9 @@ import pydicom
 import pytest
 
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Shard
 from p2pftl.data.kernel_table import Kernel
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.acquisition import (
     compute_mean_nps_frequency,
     compute_mtf,
@@ -39,9 +39,11 @@ def measure_noise(water, scanner):
 def test_noise_follows_the_effective_mas():
     """Primak et al., RadioGraphics 2006; 26: 1785: with many rows, noise follows mAs / pitch."""
     water = draw_water(200, 200)
-    plain = measure_noise(water, Scanner())
-    assert measure_noise(water, Scanner(pitch=1.5)) / plain == pytest.approx(1.5**0.5, rel=0.01)
-    assert measure_noise(water, Scanner(pitch=0.5, mas=50)) == plain
+    plain = measure_noise(water, AcquisitionSettings())
+    assert measure_noise(water, AcquisitionSettings(pitch=1.5)) / plain == pytest.approx(
+        1.5**0.5, rel=0.01
+    )
+    assert measure_noise(water, AcquisitionSettings(pitch=0.5, mas=50)) == plain
 
 
 def test_water_diameter_of_an_ellipse_is_its_effective_diameter():
@@ -52,7 +54,7 @@ def test_water_diameter_of_an_ellipse_is_its_effective_diameter():
 def test_full_modulation_gives_all_sizes_the_same_noise():
     """Schindera et al., AJR 2008; 190: W100: 13.9 to 14.8 HU in these three phantoms."""
     synthetic_cache = [draw_water(*mm) for mm in ((220, 180), (300, 260), (380, 340))]
-    fixed = Scanner(mas=200, slice_mm=5, reference_mm=280)
+    fixed = AcquisitionSettings(mas=200, slice_mm=5, reference_mm=280)
     noise = [measure_noise(water, replace(fixed, modulation=1)) for water in synthetic_cache]
     assert max(noise) / min(noise) < 14.8 / 13.9
     assert measure_noise(synthetic_cache[2], fixed) > 4 * measure_noise(synthetic_cache[0], fixed)
@@ -62,22 +64,22 @@ def test_full_modulation_gives_all_sizes_the_same_noise():
 def test_current_doubles_with_each_half_value_layer_up_to_the_limit(strength, doubling_mm):
     """Hubbell and Seltzer, NISTIR 5632: water at 70 keV halves a beam in 36 mm (0.193/cm)."""
     sizes = np.concatenate([draw_water(mm, mm) for mm in (100, 100 + doubling_mm, 400)])
-    scanner = Scanner(modulation=strength, reference_mm=100)
+    scanner = AcquisitionSettings(modulation=strength, reference_mm=100)
     scan = simulate_acquisition(sizes, scanner, PIXEL, make_generator(1))
     assert scan.current.tolist() == pytest.approx([1, 2, 5], rel=0.05)
 
 
 def test_settings_that_are_not_set_change_neither_events_nor_cache():
-    assert [*Scanner().describe()][-1] == "speed"
-    assert Scanner().cache_key == ("standard", 120.0, 100.0, 1.0, 1.5, 0.0)
+    assert [*AcquisitionSettings().describe()][-1] == "speed"
+    assert AcquisitionSettings().cache_key == ("standard", 120.0, 100.0, 1.0, 1.5, 0.0)
     for setting in ({"pitch": 1.2}, {"modulation": 0.5}, {"reference_mm": 300}):
-        assert Scanner(**setting).describe().items() >= setting.items()
-        assert Scanner(**setting).cache_key != Scanner().cache_key
+        assert AcquisitionSettings(**setting).describe().items() >= setting.items()
+        assert AcquisitionSettings(**setting).cache_key != AcquisitionSettings().cache_key
 
 
 @pytest.fixture(scope="module")
 def scanned(tmp_path_factory):
-    scanner = Scanner(
+    scanner = AcquisitionSettings(
         "PHILIPS", "Body42", pitch=1.25, modulation=1, reference_mm=200, kernels=KERNELS
     )
     source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path_factory.mktemp("cache")))
@@ -152,8 +154,10 @@ def test_two_points_of_an_mtf_give_the_noise_of_the_kernel(mtf, noise, nps_f):
 
 
 def test_an_added_kernel_shapes_images_and_their_cache():
-    scanner, water = Scanner(kernel="Body42", kernels=KERNELS), draw_water(200, 200)
-    soft, standard = (measure_noise(water, Scanner(kernel=name)) for name in ("soft", "standard"))
+    scanner, water = AcquisitionSettings(kernel="Body42", kernels=KERNELS), draw_water(200, 200)
+    soft, standard = (
+        measure_noise(water, AcquisitionSettings(kernel=name)) for name in ("soft", "standard")
+    )
     assert 1.05 * soft < measure_noise(water, scanner) < 0.95 * standard
     renamed = replace(scanner, kernels={"Body42": Kernel("standard")})
     assert measure_noise(water, renamed) == standard

@@ -17,8 +17,8 @@ from PIL import Image
 
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample, Shard, TrueAnatomy
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, reacquire_patient
@@ -26,7 +26,7 @@ from p2pftl.scanner.synthetic.study_stream import Arrivals, StudyArchive
 from tests.toys import Grey
 
 SIDE, PIXEL_MM = 64, 4.0
-USUAL = Scanner()
+USUAL = AcquisitionSettings()
 EACH_SECOND = Arrivals(3600, 0.5)
 
 
@@ -308,7 +308,7 @@ def test_slices_that_could_not_be_read_have_no_place_in_the_cohort() -> None:
 
 def again(
     known: bool,
-    scanner: Scanner = USUAL,
+    scanner: AcquisitionSettings = USUAL,
     condition: HardwareCondition | None = None,
     count: int = 12,
 ) -> np.ndarray:
@@ -469,7 +469,9 @@ def test_studies_that_arrive_keep_the_targets_of_their_patients() -> None:
     cohort = replace(Grey().read(samples), labels=rows, targets=10.0 * rows[:, None])
     cohorts = {"train": cohort, "validation": Grey().read(())}
     source: Any = Grey()
-    archive = StudyArchive("ct", 1, Shard(samples, (), ()), source, cohorts, Scanner(), Arrivals())
+    archive = StudyArchive(
+        "ct", 1, Shard(samples, (), ()), source, cohorts, AcquisitionSettings(), Arrivals()
+    )
     archive.acquire_study()
     train = archive.select_studies().cohorts["train"]
     assert len(train) == 5

@@ -30,13 +30,13 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.ray import watchdog
 from p2pftl.simulation.ray.executor import RayExecutor
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.links import Link
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
-from p2pftl.topology.world import World
 from p2pftl.twin.settings import ProtocolSettings
 from tests.runs import keep_fast
 from tests.toys import Large, Leaky, Mortal, Pull, Toy, conduct, make_outcome, play, storm, toy
@@ -266,19 +266,19 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run, reports = toy(FOUR, rounds=6, rate=0.1), iter(range(9))
-    conductor = Conductor(
+    scheduler = Scheduler(
         run.world,
         executor,
         executor.start(run, packed(run), CheckpointStore(tmp_path)),
         pause_requested=lambda: next(reports, None) == 8,
     )
-    past = list(conductor)
-    assert conductor.paused
+    past = list(scheduler)
+    assert scheduler.paused
     os.kill(executor.process("ct-02"), signal.SIGKILL)
     for save in (partial(executor.save_checkpoint, tmp_path), partial(executor.vector, "ct-02")):
         with pytest.raises(CheckpointError, match="E610"):
             save()
-    outcome = make_outcome([*past, *conductor], conductor)
+    outcome = make_outcome([*past, *scheduler], scheduler)
     assert {event.twin for event in outcome.of(events.Revived)} == {"ct-02", "ct-04"}
     assert {event.rounds for event in outcome.of(events.TwinDone)} == {6}
 
@@ -287,9 +287,9 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
 def test_saving_does_not_wait_for_training(executor: RayExecutor, tmp_path: Path) -> None:
     run = toy(FOUR, rounds=2, task=Sleepy)
     first = executor.start(run, apart(run), CheckpointStore(tmp_path))
-    conductor = Conductor(run.world, executor, first, pause_requested=lambda: True)
-    assert not [event for event in conductor if isinstance(event, events.TrainingFinished)]
-    assert conductor.paused
+    scheduler = Scheduler(run.world, executor, first, pause_requested=lambda: True)
+    assert not [event for event in scheduler if isinstance(event, events.TrainingFinished)]
+    assert scheduler.paused
     started_at = time.monotonic()
     executor.save_checkpoint(tmp_path)
     for name in run.names:
@@ -423,7 +423,7 @@ class Stillborn:
         return self.toy.settings
 
     @property
-    def world(self) -> World:
+    def world(self) -> SimulatedNetwork:
         return self.toy.world
 
     def get_speed(self, name: str) -> float:

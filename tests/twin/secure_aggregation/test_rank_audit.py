@@ -13,8 +13,8 @@ from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import AllNeighbours
 from p2pftl.scenario.rank_audit import audit_exchange
+from p2pftl.topology.graph import Topology
 from p2pftl.topology.topologies import Complete, Regular, Ring
-from p2pftl.topology.topology import Topology
 from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.twin.secure_aggregation.rank_audit import audit_rank
 from p2pftl.twin.settings import ProtocolSettings

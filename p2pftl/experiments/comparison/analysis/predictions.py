@@ -199,8 +199,8 @@ def _predict_patients(
     Returns:
         predictions for the patients whose images are all of one class, and the number of others
     """
-    # Not `Answers.pool_patients`: these probabilities have one byte, so ties occur, and the
-    # bootstrap needs the numbers of the patients unchanged.
+    # Not `ScoredPredictions.pool_patients`: these probabilities have one byte, so ties occur, and
+    # the bootstrap needs the numbers of the patients unchanged.
     lowest_class = np.full(images.patient_count, images.class_count)
     highest_class = np.full(images.patient_count, -1)
     np.minimum.at(lowest_class, images.patient_index, images.true_classes)

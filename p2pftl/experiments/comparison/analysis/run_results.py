@@ -19,9 +19,9 @@ from p2pftl.experiments.comparison.analysis.predictions import (
     join_predictions,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import PartialScores, average_twins
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import CurvePoint, Curves, RunHistory
 from p2pftl.reporting.results.plan_facts import PlanFacts
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.summary import average_metrics
 from p2pftl.scenario.federation import POOLED_TWIN
 

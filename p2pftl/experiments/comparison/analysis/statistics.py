@@ -125,7 +125,7 @@ class SeedEstimate:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class PairedTestResult:
     """Conclusion that a comparison supports.
 
     Attributes:
@@ -181,7 +181,7 @@ def correct_p_values(p_values: Sequence[float | None]) -> list[float | None]:
 
 def decide_verdict(
     difference: SeedEstimate, p_value: float | None, *, higher_is_better: bool = True
-) -> Verdict:
+) -> PairedTestResult:
     """Return the conclusion that a difference supports.
 
     Args:
@@ -189,9 +189,9 @@ def decide_verdict(
     """
     seeds = format_count(difference.seed_count, "seed")
     if p_value is None or difference.seed_count < MIN_SEEDS:
-        return Verdict("undecided", f"{seeds} cannot show it")
+        return PairedTestResult("undecided", f"{seeds} cannot show it")
     if not difference.values.any():
-        return Verdict("undecided", f"equal on {seeds}")
+        return PairedTestResult("undecided", f"equal on {seeds}")
     if p_value >= ALPHA:
-        return Verdict("undecided")
-    return Verdict("better" if (difference.mean > 0) == higher_is_better else "worse")
+        return PairedTestResult("undecided")
+    return PairedTestResult("better" if (difference.mean > 0) == higher_is_better else "worse")

@@ -22,9 +22,9 @@ from p2pftl.experiments.comparison.analysis.run_results import (
 )
 from p2pftl.experiments.comparison.analysis.statistics import (
     Interval,
+    PairedTestResult,
     Ratio,
     SeedEstimate,
-    Verdict,
     compute_ratio,
     correct_p_values,
     decide_verdict,
@@ -69,7 +69,7 @@ class VariantRow:
         return " and ".join(["seeds"] * (len(self.values) > 1) + ["patients"] * has_patients)
 
     @property
-    def verdict(self) -> Verdict | None:
+    def verdict(self) -> PairedTestResult | None:
         if self.difference is None:
             return None
         is_higher = self.metric.higher_is_better

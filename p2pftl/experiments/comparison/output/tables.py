@@ -7,7 +7,11 @@ from itertools import product
 
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.analysis.run_results import COSTS, RunResult
-from p2pftl.experiments.comparison.analysis.statistics import Interval, SeedEstimate, Verdict
+from p2pftl.experiments.comparison.analysis.statistics import (
+    Interval,
+    PairedTestResult,
+    SeedEstimate,
+)
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults, VariantRow
 from p2pftl.experiments.comparison.analysis.targets import measure_target_times
 from p2pftl.experiments.comparison.grid_points import format_grid_point
@@ -183,7 +187,7 @@ def _make_judged_cell(row: VariantRow) -> Cell:
     return Cell(f"{verdict.text}: {cell.text}", cell.detail, verdict.style)
 
 
-def _make_verdict_cell(verdict: Verdict | None) -> Cell:
+def _make_verdict_cell(verdict: PairedTestResult | None) -> Cell:
     if verdict is None:
         return Cell(NO_VALUE)
     style = {"better": "good", "worse": "bad"}.get(verdict.claim, "")

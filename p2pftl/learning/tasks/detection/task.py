@@ -14,7 +14,7 @@ from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.augmentation import ImageMoves
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, CurrentData
 from p2pftl.learning.tasks.detection.cascade import MAX_DETECTIONS, Detections
 from p2pftl.learning.tasks.detection.geometry import GroundTruth, compute_box_areas
@@ -42,7 +42,7 @@ class DetectionTask(LocalTask):
     last_round: int = 0
 
     def make_objective(
-        self, cohort: BoxCohort, recipe: Recipe, key: TrainingKey
+        self, cohort: BoxCohort, recipe: TrainingConfig, key: TrainingKey
     ) -> DetectionObjective:
         return DetectionObjective(self.model, cohort, recipe, key)
 
@@ -108,7 +108,7 @@ class DetectionObjective(Objective):
 
     model: Detector
     cohort: BoxCohort
-    recipe: Recipe
+    recipe: TrainingConfig
     key: TrainingKey
 
     def __len__(self) -> int:

@@ -18,7 +18,7 @@ from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.augmentation import augment_images
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, CurrentData, RoundWorkload
 from p2pftl.learning.tasks.encoder.config import ENCODER_STRIDE, Masking
 from p2pftl.learning.tasks.encoder.linear_probe import EncoderProbe
@@ -51,7 +51,7 @@ class MaskedImageTask(LocalTask):
         return workload
 
     def make_objective(
-        self, cohort: Cohort, recipe: Recipe, key: TrainingKey
+        self, cohort: Cohort, recipe: TrainingConfig, key: TrainingKey
     ) -> MaskedImageObjective:
         """Return the objective.
 
@@ -167,7 +167,7 @@ class MaskedImageObjective(Objective):
 
     model: UniversalModel
     cohort: Cohort
-    recipe: Recipe
+    recipe: TrainingConfig
     key: TrainingKey
     masking: Masking
 

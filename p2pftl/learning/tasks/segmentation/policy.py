@@ -17,7 +17,7 @@ from annotated_types import Ge, Interval, Le, MultipleOf
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     Batch,
@@ -165,7 +165,7 @@ class Segmentation(NetworkTask):
         self,
         cohort: VolumeCohort,
         rows: RowIndices,
-        recipe: Recipe,
+        recipe: TrainingConfig,
         generator: np.random.Generator,
     ) -> Batch:
         from p2pftl.learning.tasks.segmentation.patches import draw_patches

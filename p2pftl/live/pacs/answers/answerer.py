@@ -15,7 +15,7 @@ from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.live.pacs.answers.compose import Answer, Order, compose_answer, prepare_model
 from p2pftl.live.pacs.model_files import MAX_DEATHS, RunWithTorch, locate_model
 from p2pftl.live.pacs.models import get_serving
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 
@@ -33,7 +33,11 @@ class Answerer:
     """
 
     def __init__(
-        self, store: StudyStore, run_with_torch: RunWithTorch, say: Say, stopped: threading.Event
+        self,
+        store: StudyStore,
+        run_with_torch: RunWithTorch,
+        say: NoticeCallback,
+        stopped: threading.Event,
     ) -> None:
         self._store, self._run, self._say, self._stopped = store, run_with_torch, say, stopped
         self._loaded: dict[str, str] = {}  # twin -> hash

@@ -14,7 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.pacs.answers.link import PacsLink, list_accepted_classes
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 if TYPE_CHECKING:
     from pynetdicom.association import Association
@@ -42,7 +42,7 @@ class Outbox:
         store: StudyStore,
         link: PacsLink,
         retention_s: float,
-        say: Say,
+        say: NoticeCallback,
         stopped: threading.Event,
     ) -> None:
         self._store, self._link, self._retention_s = store, link, retention_s

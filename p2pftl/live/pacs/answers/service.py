@@ -16,7 +16,7 @@ from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepte
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
 from p2pftl.live.pacs.model_files import RunWithTorch
 from p2pftl.live.pacs.settings import PacsSettings
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import VERIFICATION
 
 POLL_S = 1.0  # for what the operator's commands change
@@ -39,7 +39,7 @@ class AnswerService:
         settings: PacsSettings,
         open_store: Callable[[], StudyStore],
         run_with_torch: RunWithTorch,
-        say: Say,
+        say: NoticeCallback,
     ) -> None:
         self._link, self._open_store, self._say = PacsLink(settings), open_store, say
         self._stopped, self._has_series, self._has_answers = (threading.Event() for _ in range(3))

@@ -17,7 +17,7 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 
 def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None]) -> bool:
@@ -36,7 +36,9 @@ def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None
     return max(gaps) > WIDE_GAP * median(sorted(gaps)[:-1])
 
 
-def finish_study(store: StudyStore, study: str, choice: SeriesChoice | None, say: Say) -> bool:
+def finish_study(
+    store: StudyStore, study: str, choice: SeriesChoice | None, say: NoticeCallback
+) -> bool:
     """Give each series of a study its state; return whether one has become complete.
 
     A series that comes late can take the place of an earlier one as the `pick` of its study.

@@ -12,7 +12,7 @@ from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, read_manifest
 from p2pftl.data.tables import read_table
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 SETTLE_S = 0.5  # for which a table must be unchanged; it may still be being written
 
@@ -20,7 +20,7 @@ SETTLE_S = 0.5  # for which a table must be unchanged; it may still be being wri
 class LabelWatcher:
     """Read the table at `path` whenever it has changed."""
 
-    def __init__(self, path: Path, source: DicomSource, say: Say) -> None:
+    def __init__(self, path: Path, source: DicomSource, say: NoticeCallback) -> None:
         self._path, self._source, self._say = path, source, say
         self._read: tuple[int, ...] | None = None  # so that a missing table is said once
         self._seen: tuple[int, ...] = ()

@@ -6,7 +6,7 @@ import threading
 import time
 from collections import Counter, defaultdict, deque
 
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import MAX_OBJECT_BYTES
 
 MAX_LINES, LINES_WINDOW_S = 5, 60.0  # for each outcome
@@ -43,7 +43,7 @@ _HARMLESS = ("scout", "other", "repeated", "own_answer")
 class OutcomeLog:
     """Counts and log lines of `OUTCOMES`, from any thread."""
 
-    def __init__(self, say: Say) -> None:
+    def __init__(self, say: NoticeCallback) -> None:
         self._say, self._lock = say, threading.Lock()
         self._unsaved: Counter[str] = Counter()
         self._said: dict[str, deque[tuple[float, str]]] = defaultdict(

@@ -11,7 +11,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.data.dicom.kernels import KernelGroup
 from p2pftl.live.pacs.intake.inbox import Entry
 from p2pftl.live.pacs.settings import PacsSettings
-from p2pftl.live.pacs.store import Say, ScannerStatus, StudyStore, Tone
+from p2pftl.live.pacs.store import NoticeCallback, ScannerStatus, StudyStore, Tone
 from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
 from p2pftl.scanner.monitor.alarm_dispatch import AlarmDispatcher
 from p2pftl.scanner.monitor.alarms import Alarm
@@ -46,7 +46,7 @@ class ScannerTwins:
         settings: PacsSettings,
         kernels: Mapping[str, KernelGroup],
         store: StudyStore,
-        say: Say,
+        say: NoticeCallback,
     ) -> None:
         qa = settings.qa
         self.phantoms = SitePhantomRule(qa.phantom_patient, qa.phantom_protocol, kernels=kernels)

@@ -21,7 +21,7 @@ from p2pftl.live.pacs.intake.reception import Reception
 from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
 from p2pftl.live.pacs.intake.worker import POLL_S, Worker
 from p2pftl.live.pacs.settings import PacsSettings, ScannerRule
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
 from p2pftl.scanner.monitor.receive import DicomReceiver
 from p2pftl.scenario.limits_file import load_limits
@@ -86,7 +86,7 @@ class Intake:
         scanners: Mapping[str, ScannerRule],
         open_store: Callable[[], StudyStore],
         source: DataSource,
-        say: Say,
+        say: NoticeCallback,
         on_complete: Callable[[], None],
     ) -> None:
         self._settings, self._scanners, self._source = settings, scanners, source

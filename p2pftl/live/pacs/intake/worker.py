@@ -18,7 +18,7 @@ from p2pftl.live.pacs.intake.labels import LabelWatcher
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
 from p2pftl.live.pacs.settings import PacsSettings
-from p2pftl.live.pacs.store import Say, StudyStore
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 POLL_S, RETENTION_POLL_S = 1.0, 60.0
@@ -43,7 +43,7 @@ class Worker:
         source: DicomSource,
         store: StudyStore,
         twins: ScannerTwins,
-        say: Say,
+        say: NoticeCallback,
         on_complete: Callable[[], None],
         started: float,
     ) -> None:

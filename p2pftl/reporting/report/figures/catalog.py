@@ -17,6 +17,7 @@ from p2pftl.reporting.report.figures.exchange import list_exchange_charts, list_
 from p2pftl.reporting.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.reporting.report.figures.pairs import CONFUSION_LABELS, MatrixChart
 from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, ScoreChart
+from p2pftl.reporting.results.finished_run import RunRecord, load_run
 from p2pftl.reporting.results.history import (
     Curves,
     RunHistory,
@@ -24,7 +25,6 @@ from p2pftl.reporting.results.history import (
     aggregate_by_round,
     aggregate_by_time,
 )
-from p2pftl.reporting.results.run_record import RunRecord, load_run
 from p2pftl.reporting.results.sites import name_total
 
 MAX_MARKED_INCIDENTS = 12  # on a curve

@@ -9,9 +9,9 @@ from dataclasses import replace
 from p2pftl.reporting.report.figures.figure import Charts, Figure, collect_figures, make_file_name
 from p2pftl.reporting.report.figures.rows import Period, TimelineChart
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart, Points
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.history import RunHistory
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.run_state import CLOUD
 from p2pftl.reporting.results.scanners.device_history import LIFECYCLE_LABELS, Phantom
 from p2pftl.reporting.results.scanners.record import ScannerRecord

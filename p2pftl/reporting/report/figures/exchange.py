@@ -10,8 +10,8 @@ import numpy as np
 from p2pftl.reporting.report.figures.figure import Charts
 from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, Period, TimelineChart
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import RunHistory
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.run_state import CLOUD
 from p2pftl.scanner.simulator.faults import FAULT_KINDS, INSTANT_FAULTS
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from p2pftl.core.metrics import Metric
 from p2pftl.reporting.report.pages.verdict import AUROC, format_limits, format_value
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_metric
 from p2pftl.reporting.results.own_prior import summarize_own_prior
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.table import Cell, Table
 
 SEPARATOR = "_by_"

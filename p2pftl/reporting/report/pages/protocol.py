@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pftl.core.utils.terminal_text import rename_patients
 from p2pftl.reporting.results import privacy
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_metric,
@@ -18,7 +19,6 @@ from p2pftl.reporting.results.formatting import (
     format_setting,
     format_wall_time,
 )
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.secure_aggregation import list_secure_aggregation_facts
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table

@@ -18,8 +18,8 @@ from p2pftl.reporting.report.pages.verdict import judge_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
 from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
+from p2pftl.reporting.results.finished_run import RunRecord, load_run
 from p2pftl.reporting.results.formatting import format_test_sets
-from p2pftl.reporting.results.run_record import RunRecord, load_run
 from p2pftl.reporting.results.suspicion import ROUNDS_FOR_SUSPICION
 
 REPORT_FILE = "report.html"

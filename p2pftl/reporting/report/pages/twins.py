@@ -8,13 +8,13 @@ from typing import Any
 
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_difference,
     format_metric,
     format_scanner,
 )
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.run_state import VACANT
 from p2pftl.reporting.results.sites import name_total
 from p2pftl.reporting.results.table import Cell, Table

@@ -10,6 +10,7 @@ from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.reporting.report.narrative import describe_run_status, describe_site_scores
 from p2pftl.reporting.report.pages.protocol import Audit
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
     NO_VALUE,
     format_count,
@@ -17,7 +18,6 @@ from p2pftl.reporting.results.formatting import (
     format_sentence,
 )
 from p2pftl.reporting.results.privacy import describe_promise
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.secure_aggregation import describe_exposure
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -36,7 +36,7 @@ class KeyFigure(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class RunAssessment:
     """What a reader sees first.
 
     Attributes:
@@ -52,14 +52,16 @@ class Verdict:
     limits: Sequence[str]
 
 
-def judge_run(run: RunRecord, audit: Audit | None = None) -> Verdict:
+def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     """Return the verdict on a run."""
     judge = _judge_classifier if run.classifier else _judge_leading_metric
     quality, comparison, figures = judge(run)
     faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
     if audit:
         (faults if audit.breaks_claim else limits).append(format_sentence(audit.verdict))
-    return Verdict((quality, comparison), figures[:4], [*map(format_sentence, faults)], limits)
+    return RunAssessment(
+        (quality, comparison), figures[:4], [*map(format_sentence, faults)], limits
+    )
 
 
 def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -> str:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from p2pftl.core.events import UpdateWithheld
 from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import MergeWeight
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.run_state import CLOUD
 from p2pftl.reporting.results.scanners.device_history import QuarantineWindow
 from p2pftl.reporting.results.scanners.fleet import ScannerState

@@ -14,8 +14,8 @@ from p2pftl.reporting.report.figures.scanner_charts import ControlChart
 from p2pftl.reporting.report.scanner.content import Overview, render_scanner_page
 from p2pftl.reporting.report.scanner.learning import build_learning
 from p2pftl.reporting.report.scanner.tables import build_overview_table, tabulate
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_metric
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.scanners.device_logs import TWINS_FOLDER
 from p2pftl.reporting.results.scanners.fleet import ScannerState
 from p2pftl.reporting.results.scanners.record import ScannerRecord

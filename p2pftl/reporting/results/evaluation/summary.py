@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
-from p2pftl.reporting.results.evaluation.answers import Answers, Estimates
 from p2pftl.reporting.results.evaluation.intervals import (
     DIGITS,
     Estimate,
@@ -23,6 +22,7 @@ from p2pftl.reporting.results.evaluation.intervals import (
     estimate_mean,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import average_twins
+from p2pftl.reporting.results.evaluation.predictions import Estimates, ScoredPredictions
 from p2pftl.reporting.results.run_state import RunState
 
 MAX_SUBGROUPS = 24  # of one kind: the largest ones
@@ -73,7 +73,7 @@ class RunAnswers:
     test: HeldOutSet
     twins: dict[str, TwinAnswers] = field(default_factory=dict)
 
-    def join(self) -> Answers | None:
+    def join(self) -> ScoredPredictions | None:
         """Return the answers of all twins; None if there are none, or some images have none."""
         names = list(dict.fromkeys(self.test.owners)) or list(self.twins)
         if not names or not self.twins.keys() >= set(names):
@@ -89,7 +89,9 @@ class RunAnswers:
             labels = np.concatenate([twin.labels for twin in twins])
         else:
             (probabilities, limits), labels = map(np.stack, parts), twins[0].labels
-        return Answers(probabilities, labels, self.test.patients, self.test.positive, limits)
+        return ScoredPredictions(
+            probabilities, labels, self.test.patients, self.test.positive, limits
+        )
 
 
 def summarize_evaluation(
@@ -114,7 +116,7 @@ def summarize_evaluation(
 
 
 def _summarize_classifier(
-    run: RunAnswers, answers: Answers, classes: Sequence[str]
+    run: RunAnswers, answers: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, Any]:
     positive, patients = answers.positive, answers.pool_patients()
     thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
@@ -143,7 +145,7 @@ def _summarize_classifier(
 
 
 def _compare_classifiers(
-    answers: Answers, local: Answers, classes: Sequence[str]
+    answers: ScoredPredictions, local: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, Any]:
     scores, local_scores = answers.score(), local.score()
     differences = {
@@ -157,7 +159,7 @@ def _compare_classifiers(
     }
 
 
-def _describe(answers: Answers) -> dict[str, Any]:
+def _describe(answers: ScoredPredictions) -> dict[str, Any]:
     return {
         "images": len(answers.labels),
         "patients": len(np.unique(answers.patients)),
@@ -166,7 +168,7 @@ def _describe(answers: Answers) -> dict[str, Any]:
     }
 
 
-def _describe_classes(answers: Answers, classes: Sequence[str]) -> dict[str, Any]:
+def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dict[str, Any]:
     """Return the scores and curves of each judged class against the rest."""
     described: dict[str, Any] = {}
     for label in answers.judged_classes:
@@ -181,7 +183,7 @@ def _describe_classes(answers: Answers, classes: Sequence[str]) -> dict[str, Any
     return described
 
 
-def _describe_subgroups(answers: Answers, names: Sequence[str]) -> dict[str, Any]:
+def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dict[str, Any]:
     largest = Counter(filter(None, names)).most_common(MAX_SUBGROUPS)
     of_image = np.array(names)
     return {name: _describe(answers.select(of_image == name)) for name, _ in sorted(largest)}

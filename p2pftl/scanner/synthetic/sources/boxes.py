@@ -11,9 +11,9 @@ import numpy.typing as npt
 from annotated_types import Interval
 
 from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
 from p2pftl.data.cohort import Catalogue, Sample
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
     UNRENDERED,
     Case,
@@ -69,7 +69,7 @@ class SyntheticBoxes(PhantomSource):
     cache: str = ""
     has_boxes: ClassVar[bool] = True
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any image exists.
 
         Raises:
@@ -107,7 +107,7 @@ class SyntheticBoxes(PhantomSource):
             kinds=tuple(kinds),
         )
 
-    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticCase:
+    def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> SyntheticCase:
         """Return the description of one patient's images from one scanner."""
         patient_seed = derive_patient_seed(sample, seed)
         pathology, images = choose_pathology(self.task, sample, seed), self._images_per_patient

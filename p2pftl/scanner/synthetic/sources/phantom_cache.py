@@ -26,10 +26,10 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.cache_folder import get_cache_folder, make_cache_part, translate_cache_errors
 from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.cohort import DataSource, ProgressCallback, Sample, Shard
-from p2pftl.data.scanner import Scanner
 
 if TYPE_CHECKING:  # they import torch and scipy, which list_samples() does not need
     from p2pftl.scanner.synthetic.acquisition import AcquiredImages
@@ -67,7 +67,7 @@ class Case(ABC):
     pathology: Pathology
     slices: int
     size: int
-    scanner: Scanner
+    scanner: AcquisitionSettings
 
     @property
     @abstractmethod
@@ -100,7 +100,7 @@ class PhantomSource(DataSource):
     def prepare(
         self,
         shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
+        scanners: Mapping[str, AcquisitionSettings],
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
@@ -122,10 +122,10 @@ class PhantomSource(DataSource):
         return map_shards(shards, locate)
 
     @abstractmethod
-    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> Case:
+    def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> Case:
         """Describe the patient of `sample`, scanned by `scanner`."""
 
-    def _locate_sample(self, sample: Sample, folder: Path, scanner: Scanner) -> Sample:
+    def _locate_sample(self, sample: Sample, folder: Path, scanner: AcquisitionSettings) -> Sample:
         """Return the sample as `read` takes it, once its case is in `folder`."""
         return replace(sample, file=str(folder))
 
@@ -194,14 +194,14 @@ def _write_case(folder: Path, case: StoredCase) -> None:
 
 
 def assign_scanners(
-    shards: Mapping[str, Shard], scanners: Mapping[str, Scanner]
-) -> dict[SeriesKey, tuple[Sample, Scanner]]:
+    shards: Mapping[str, Shard], scanners: Mapping[str, AcquisitionSettings]
+) -> dict[SeriesKey, tuple[Sample, AcquisitionSettings]]:
     """Return a sample and the scanner of every series.
 
     Patients are scanned by the scanner of their twin, test patients that belong to no twin by all
     scanners in turn.
     """
-    assigned: dict[SeriesKey, tuple[Sample, Scanner]] = {}
+    assigned: dict[SeriesKey, tuple[Sample, AcquisitionSettings]] = {}
     for twin, shard in shards.items():
         for sample in shard.train + shard.validation:
             assigned[twin, sample.patient] = sample, scanners[twin]

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval, MinLen
 
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -20,7 +21,6 @@ from p2pftl.data.cohort import (
     Window,
     stack_targets,
 )
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES, Structure
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
     Case,
@@ -61,7 +61,7 @@ class SyntheticSlices(PhantomSource):
     window: Window = (-400.0, 1200.0)
     cache: str = ""
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any slice exists."""
         catalogue = self._volumes.list_samples(scanners, seed)
         samples = tuple(
@@ -75,7 +75,7 @@ class SyntheticSlices(PhantomSource):
     def prepare(
         self,
         shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
+        scanners: Mapping[str, AcquisitionSettings],
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
@@ -86,7 +86,7 @@ class SyntheticSlices(PhantomSource):
             lambda key, sample: self._add_targets(sample, contours[key[0]]),
         )
 
-    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> Case:
+    def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> Case:
         """Describe the volume that the slice `sample` is from."""
         return self._volumes.build_case(sample, scanner, seed)
 

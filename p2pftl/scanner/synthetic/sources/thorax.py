@@ -16,10 +16,10 @@ from annotated_types import Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, TrueAnatomy, Window
 from p2pftl.data.contrast import REFERENCE_KV
-from p2pftl.data.scanner import Scanner
 from p2pftl.scanner.synthetic.anatomy.render import RenderedSlices, RenderRequest, render_patient
 from p2pftl.scanner.synthetic.modulation import measure_water_diameter
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
@@ -78,7 +78,7 @@ class SyntheticCT(PhantomSource):
     cache: str = ""
     window: Window = (-550.0, 1500.0)
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any image exists.
 
         Raises:
@@ -134,7 +134,9 @@ class SyntheticCT(PhantomSource):
         rows = [int(Path(sample.file).stem) - 1 for sample in samples]
         return TrueAnatomy(anatomy[rows].astype(np.float32) / np.float32(STEPS_PER_HU), pixel_mm)
 
-    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> SyntheticSeries:
+    def build_case(
+        self, sample: Sample, scanner: AcquisitionSettings, seed: int
+    ) -> SyntheticSeries:
         """Return the series of the patient of `sample`, scanned by `scanner`."""
         patient_seed = derive_patient_seed(sample, seed)
         pathology = choose_pathology(self.task, sample, seed)
@@ -142,7 +144,7 @@ class SyntheticCT(PhantomSource):
             patient_seed, pathology, self.slices, self.size, scanner, sample.patient
         )
 
-    def _locate_sample(self, sample: Sample, folder: Path, scanner: Scanner) -> Sample:
+    def _locate_sample(self, sample: Sample, folder: Path, scanner: AcquisitionSettings) -> Sample:
         from p2pftl.scanner.synthetic.dicom_write import kernel_name
 
         group = f"{scanner.vendor} {kernel_name(scanner)}"

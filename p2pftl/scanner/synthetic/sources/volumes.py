@@ -13,9 +13,9 @@ from annotated_types import Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.rng import derive_seed, make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard, Window
 from p2pftl.data.findings import Finding
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES, Structure
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
@@ -68,7 +68,7 @@ class SyntheticVolumes(PhantomSource):
     cache: str = ""
     has_masks: ClassVar[bool] = True
 
-    def list_samples(self, scanners: Mapping[str, Scanner], seed: int) -> Catalogue:
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any volume exists.
 
         Raises:
@@ -96,7 +96,7 @@ class SyntheticVolumes(PhantomSource):
     def prepare(
         self,
         shards: Mapping[str, Shard],
-        scanners: Mapping[str, Scanner],
+        scanners: Mapping[str, AcquisitionSettings],
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
@@ -131,7 +131,7 @@ class SyntheticVolumes(PhantomSource):
             STRUCTURES,
         )
 
-    def build_case(self, sample: Sample, scanner: Scanner, seed: int) -> VolumeCase:
+    def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> VolumeCase:
         """Describe the volume of the patient of `sample`, scanned by `scanner`."""
         patient_seed = derive_patient_seed(sample, seed)
         return VolumeCase(patient_seed, self.lesions, self.slices, self.size, scanner)

@@ -10,9 +10,9 @@ from scipy import stats
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.statistics import (
+    PairedTestResult,
     Ratio,
     SeedEstimate,
-    Verdict,
     compute_ratio,
     correct_p_values,
     decide_verdict,
@@ -93,14 +93,16 @@ def test_a_verdict_says_better_or_worse_when_the_test_does() -> None:
     assert decide_verdict(down, down.p_value).claim == "worse"
     assert decide_verdict(up, up.p_value, higher_is_better=False).claim == "worse"
     mixed = compare_paired([1.0, 0.0] * 4 + [0.5], [0.0, 1.0] * 4 + [0.4])
-    assert decide_verdict(mixed, mixed.p_value) == Verdict("undecided")
+    assert decide_verdict(mixed, mixed.p_value) == PairedTestResult("undecided")
 
 
 def test_one_seed_and_equal_results_are_undecided() -> None:
     one = compare_paired([0.9], [0.1])
-    assert decide_verdict(one, one.p_value) == Verdict("undecided", "1 seed cannot show it")
+    assert decide_verdict(one, one.p_value) == PairedTestResult(
+        "undecided", "1 seed cannot show it"
+    )
     same = estimate(0.0, 0.0, 0.0)
-    assert decide_verdict(same, 1.0) == Verdict("undecided", "equal on 3 seeds")
+    assert decide_verdict(same, 1.0) == PairedTestResult("undecided", "equal on 3 seeds")
 
 
 def test_overlapping_training_sets_widen_the_interval_as_nadeau_and_bengio_say() -> None:

@@ -25,7 +25,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
     TwinSelection,
     collect_run_result,
 )
-from p2pftl.experiments.comparison.analysis.statistics import Verdict
+from p2pftl.experiments.comparison.analysis.statistics import PairedTestResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.analysis.targets import measure_target_times, parse_target
 from p2pftl.experiments.comparison.output.figures import build_charts, combine_curves
@@ -33,8 +33,8 @@ from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, ren
 from p2pftl.experiments.comparison.output.result_files import format_runs_csv, format_summary_csv
 from p2pftl.experiments.comparison.run_matrix import Variant, load_variants
 from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import build_history
-from p2pftl.reporting.results.run_record import RunRecord
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import Scenario
@@ -201,7 +201,7 @@ def test_with_eight_seeds_of_one_sign_three_rows_are_decided(scenario: Scenario)
 
 def test_five_equal_differences_decide_nothing(scenario: Scenario) -> None:
     for row in results(scenario, range(1, 6)).tables["accuracy"]:
-        assert (row.verdict, row.p_value) in ((None, None), (Verdict("undecided"), 0.1875))
+        assert (row.verdict, row.p_value) in ((None, None), (PairedTestResult("undecided"), 0.1875))
 
 
 def test_less_of_a_cost_is_better(scenario: Scenario) -> None:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core import events
-from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import train_with_distillation
 from p2pftl.learning.feature_cache import CachedFeatures
@@ -51,7 +51,7 @@ class Teach:
             "validation": blobs(0),
             "test": blobs(20, seed=99),
         }
-        recipe = Recipe(lr=0.02, batch=8)
+        recipe = TrainingConfig(lr=0.02, batch=8)
         return build_classifier(
             name,
             MODEL,

@@ -11,7 +11,7 @@ import pytest
 
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
@@ -47,7 +47,7 @@ class Contradicted:
             self.model,
             self.start,
             cohorts,
-            Recipe(lr=0.02, batch=8, epochs=2),
+            TrainingConfig(lr=0.02, batch=8, epochs=2),
             Head(),
             3,
             2,

@@ -21,9 +21,9 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.event_queue import Envelope
-from p2pftl.topology.topology import CLOUD
+from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.transport.messages import MAX_HEADER_BYTES
 from tests.learning.tasks.encoder.shapes import stripes
 from tests.toys import Wire
@@ -94,7 +94,7 @@ def tapped(file: Path, *changes: str) -> tuple[Any, list[Envelope], dict[str, Ve
         plan.pack_processes(1).workers,
         CheckpointStore(file.parent / "state"),
     )
-    for _ in Conductor(plan.world, executor, first):
+    for _ in Scheduler(plan.world, executor, first):
         pass
     return plan, executor.messages, {name: executor.vector(name) for name in plan.topology.names}
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import FeatureCache, ModelSpec, Recipe
+from p2pftl.learning.config import FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.build import build_model
@@ -20,7 +20,7 @@ from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier
 
 prepare_torch()
-RECIPE = Recipe(lr=0.02, batch=8)
+RECIPE = TrainingConfig(lr=0.02, batch=8)
 OWN = {"train": blobs(20), "validation": blobs(6, seed=1), "test": blobs(9, seed=2)}
 
 
@@ -113,7 +113,7 @@ def test_a_twin_s_own_patients_are_scored_with_how_frequent_their_classes_are() 
         model,
         vector,
         {"train": own, "validation": own, "own_test": own, "test": images},
-        Recipe(own_prior=True),
+        TrainingConfig(own_prior=True),
         Full(),
         1,
         2,

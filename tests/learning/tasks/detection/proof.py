@@ -1,6 +1,6 @@
 """Compare the cascade with its ablations on synthetic nodules, under equal conditions.
 
-`python -m tests.learning.tasks.detection.proof 1 2 3` prints a table for the seeds 1, 2 and 3 (about six
+`python -m tests.learning.tasks.detection.proof 1 2 3` prints a table for these seeds (about six
 minutes of one core each); with `fine` after them, of detectors that pool small regions at stride 2.
 """
 
@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core.params import Vector
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import Shard
-from p2pftl.data.scanner import Scanner
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, OptimizerState
 from p2pftl.learning.tasks.detection.config import DetectorSpec
 from p2pftl.learning.tasks.detection.model import Detector
@@ -56,7 +56,9 @@ def cohorts(seed: int, trial: Trial, cache: str) -> dict[str, BoxCohort]:
     ill = [sample for sample in source.list_samples({}, seed).samples if sample.label]
     cut = trial.train * source.slices
     shards = {"ct-01": Shard(tuple(ill[:cut]), (), tuple(ill[cut:]))}
-    shard = source.prepare(shards, {"ct-01": Scanner()}, seed, lambda done, of: None)["ct-01"]
+    shard = source.prepare(shards, {"ct-01": AcquisitionSettings()}, seed, lambda done, of: None)[
+        "ct-01"
+    ]
     return {"train": source.read(shard.train), "test": source.read(shard.test)}
 
 
@@ -65,7 +67,7 @@ def trained(
 ) -> tuple[DetectionTask, Vector]:
     """A detector after its epochs."""
     model = Detector(spec, 2, seed)
-    fast = Recipe(
+    fast = TrainingConfig(
         optimizer="adam",
         lr=1e-3,
         batch=4,

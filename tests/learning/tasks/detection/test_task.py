@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from p2pftl.core.errors import DataError
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.learning.tasks.detection.config import DetectorSpec
 from p2pftl.learning.tasks.detection.geometry import GroundTruth
@@ -18,7 +18,7 @@ from tests.learning.tasks.detection.squares import squares
 from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 
 SPEC = DetectorSpec(channels=16, hidden=32, proposals=64, sampled=32)
-FAST = Recipe(optimizer="adam", lr=1e-3, batch=4, epochs=1)
+FAST = TrainingConfig(optimizer="adam", lr=1e-3, batch=4, epochs=1)
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def start(model: Detector) -> np.ndarray:
 def task(
     model: Detector,
     start: np.ndarray,
-    recipe: Recipe = FAST,
+    recipe: TrainingConfig = FAST,
     transfer: Transfer | None = None,
     n: int = 8,
 ) -> DetectionTask:
@@ -118,7 +118,7 @@ def test_steps_and_phases_are_counted(model: Detector, start: np.ndarray) -> Non
 def test_optimizer_state_covers_only_trained_parameters(
     model: Detector, start: np.ndarray, optimizer: str
 ) -> None:
-    recipe = Recipe(
+    recipe = TrainingConfig(
         optimizer="adam" if optimizer == "adam" else "sgd", lr=1e-3, batch=8, reset_optimizer=False
     )
     one = task(model, start, recipe, GradualUnfreezing(every=1))
@@ -148,7 +148,7 @@ def test_the_loss_of_the_policy_counts(model: Detector, start: np.ndarray) -> No
 
 
 def test_local_training_that_diverges_says_so(model: Detector, start: np.ndarray) -> None:
-    wild = task(model, start, Recipe(optimizer="sgd", lr=100.0, batch=1, epochs=2))
+    wild = task(model, start, TrainingConfig(optimizer="sgd", lr=100.0, batch=1, epochs=2))
     with pytest.raises(TrainingDiverged) as refused:
         wild.train_locally(start * np.float32(1e30), 0, CurrentData(), None)
     assert refused.value.code == "E340"
@@ -177,7 +177,7 @@ def test_boxes_move_with_their_image() -> None:
 @pytest.mark.slow
 def test_squares_are_found_after_a_few_steps(model: Detector, start: np.ndarray) -> None:
     cohorts = {"train": squares(24), "validation": squares(12, seed=1)}
-    recipe = Recipe(optimizer="adam", lr=3e-3, batch=4, epochs=12, flip=True)
+    recipe = TrainingConfig(optimizer="adam", lr=3e-3, batch=4, epochs=12, flip=True)
     one = DetectionTask("ct-01", model, start, cohorts, recipe, Full(), 7)
     learnt = one.train_locally(start, 0, CurrentData(), None)
     before, after = (

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.tasks.encoder.config import EncoderSpec
 from p2pftl.learning.tasks.encoder.masked_images import MaskedImageTask
 from p2pftl.learning.tasks.encoder.model import UniversalModel
@@ -20,14 +20,14 @@ from p2pftl.learning.transfer import FedPer, Full
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import Ring
-from p2pftl.topology.topology import CLOUD
 from p2pftl.twin.settings import CloudSettings
 from tests.learning.tasks.encoder.shapes import domain
 from tests.toys import Outcome, conduct, toy
 
 prepare_torch()
-SPEC, RECIPE = EncoderSpec(width=8), Recipe(optimizer="adam", lr=2e-3, batch=8)
+SPEC, RECIPE = EncoderSpec(width=8), TrainingConfig(optimizer="adam", lr=2e-3, batch=8)
 CLASSES = {"ct-01": 2, "ct-02": 3, "ct-03": 4}
 HEAD, DECODER = UniversalModel(SPEC, 4, 1), UniversalModel(SPEC, 0, 1)
 

@@ -7,7 +7,7 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, TrainingDiverged
 from p2pftl.learning.tasks.encoder.config import EncoderSpec, Masking
 from p2pftl.learning.tasks.encoder.masked_images import MaskedImageTask, draw_masks
@@ -20,10 +20,10 @@ prepare_torch()
 MODEL = UniversalModel(EncoderSpec(width=8), 0, 1)
 START = MODEL.to_vector()
 COHORTS = {"train": stripes(40), "validation": stripes(12, seed=1), "test": stripes(12, seed=2)}
-ADAM = Recipe(optimizer="adam", lr=3e-3, batch=8, steps=12)
+ADAM = TrainingConfig(optimizer="adam", lr=3e-3, batch=8, steps=12)
 
 
-def task(recipe: Recipe = ADAM, name: str = "ct-01", **changes: object) -> MaskedImageTask:
+def task(recipe: TrainingConfig = ADAM, name: str = "ct-01", **changes: object) -> MaskedImageTask:
     return MaskedImageTask(name, MODEL, START, {**COHORTS, **changes}, recipe, Full(), 7)  # type: ignore[dict-item]
 
 
@@ -51,7 +51,7 @@ def test_images_that_squares_do_not_fill_are_refused(side: int, unit: int) -> No
 
 @pytest.mark.slow
 def test_the_encoder_learns_to_restore_what_is_hidden() -> None:
-    one = task(Recipe(optimizer="adam", lr=3e-3, batch=8, steps=150))
+    one = task(TrainingConfig(optimizer="adam", lr=3e-3, batch=8, steps=150))
     before = one.score(START, "validation", CurrentData(), 0)
     after = one.score(
         one.train_locally(START, 0, CurrentData(), None).vector, "validation", CurrentData(), 0
@@ -84,7 +84,7 @@ def test_a_score_is_under_the_same_masks_in_every_round() -> None:
 
 
 def test_optimizer_state_carries_over_to_the_next_round() -> None:
-    recipe = Recipe(optimizer="adam", lr=1e-3, batch=8, epochs=1, reset_optimizer=False)
+    recipe = TrainingConfig(optimizer="adam", lr=1e-3, batch=8, epochs=1, reset_optimizer=False)
     first = task(recipe).train_locally(START, 0, CurrentData(), None)
     assert first.optimizer_state is not None
     again, fresh = (
@@ -115,7 +115,7 @@ def test_a_private_decoder_does_not_travel() -> None:
 
 def test_local_training_that_diverges_says_so_and_one_without_images_cannot_begin() -> None:
     with pytest.raises(TrainingDiverged):
-        task(Recipe(lr=100.0, steps=30)).train_locally(START * 1e4, 0, CurrentData(), None)
+        task(TrainingConfig(lr=100.0, steps=30)).train_locally(START * 1e4, 0, CurrentData(), None)
     with pytest.raises(DataError):
         task(train=stripes(0)).train_locally(START, 0, CurrentData(), None)
     assert task(test=stripes(0)).score(START, "test", CurrentData(), 0) == {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.tasks.encoder.config import EncoderSpec
 from p2pftl.learning.tasks.encoder.model import UniversalModel
@@ -19,7 +19,7 @@ prepare_torch()
 SPEC = EncoderSpec(width=8)
 MODEL = UniversalModel(SPEC, 5, 1)
 START = MODEL.to_vector()
-RECIPE = Recipe(optimizer="adam", lr=2e-3, batch=8, epochs=3)
+RECIPE = TrainingConfig(optimizer="adam", lr=2e-3, batch=8, epochs=3)
 
 
 def task(classes: int, transfer: Transfer | None = None, name: str = "ct-01") -> PrivateHeadTask:

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import Recipe
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.tasks.regression.policy import Regression, compute_errors
 
 TASK = Regression(mean=50.0, deviation=20.0)
@@ -20,7 +20,7 @@ def make_cohort(*values: float) -> Cohort:
 
 def test_the_network_learns_standard_deviations_from_the_mean() -> None:
     cohort = make_cohort(50, np.nan, 90)
-    batch = TASK.make_batch(cohort, np.array([2, 1, 0]), Recipe(), np.random.default_rng(1))
+    batch = TASK.make_batch(cohort, np.array([2, 1, 0]), TrainingConfig(), np.random.default_rng(1))
     assert batch.targets[::2].tolist() == [[2], [0]]
     assert batch.targets[1].isnan()
 

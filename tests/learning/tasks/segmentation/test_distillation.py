@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import CurrentData, Task, Teacher
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
@@ -19,7 +19,7 @@ from p2pftl.policies.knowledge.distil import Distil
 from p2pftl.policies.knowledge.mutual import Mutual
 from tests.learning.tasks.segmentation.spheres import STRUCTURES, make_spheres
 
-RECIPE = Recipe(optimizer="adam", lr=0.01, batch=4, steps=40)
+RECIPE = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=40)
 TEST = make_spheres(4, seed=9)
 SHARED: dict[str, Any] = {}
 

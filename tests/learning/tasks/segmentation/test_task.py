@@ -13,7 +13,7 @@ from PIL import Image
 from safetensors.numpy import save_file
 
 from p2pftl.core.errors import DataError, ScenarioError
-from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, Recipe
+from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
@@ -28,7 +28,7 @@ from p2pftl.learning.transfer import (
 from tests.learning.tasks.segmentation.spheres import STRUCTURES, make_spheres
 from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 
-FAST = Recipe(optimizer="adam", lr=0.01, batch=4, steps=2, reset_optimizer=False, flip=True)
+FAST = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=2, reset_optimizer=False, flip=True)
 COHORTS = {"train": make_spheres(6), "validation": make_spheres(0), "test": make_spheres(3, seed=1)}
 SHARED: dict[str, Any] = {}
 
@@ -41,7 +41,7 @@ def make_once(key: str, make: Any) -> Any:
 
 def build(
     transfer: Transfer | None = None,
-    recipe: Recipe = FAST,
+    recipe: TrainingConfig = FAST,
     cohorts: Mapping[str, Any] = COHORTS,
     preview: Path | None = None,
 ) -> Task:

@@ -12,7 +12,8 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.reporting.report import narrative
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.verdict import judge_run
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.history import (
     CurvePoint,
     aggregate_by_bytes,
@@ -20,7 +21,6 @@ from p2pftl.reporting.results.history import (
     aggregate_by_time,
     build_history,
 )
-from p2pftl.reporting.results.run_record import load_run
 from p2pftl.reporting.results.summary import RunSummary, write_summary
 from tests.reporting.report.staged import MESSAGE, png, save, staged
 
@@ -70,7 +70,7 @@ def write_report(run):
 
 
 def recorded(run, stream):
-    with record.EventRecorder(run / "events.msgpack") as sink:
+    with event_log.EventRecorder(run / "events.msgpack") as sink:
         for event in stream:
             sink(event)
     return run
@@ -165,7 +165,7 @@ def test_synthetic_is_said_where_data_are_synthetic_and_nowhere_else(tmp_path):
 def test_the_digest_is_worked_out_when_the_summary_is_missing(tmp_path):
     run = save(tmp_path / "run", rounds=2)
     text = write_report(run)
-    assert record.compute_event_digest(staged(rounds=2)) in text
+    assert event_log.compute_event_digest(staged(rounds=2)) in text
 
 
 def test_a_written_summary_is_used(tmp_path):

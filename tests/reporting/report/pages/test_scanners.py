@@ -19,9 +19,9 @@ from p2pftl.reporting.report.scanner.learning import find_unrecalled_updates, fo
 from p2pftl.reporting.report.scanner.run_section import MAX_CHARTS, write_scanner_pages
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.history import MergeWeight, build_history
-from p2pftl.reporting.results.run_record import load_run
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.device_history import DeviceHistory, QuarantineWindow
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
@@ -41,7 +41,7 @@ def stream() -> list[Event]:
 def run(stream: list[Event], tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("run")
     logs = DeviceLogWriter(folder / "twins")
-    with record.EventRecorder(folder / "events.msgpack") as sink:
+    with event_log.EventRecorder(folder / "events.msgpack") as sink:
         for event in stream:
             sink(event)
             logs(event)
@@ -388,7 +388,7 @@ def test_names_from_elsewhere_make_no_file_and_break_no_page(tmp_path: Path) -> 
         "previous": "",
         "hash": "",
     }
-    with record.EventRecorder(tmp_path / "run" / "events.msgpack") as sink:
+    with event_log.EventRecorder(tmp_path / "run" / "events.msgpack") as sink:
         sink(events.DeviceLogged(t=0.0, twin=evil, entries=(entry,)))
         sink(
             events.DeviceChanged(

@@ -13,13 +13,13 @@ from rich.console import Console
 from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.experiments.runner.closing import finish_run
+from p2pftl.experiments.runner.finalize import finish_run
 from p2pftl.experiments.runner.run_pass import PassOutcome
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay
-from p2pftl.reporting.results import record
+from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.history import build_history
 from p2pftl.reporting.results.summary import RunSummary
 
@@ -94,8 +94,8 @@ def summarize(run: Sequence[Event]) -> dict[str, Any]:
 
 
 def render(run: Sequence[Event], folder: Path) -> str:
-    entries = (record.add_wall_time(events.pack_event(event), event.t) for event in run)
-    (folder / record.EVENTS_FILE).write_bytes(b"".join(entries))
+    entries = (event_log.add_wall_time(events.pack_event(event), event.t) for event in run)
+    (folder / event_log.EVENTS_FILE).write_bytes(b"".join(entries))
     return write_run_report(folder).read_text(encoding="utf-8").partition("<body>")[2]
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from scipy import ndimage
 
-from p2pftl.data.scanner import Scanner
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.anatomy.abdomen import outline_upper_abdomen
 from p2pftl.scanner.synthetic.anatomy.build import draw_patient_build
 from p2pftl.scanner.synthetic.anatomy.mediastinum import AORTIC_ROOT, DESCENDING_AORTA, OESOPHAGUS
@@ -66,7 +66,11 @@ def test_liver_crosses_the_midline_below_the_heart_and_spleen_is_behind_the_stom
 
 
 def test_a_volume_has_its_spleen_at_the_left_and_back():
-    mask = VolumeCase(1, "consolidation", 8, 32, Scanner(slice_mm=1)).render().arrays["mask"]
+    mask = (
+        VolumeCase(1, "consolidation", 8, 32, AcquisitionSettings(slice_mm=1))
+        .render()
+        .arrays["mask"]
+    )
     slices, rows, columns = np.nonzero(mask == 5)
     assert slices.max() <= 1
     assert rows.mean() > 18

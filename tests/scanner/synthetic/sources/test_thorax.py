@@ -16,9 +16,9 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 from p2pftl.scanner.synthetic.anatomy import render
@@ -28,8 +28,8 @@ from p2pftl.scanner.synthetic.study_stream import Arrivals, StudyArchive
 from tests.scanner.synthetic.in_process import render_volumes_here
 
 SCANNERS = {
-    "ct-02": Scanner("GE", "soft", slice_mm=3),
-    "ct-01": Scanner("SIEMENS", "bone", hu_offset=40, slice_mm=1),
+    "ct-02": AcquisitionSettings("GE", "soft", slice_mm=3),
+    "ct-01": AcquisitionSettings("SIEMENS", "bone", hu_offset=40, slice_mm=1),
 }
 
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Sample, Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.data.shards import split_into_shards
 from p2pftl.data.split import Iid
 from p2pftl.data.volumes.cohort import VolumeCohort
@@ -18,7 +18,11 @@ from p2pftl.scanner.synthetic.sources.volumes import SyntheticVolumes, VolumeCas
 from tests.scanner.synthetic.in_process import render_volumes_here
 
 SMALL = SyntheticVolumes(patients=9, slices=12, size=32)
-SCANNERS = {"ct-01": Scanner(kernel="soft"), "ct-02": Scanner(hu_offset=40), "ct-03": Scanner()}
+SCANNERS = {
+    "ct-01": AcquisitionSettings(kernel="soft"),
+    "ct-02": AcquisitionSettings(hu_offset=40),
+    "ct-03": AcquisitionSettings(),
+}
 
 
 def deal(source: SyntheticVolumes, seed: int = 3) -> dict[str, Shard]:
@@ -85,9 +89,11 @@ def test_contours_name_the_structures_of_some_twins_and_others_have_all(
 
 
 def test_a_scanner_changes_the_image_not_the_patient() -> None:
-    case = VolumeCase(seed=5, pathology="nodule", slices=8, size=32, scanner=Scanner())
+    case = VolumeCase(seed=5, pathology="nodule", slices=8, size=32, scanner=AcquisitionSettings())
     hu, mask = case.render().arrays.values()
-    shifted, same_mask = replace(case, scanner=Scanner(hu_offset=40)).render().arrays.values()
+    shifted, same_mask = (
+        replace(case, scanner=AcquisitionSettings(hu_offset=40)).render().arrays.values()
+    )
     assert np.array_equal(mask, same_mask)
     assert np.median(shifted - hu) == 40
     assert np.array_equal(hu, case.render().arrays["volume"])

@@ -16,7 +16,7 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.config import ModelSpec, Recipe
+from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.learning.lda.class_statistics import (
@@ -24,8 +24,8 @@ from p2pftl.learning.lda.class_statistics import (
     fit_linear_discriminant,
 )
 from p2pftl.learning.transfer import Head, TrainingPlan
+from p2pftl.policies.exchanges.gossip_lda import EQUIVOCATION, RecordExchange, Records
 from p2pftl.policies.exchanges.record_store import HEAD_BYTES, RecordStore
-from p2pftl.policies.exchanges.records import EQUIVOCATION, RecordExchange, Records
 from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
@@ -34,7 +34,7 @@ from p2pftl.topology.topologies import Complete, ErdosRenyi, Exponential, Line, 
 from p2pftl.twin import io
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.twin import Twin
-from p2pftl.twin.twin_parts import Behaviour
+from p2pftl.twin.twin_parts import AttackHooks
 from tests.runs import keep_fast
 from tests.simulation.test_resume import play_with_restarts
 from tests.toys import Outcome, Toy, play, toy
@@ -64,7 +64,7 @@ class Embedded:
 
     studies: Callable[[int], Cohort]
     now: list[Cohort] = field(default_factory=list)
-    layout, classes, recipe, samples = LAYOUT, CLASSES, Recipe(), 40
+    layout, classes, recipe, samples = LAYOUT, CLASSES, TrainingConfig(), 40
 
     def initial_parameters(self) -> Vector:
         return np.zeros(LAYOUT.size, np.float32)
@@ -101,14 +101,14 @@ class Sites(Toy):
         inner: Any = Embedded(self.studies.get(name, lambda _: draw_site(name)))
         layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
         task = LdaTask(inner, self.policy, layout, is_normalised=True)
-        exchange, behaviour = self.settings.exchange, Behaviour()
+        exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
         if name in self.forge:
-            behaviour.present_model = self.forge[name]  # type: ignore[assignment, method-assign]
+            attack_hooks.present_model = self.forge[name]  # type: ignore[assignment, method-assign]
         return Twin(
             name, task, self.settings, self.world.topology, self.keys.get_keys(name),
             exchange=partial(exchange.build, round_trip=partial(self.world.bound_round_trip, name)),
-            behaviour=lambda _: behaviour,
+            attack_hooks=lambda _: attack_hooks,
             description={
                 "train": 40, "validation": 0, "test": 0, "patients": 20, "labels": (), "scanner": {}
             },

@@ -9,9 +9,9 @@ from functools import cached_property
 from pathlib import Path
 
 from p2pftl.core.metrics import MetricSet
+from p2pftl.reporting.results.event_log import EVENTS_FILE, compute_event_digest, read_events
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
 from p2pftl.reporting.results.plan_facts import PlanFacts
-from p2pftl.reporting.results.record import EVENTS_FILE, compute_event_digest, read_events
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.reporting.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics

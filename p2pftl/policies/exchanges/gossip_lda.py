@@ -30,10 +30,10 @@ from p2pftl.learning.lda.class_statistics import (
     apply_temperature,
     choose_temperature,
 )
-from p2pftl.learning.lda.statistics_checks import Verdict, judge_statistics
+from p2pftl.learning.lda.statistics_checks import StatisticsCheckResult, judge_statistics
 from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
-from p2pftl.policies.exchanges.record_store import Key, Record, RecordStore, Stamp
+from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
@@ -154,8 +154,10 @@ class RecordExchange(Exchange):
         self.served: dict[tuple[str, Key], tuple[int, Stamp, float]] = {}
         self.answered: dict[str, tuple[int, int]] = {}  # incarnation and round, by peer
         self.has_news = self.is_waiting = self.is_extended = False
-        self._verified: Record  # from `check` to `receive`, so that a record is hashed once
-        self._pooled: tuple[object, Verdict, Vector] | None = None
+        self._verified: (
+            StatisticsRecord  # from `check` to `receive`, so that a record is hashed once
+        )
+        self._pooled: tuple[object, StatisticsCheckResult, Vector] | None = None
 
     @property
     def is_aggregating(self) -> bool:
@@ -274,7 +276,7 @@ class RecordExchange(Exchange):
                 self._publish(now, STATISTICS, EMPTY_VECTOR)
             return
         own = self.task.compute_frozen_statistics(twin.vector, current.number, twin.get_data())
-        own = twin.behaviour.present_model(own)
+        own = twin.attack_hooks.present_model(own)
         is_silent = current.receives_only or not own.any()
         self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
 
@@ -352,7 +354,7 @@ class RecordExchange(Exchange):
         held = self.store.select(STATISTICS).keys() | self.store.select(self.store.conflict).keys()
         return [n for n in self.twin.settings.everyone if n not in held and self.twin.keys.knows(n)]
 
-    def _pool_statistics(self) -> tuple[Verdict, Vector]:
+    def _pool_statistics(self) -> tuple[StatisticsCheckResult, Vector]:
         """Return the verdict on the records, and their sum in the order of their origins."""
         settings, records = self.twin.settings, self.store.select(STATISTICS)
         tests = self._drops_suspects or self._is_last_round() or not self._list_missing()

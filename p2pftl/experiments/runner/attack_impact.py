@@ -10,11 +10,11 @@ from p2pftl.policies.attacks.interfaces import ScriptedAttack, list_attackers
 from p2pftl.policies.robust import count_tolerated
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import SuspicionTracker, abbreviate_names
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.update_filter import discount_refused
 
 
-class DoubtCheck:
+class AttackImpactCheck:
     """Event sink that finds unscripted suspects, and attacks that the aggregator let through.
 
     A suspect that the scenario did not script is either an attacker, whose other attacks may have

@@ -26,14 +26,14 @@ from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.spool import MessageId, QuotaExceeded
-from p2pftl.live.network.station import (
+from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
+from p2pftl.live.network.transport_state import (
     FEDERATION_HEADER,
     MAX_PIECE_BYTES,
     POLL_SECONDS,
     STALL_SECONDS,
-    Station,
+    TransportState,
 )
-from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
 
 MAX_CONNECTIONS_PER_SITE = 32
 PATROL_SECONDS = 0.2
@@ -43,13 +43,13 @@ _SILENT = logging.getLogger(__name__)
 _SILENT.disabled = True
 
 
-class Gateway:
+class PeerServer:
     """Serve the inboxes and statuses of a site to the members of its federation."""
 
-    def __init__(self, station: Station) -> None:
-        self.station = station
-        own = station.members.cards[station.site].certificate
-        self._tls = make_tls_context(station.identity, own, is_server=True)
+    def __init__(self, transport_state: TransportState) -> None:
+        self.transport_state = transport_state
+        own = transport_state.members.cards[transport_state.site].certificate
+        self._tls = make_tls_context(transport_state.identity, own, is_server=True)
         self._swapping: set[str] = set()
         self._patrol: asyncio.TimerHandle | None = None
         self._trusted: set[bytes] = set()
@@ -109,7 +109,7 @@ class Gateway:
 
     def trust_members(self) -> None:
         """Let new members pass the handshake. Removed ones are refused with each request."""
-        members = self.station.members
+        members = self.transport_state.members
         trusted = {card.certificate for card in members.cards.values()}
         self._removals |= dict.fromkeys(self._trusted - trusted, members.signed.model_dump_json())
         self._trusted = trusted
@@ -130,7 +130,7 @@ class Gateway:
                 transport.abort()
 
     def _identify(self, transport: asyncio.Transport | None) -> Card | None:
-        return self.station.members.identify(_get_certificate(transport))
+        return self.transport_state.members.identify(_get_certificate(transport))
 
     def _get_caller(self, request: web.Request) -> Card:
         card = self._identify(request.transport)
@@ -141,8 +141,8 @@ class Gateway:
     @web.middleware
     async def _admit(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
         self._get_caller(request)
-        if request.headers.get(FEDERATION_HEADER) != self.station.federation:
-            raise web.HTTPConflict(headers={FEDERATION_HEADER: self.station.federation})
+        if request.headers.get(FEDERATION_HEADER) != self.transport_state.federation:
+            raise web.HTTPConflict(headers={FEDERATION_HEADER: self.transport_state.federation})
         try:
             return await handler(request)
         except QuotaExceeded:
@@ -173,21 +173,21 @@ class Gateway:
             yield piece
 
     async def _put_piece(self, request: web.Request) -> web.Response:
-        station, caller = self.station, self._get_caller(request)
+        transport_state, caller = self.transport_state, self._get_caller(request)
         message = _parse_id(request)
         size, offset = _parse_count(request, "size"), _parse_count(request, "offset")
-        receiver = station.members.find_owner(message.receiver)
+        receiver = transport_state.members.find_owner(message.receiver)
         if (
             message.sender not in caller.seats
             or not receiver
-            or station.site not in receiver.inboxes
+            or transport_state.site not in receiver.inboxes
         ):
             raise web.HTTPNotFound
-        if not 0 < size <= station.inbox.message_bytes:
-            raise web.HTTPRequestEntityTooLarge(station.inbox.message_bytes, size)
-        if station.inbox.has_completed(caller.site, message):
+        if not 0 < size <= transport_state.inbox.message_bytes:
+            raise web.HTTPRequestEntityTooLarge(transport_state.inbox.message_bytes, size)
+        if transport_state.inbox.has_completed(caller.site, message):
             return web.Response(text=str(size))
-        part = station.inbox.open_part(caller.site, message, size)
+        part = transport_state.inbox.open_part(caller.site, message, size)
         if offset == _measure(part):
             async for piece in self._read_body(request, min(MAX_PIECE_BYTES, size - offset)):
                 if offset != _measure(part):  # the sender has gone on over another connection
@@ -196,24 +196,27 @@ class Gateway:
                     offset += file.write(piece)
         held = _measure(part)
         if held == size:
-            station.accept(caller.site, message, part)
+            transport_state.accept(caller.site, message, part)
         return web.Response(text=str(max(held, 0)))
 
     async def _list_messages(self, request: web.Request) -> web.Response:
         loop = asyncio.get_running_loop()
         until = loop.time() + POLL_SECONDS
         while True:
-            seats, held = self._get_caller(request).seats, self.station.inbox.list_messages()
+            seats, held = (
+                self._get_caller(request).seats,
+                self.transport_state.inbox.list_messages(),
+            )
             lines = [f"{m} {size}\n" for m, size in held.items() if m.receiver in seats]
             if lines or loop.time() >= until:
                 return web.Response(text="".join(lines))
-            await self.station.arrivals.wait(until - loop.time())
+            await self.transport_state.arrivals.wait(until - loop.time())
 
     async def _get_message(self, request: web.Request) -> web.StreamResponse:
-        return web.FileResponse(self.station.inbox.get_path(self._parse_own_id(request)))
+        return web.FileResponse(self.transport_state.inbox.get_path(self._parse_own_id(request)))
 
     async def _delete_message(self, request: web.Request) -> web.Response:
-        self.station.inbox.remove(self._parse_own_id(request))
+        self.transport_state.inbox.remove(self._parse_own_id(request))
         return web.Response()
 
     def _parse_own_id(self, request: web.Request) -> MessageId:
@@ -223,7 +226,7 @@ class Gateway:
         return message
 
     async def _swap_statuses(self, request: web.Request) -> web.Response:
-        site, board = self._get_caller(request).site, self.station.board
+        site, board = self._get_caller(request).site, self.transport_state.board
         if site in self._swapping:  # one body per site bounds the memory
             raise web.HTTPTooManyRequests
         self._swapping.add(site)
@@ -238,7 +241,7 @@ class Gateway:
         # Before the caller's new status replaces its old one, which it needs after a restore.
         reply = board.make_swap(swap.members_version)
         board.take_swap(swap)
-        self.station.news.notify()
+        self.transport_state.news.notify()
         return web.json_response(text=reply.model_dump_json())
 
     async def _probe(self, request: web.Request) -> web.Response:

@@ -12,7 +12,7 @@ from sklearn import metrics
 from sklearn.calibration import calibration_curve
 
 from p2pftl.learning.tasks.thresholds import ThresholdRule, find_positive_class
-from p2pftl.reporting.results.evaluation.answers import Answers
+from p2pftl.reporting.results.evaluation.predictions import ScoredPredictions
 
 
 def draw_answers(classes=2, positive=1, threshold=0.4, models=1, digits=9, slices=3):
@@ -21,7 +21,9 @@ def draw_answers(classes=2, positive=1, threshold=0.4, models=1, digits=9, slice
     logits = generator.normal(size=(models, len(labels), classes)) + np.eye(classes)[labels]
     probabilities = softmax(logits.round(digits), axis=2).round(9)  # few digits give ties
     patients, thresholds = np.repeat(np.arange(40), slices), np.full(logits.shape[:2], threshold)
-    return Answers(probabilities, labels, patients, positive if classes == 2 else None, thresholds)
+    return ScoredPredictions(
+        probabilities, labels, patients, positive if classes == 2 else None, thresholds
+    )
 
 
 def get_values(answers):
@@ -117,7 +119,7 @@ def test_with_one_image_for_each_patient_a_share_has_wilsons_interval():
 
 def test_copies_of_an_image_do_not_narrow_an_interval_and_no_error_does_not_close_it():
     one = draw_answers(slices=1)
-    copies = Answers(
+    copies = ScoredPredictions(
         one.probabilities.repeat(10, 1), one.labels.repeat(10), one.patients.repeat(10), 1,
         one.thresholds.repeat(10, 1),
     )  # fmt: skip
@@ -145,7 +147,7 @@ def test_intervals_over_patients_cover_the_true_value(patients, slices, distance
         )
         logits = (shared + generator.normal(size=(2, len(labels)))) / 2**0.5
         first, second = (
-            Answers(
+            ScoredPredictions(
                 softmax(np.c_[0 * row, row], 1)[None], labels, owners, 1, 0.5 + 0 * row[None]
             ).score()
             for row in logits

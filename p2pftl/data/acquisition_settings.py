@@ -17,7 +17,7 @@ OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm")
 
 
 @dataclass(frozen=True)
-class Scanner:
+class AcquisitionSettings:
     """Settings of one CT scanner.
 
     Attributes:
@@ -78,4 +78,8 @@ class Scanner:
 
     def _select_optional(self) -> dict[str, float]:
         values = {name: float(getattr(self, name)) for name in OPTIONAL_SETTINGS}
-        return {name: value for name, value in values.items() if value != getattr(Scanner, name)}
+        return {
+            name: value
+            for name, value in values.items()
+            if value != getattr(AcquisitionSettings, name)
+        }

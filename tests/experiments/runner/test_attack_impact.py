@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.core import events
-from p2pftl.experiments.runner.doubt_check import DoubtCheck
+from p2pftl.experiments.runner.attack_impact import AttackImpactCheck
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.attacks.interfaces import ScriptedAttack
 from p2pftl.policies.attacks.model_poisoning import SignFlip
@@ -38,7 +38,7 @@ def check(
     rule: object = WeightedMean(),
 ) -> list[str]:
     state = RunState()
-    doubts = DoubtCheck(attacks, rule, rule, state.suspicion)
+    doubts = AttackImpactCheck(attacks, rule, rule, state.suspicion)
     for event in history:
         state.feed(event)
         doubts(event)

@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.topology.graph import CLOUD, Pair, Topology
 from p2pftl.topology.incidents import (
     ComputeSlowdown,
     Crash,
@@ -23,7 +24,6 @@ from p2pftl.topology.incidents import (
     ParticipantDown,
 )
 from p2pftl.topology.links import MIN_LATENCY, RETRANSMISSION_TIMEOUTS, Link
-from p2pftl.topology.topology import CLOUD, Pair, Topology
 
 SMALL_MESSAGE_BYTES = 2000
 _LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
@@ -47,7 +47,7 @@ class Transmission:
 
 
 @dataclass(frozen=True)
-class World:
+class SimulatedNetwork:
     """Links, incidents and time, the same for every participant.
 
     It is frozen and picklable, and every method returns the same result for the same arguments.

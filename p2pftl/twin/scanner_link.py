@@ -39,7 +39,7 @@ if TYPE_CHECKING:  # they bring torch
 HEALTH_FIELDS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
 
 
-class DeviceLink:
+class SimulatedScannerLink:
     """Simulates the scanner and the arriving studies of one twin.
 
     Args:

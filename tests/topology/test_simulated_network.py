@@ -25,8 +25,8 @@ from p2pftl.topology.incidents import (
     SlowScanner,
 )
 from p2pftl.topology.links import MIN_LATENCY, Link
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Clusters, Complete, Ring
-from p2pftl.topology.world import World
 
 calm = settings(deadline=None)
 FOUR = Complete(4).build(0)
@@ -36,12 +36,12 @@ A, B, C, D = FOUR.names
 
 def world(
     *incidents: Incident, link: Link = PLAIN, cloud: Link | None = None, seed: int = 7
-) -> World:
-    return World(FOUR, link, incidents, cloud, seed)
+) -> SimulatedNetwork:
+    return SimulatedNetwork(FOUR, link, incidents, cloud, seed)
 
 
 def send(
-    w: World, at: float, src: str = A, dst: str = B, size: int = 100, seq: int = 0
+    w: SimulatedNetwork, at: float, src: str = A, dst: str = B, size: int = 100, seq: int = 0
 ) -> float | str:
     """Arrival time, or why there is none."""
     transit = w.simulate_transmission(src, dst, at, size, 0, seq)
@@ -223,12 +223,12 @@ def test_a_lossy_link_delays_messages_and_loses_none() -> None:
 
 def test_links_come_from_the_topology_the_cloud_or_the_common_one() -> None:
     clusters = Clusters(2, 2, latency_factor=3).build(0)
-    w = World(clusters, PLAIN, (), Link(latency=9))
+    w = SimulatedNetwork(clusters, PLAIN, (), Link(latency=9))
     (a, b) = next(iter(clusters.links))
     assert w.link(a, b).latency == 3
     assert w.link("ct-01", "ct-02") == PLAIN
     assert w.link("ct-01", "cloud").latency == w.link("cloud", "ct-01").latency == 9
-    assert World(clusters, PLAIN).link("cloud", "ct-01") == PLAIN
+    assert SimulatedNetwork(clusters, PLAIN).link("cloud", "ct-01") == PLAIN
 
 
 def test_time_away_chains_over_outage_crash_and_join() -> None:
@@ -316,7 +316,7 @@ def test_the_world_travels_without_what_it_remembers() -> None:
     w = world(Outage(A, 10, 20), SlowLink((A, B), 0, None, 3))
     fresh = len(pickle.dumps(w))
     assert send(w, 1.0) == 7.0
-    again: World = pickle.loads(pickle.dumps(w))
+    again: SimulatedNetwork = pickle.loads(pickle.dumps(w))
     assert len(pickle.dumps(w)) == fresh
     assert send(again, 1.0) == 7.0
     assert again.next_up_time(A, 11) == 20
@@ -345,7 +345,9 @@ def test_an_incident_of_ones_own_needs_only_the_four_methods() -> None:
 
 def test_a_thousand_twins_with_a_thousand_incidents_are_told_apart() -> None:
     ring = Ring(1000).build(0)
-    w = World(ring, PLAIN, tuple(Outage(name, 10 + i, 20 + i) for i, name in enumerate(ring.names)))
+    w = SimulatedNetwork(
+        ring, PLAIN, tuple(Outage(name, 10 + i, 20 + i) for i, name in enumerate(ring.names))
+    )
     assert [w.next_up_time(name, 500.0) for name in ring.names] == [
         20.0 + i if 480 < i <= 490 else None for i in range(1000)
     ]

@@ -14,8 +14,13 @@ from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MessageId, QuotaExceeded, Spool
-from p2pftl.live.network.station import MAX_PIECE_BYTES, STALL_SECONDS, Signal, Station
 from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
+from p2pftl.live.network.transport_state import (
+    MAX_PIECE_BYTES,
+    STALL_SECONDS,
+    Signal,
+    TransportState,
+)
 
 FIRST_PIECE_BYTES = 1 << 18
 QUICK_PIECE_SECONDS = 2.0  # pieces grow while they take less, so that none nears the time limit
@@ -26,7 +31,7 @@ SWAP_SECONDS = 2.0
 MIN_SWAP_GAP = 0.1
 
 
-class Courier:
+class PeerClient:
     """Dial out to every member that listens.
 
     Args:
@@ -39,9 +44,18 @@ class Courier:
     """
 
     def __init__(
-        self, station: Station, outbox: Spool, proxy: str | None, tasks: asyncio.TaskGroup
+        self,
+        transport_state: TransportState,
+        outbox: Spool,
+        proxy: str | None,
+        tasks: asyncio.TaskGroup,
     ) -> None:
-        self.station, self.outbox, self._proxy, self._tasks = station, outbox, proxy, tasks
+        self.transport_state, self.outbox, self._proxy, self._tasks = (
+            transport_state,
+            outbox,
+            proxy,
+            tasks,
+        )
         self.problems: dict[str, str] = {}
         self.urgent = Signal()
         self._remotes: dict[str, Remote] = {}
@@ -58,20 +72,29 @@ class Courier:
     @property
     def is_cut_off(self) -> bool:
         """Whether no site answers or calls; this shows before any of them counts as absent."""
-        board = self.station.board
+        board = self.transport_state.board
         return bool(self._remotes) and time.monotonic() - board.swapped_at > board.absent_after / 2
 
     def connect_members(self) -> None:
         """Keep in touch with exactly the current members, and send what is in the outbox."""
-        station = self.station
-        cards = {s: c for s, c in station.members.cards.items() if c.url and s != station.site}
+        transport_state = self.transport_state
+        cards = {
+            s: c
+            for s, c in transport_state.members.cards.items()
+            if c.url and s != transport_state.site
+        }
         for site, (card, task) in list(self._connections.items()):
             if cards.get(site) != card:
                 task.cancel()
                 del self._connections[site], self._remotes[site]
                 self.problems.pop(site, None)
         for site in cards.keys() - self._connections.keys():
-            remote = Remote(cards[site], station.identity, station.members.fingerprint, self._proxy)
+            remote = Remote(
+                cards[site],
+                transport_state.identity,
+                transport_state.members.fingerprint,
+                self._proxy,
+            )
             self._remotes[site] = remote
             self._connections[site] = cards[site], self._tasks.create_task(self._serve(remote))
         for message in self.outbox.list_messages():
@@ -102,11 +125,11 @@ class Courier:
             task.cancel()
 
     async def _serve(self, remote: Remote) -> None:
-        station = self.station
+        transport_state = self.transport_state
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._swap_forever(remote))
-                if remote.card.site in station.members.cards[station.site].via:
+                if remote.card.site in transport_state.members.cards[transport_state.site].via:
                     tasks.create_task(self._collect_forever(remote))
         finally:
             await remote.close()
@@ -119,11 +142,11 @@ class Courier:
             # With many listeners a status also arrives by way of the others.
             seconds = max(SWAP_SECONDS, len(self._remotes) / 2)
             await asyncio.sleep(MIN_SWAP_GAP * len(self._remotes))
-            await self.urgent.wait(min(seconds, self.station.board.absent_after / 4), since)
+            await self.urgent.wait(min(seconds, self.transport_state.board.absent_after / 4), since)
 
     async def _swap(self, remote: Remote, known_version: int) -> int:
         """Swap statuses; take and return the version of the other site's member list."""
-        board, site = self.station.board, remote.card.site
+        board, site = self.transport_state.board, remote.card.site
         request = board.make_swap(known_version).model_dump_json().encode()
         seconds = min(STALL_SECONDS, board.absent_after)
         try:
@@ -139,7 +162,7 @@ class Courier:
             return 0
         self.problems[site] = ""
         board.take_swap(reply)
-        self.station.news.notify()
+        self.transport_state.news.notify()
         return reply.members_version
 
     async def _send_all(self, pair: tuple[str, str]) -> None:
@@ -151,17 +174,17 @@ class Courier:
 
     async def _send(self, message: MessageId) -> bool:
         """Try the receiver's inboxes in order; return whether the message is dealt with."""
-        station, path = self.station, self.outbox.get_path(message)
-        card = station.members.find_owner(message.receiver)
+        transport_state, path = self.transport_state, self.outbox.get_path(message)
+        card = transport_state.members.find_owner(message.receiver)
         if card is None:
             return True
-        inboxes = (station.site,) if card.site == station.site else card.inboxes
+        inboxes = (transport_state.site,) if card.site == transport_state.site else card.inboxes
         # One that does not answer would hold the message up for a whole time limit.
         for site in (site for site in inboxes if not self.problems.get(site)):
             with suppress(RequestFailed, QuotaExceeded, OSError):
-                if site == station.site:
-                    station.inbox.make_room(message, path.stat().st_size)
-                    station.accept(site, message, path)
+                if site == transport_state.site:
+                    transport_state.inbox.make_room(message, path.stat().st_size)
+                    transport_state.accept(site, message, path)
                     return True
                 if remote := self._remotes.get(site):
                     async with self._uploads[site]:
@@ -198,7 +221,7 @@ class Courier:
         if failed_at is None:
             key = (
                 *message.pair,
-                all(map(self.station.board.is_present, self.station.members.cards)),
+                all(map(self.transport_state.board.is_present, self.transport_state.members.cards)),
             )
             self._bytes[key] += size
             self._seconds[key] += time.monotonic() - started
@@ -216,16 +239,16 @@ class Courier:
 
     async def _collect(self, remote: Remote, line: str) -> bool:
         """Fetch and delete the message in a line of a relay's list; return whether it is gone."""
-        station, site = self.station, remote.card.site
+        transport_state, site = self.transport_state, remote.card.site
         name, _, digits = line.partition(" ")
         message = MessageId.parse(name)
         if message is None or not (digits.isascii() and digits.isdigit() and len(digits) < 16):
             return False
         is_wanted = (
-            station.is_own(message.receiver)
-            and station.members.find_owner(message.sender) is not None
-            and 0 < int(digits) <= station.inbox.message_bytes
-            and not station.inbox.has_completed(site, message)
+            transport_state.is_own(message.receiver)
+            and transport_state.members.find_owner(message.sender) is not None
+            and 0 < int(digits) <= transport_state.inbox.message_bytes
+            and not transport_state.inbox.has_completed(site, message)
         )
         try:
             if is_wanted:
@@ -236,7 +259,7 @@ class Courier:
         return True
 
     async def _download(self, remote: Remote, message: MessageId, size: int) -> None:
-        part = self.station.inbox.open_part(remote.card.site, message, size)
+        part = self.transport_state.inbox.open_part(remote.card.site, message, size)
         if (held := part.stat().st_size) < size:
             headers = {"Range": f"bytes={held}-"}
             async with remote.open("GET", f"/messages/{message}", None, headers=headers) as reply:
@@ -249,7 +272,7 @@ class Courier:
                         held += file.write(piece)
         if held < size:
             raise RequestFailed("its reply is too short")
-        self.station.accept(remote.card.site, message, part)
+        self.transport_state.accept(remote.card.site, message, part)
 
 
 async def _put_piece(

@@ -17,8 +17,8 @@ import pytest
 from p2pftl.core import events as facts
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, Shard
-from p2pftl.data.scanner import Scanner
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.mixing import Metropolis, Similarity
@@ -26,12 +26,12 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.synthetic.study_stream import LEARNING_PARTS, Arrivals, StudyArchive
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import Conductor
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete, Ring
-from p2pftl.twin.device_link import DeviceLink
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
+from p2pftl.twin.scanner_link import SimulatedScannerLink
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
 from tests.cases import cross
@@ -287,10 +287,10 @@ def test_with_quarantine_switched_off_quality_still_shows_and_the_mixing_alone_d
 
 
 SCANNERS = {
-    "ct-01": Scanner(),
-    "ct-02": Scanner(slice_mm=5.0),
-    "ct-03": Scanner(kvp=100.0),
-    "ct-04": Scanner(),
+    "ct-01": AcquisitionSettings(),
+    "ct-02": AcquisitionSettings(slice_mm=5.0),
+    "ct-03": AcquisitionSettings(kvp=100.0),
+    "ct-04": AcquisitionSettings(),
 }
 LATE = {"ct-03": (ScheduledFault("missed_qa", 26, 31.5),)}
 
@@ -358,7 +358,7 @@ def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: P
     )
     swarm = LocalExecutor()
     events = list(
-        Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
+        Scheduler(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
     twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
     assert len([event for event in events if isinstance(event, facts.UpdateWithheld)]) > 3
@@ -382,7 +382,7 @@ class Water(Grey):
         )
 
 
-def watered(made: Ward) -> DeviceLink:
+def watered(made: Ward) -> SimulatedScannerLink:
     device_link = made("ct-02")
     old, source = device_link.archive, Water()
     shard = Shard(
@@ -569,13 +569,13 @@ def test_a_round_without_any_training_sample_does_not_train_and_still_gossips(
 def test_a_device_link_of_nothing_changes_nothing(tmp_path: Path) -> None:
     with_, without = (
         play(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
-        for device_link in (partial(DeviceLink), None)
+        for device_link in (partial(SimulatedScannerLink), None)
     )
     assert with_.digest == without.digest
 
 
 def test_studies_can_arrive_where_no_device_is_known() -> None:
-    device_link = DeviceLink("ct-01", None, ward()("ct-01").archive)
+    device_link = SimulatedScannerLink("ct-01", None, ward()("ct-01").archive)
     (arrived,) = device_link.advance(5.0)
     assert isinstance(arrived, facts.StudiesArrived)
     assert arrived.held == len(device_link.current_data().cohorts["train"])
@@ -610,7 +610,7 @@ class Wiretap(LocalExecutor):
 def test_peers_get_four_signs_of_a_device_and_nothing_else_of_it(tmp_path: Path) -> None:
     run, swarm = felt(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
     events = list(
-        Conductor(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
+        Scheduler(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
     )
     assert len(swarm.heads) > 80
     entries = [

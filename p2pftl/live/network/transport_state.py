@@ -1,4 +1,4 @@
-"""The state that the gateway and the courier of one site share."""
+"""The state that the gateway and the client of one site share."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Signal:
 
 
 @dataclass
-class Station:
+class TransportState:
     """Identity, members, statuses and messages of one site.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""Test the conductor: causality, event order, interruption and crash recovery."""
+"""Test the scheduler: causality, event order, interruption and crash recovery."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners, RandomNeighbours
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.conductor import MAX_REVIVALS, Conductor
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.interfaces import (
@@ -30,6 +29,7 @@ from p2pftl.simulation.interfaces import (
     ParticipantsDied,
 )
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.scheduler import MAX_REVIVALS, Scheduler
 from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring, Star
@@ -171,7 +171,7 @@ def test_who_can_never_go_on_is_named() -> None:
         for name in ("a", "b")
     ]
     with pytest.raises(RuntimeError, match="a, b wait"):
-        list(Conductor(run.world, LocalExecutor(), stuck))
+        list(Scheduler(run.world, LocalExecutor(), stuck))
 
 
 # ---------------------------------------------------------------------- the stream of events
@@ -190,10 +190,10 @@ def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: P
     """Not all at the end: the live view lives from it."""
     run = toy(rounds=10, pace=pace)
     executor = LocalExecutor()
-    conductor = Conductor(
+    scheduler = Scheduler(
         run.world, executor, executor.start(run, [run.names], CheckpointStore(tmp_path))
     )
-    held = [len(conductor._held) for _ in conductor]
+    held = [len(scheduler._held) for _ in scheduler]
     assert max(held[: len(held) // 2]) < len(held) / 4
 
 
@@ -214,15 +214,15 @@ def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
     run, told = storm(pace=pace), list[Event]()
     whole = play(run, tmp_path).events
     executor = Interrupted()
-    conductor = Conductor(
+    scheduler = Scheduler(
         run.world,
         executor,
         executor.start(run, [run.names], CheckpointStore(tmp_path)),
         incident_events(run.world.timeline()),
     )
     with pytest.raises(KeyboardInterrupt):
-        told.extend(conductor)  # keeps what was told before the interruption
-    told += conductor.remaining()
+        told.extend(scheduler)  # keeps what was told before the interruption
+    told += scheduler.remaining()
     settled = [event for event in told if event.t < told[-1].t]
     assert settled == whole[: len(settled)]
     assert len(told) <= len(whole)
@@ -429,16 +429,16 @@ def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
             shuffle=None if shuffle is None else np.random.default_rng(shuffle)
         )
         first = executor.start(run, [run.names], CheckpointStore(tmp_path))
-        conductor, most, events = (
-            Conductor(
+        scheduler, most, events = (
+            Scheduler(
                 run.world, executor, first, incident_events(run.world.timeline()), max_held=held
             ),
             0,
             list[Event](),
         )
-        for event in conductor:
+        for event in scheduler:
             events.append(event)
-            most = max(most, len(conductor._held))
+            most = max(most, len(scheduler._held))
         return events, most
 
     alone = toy(
@@ -461,7 +461,7 @@ def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
 def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
     pace: Any, shape: str, tmp_path: Path
 ) -> None:
-    """Counted in calls of the conductor's functions, not in time."""
+    """Counted in calls of the scheduler's functions, not in time."""
 
     def looks(twins: int) -> float:
         topology = (
@@ -476,19 +476,19 @@ def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
 
         def watch(frame: Any, event: str, _: Any) -> None:
             if event == "call" and frame.f_code.co_filename.endswith(
-                ("conductor.py", "lookahead.py")
+                ("scheduler.py", "lookahead.py")
             ):
                 count[frame.f_code.co_name] += 1
 
         executor = LocalExecutor()
-        conductor = Conductor(
+        scheduler = Scheduler(
             run.world,
             executor,
             executor.start(run, [run.names], CheckpointStore(tmp_path / str(twins), every=3)),
         )
         sys.setprofile(watch)
         try:
-            events = sum(1 for _ in conductor)
+            events = sum(1 for _ in scheduler)
         finally:
             sys.setprofile(None)
         return sum(count.values()) / events

@@ -11,14 +11,14 @@ from p2pftl.core import events
 from p2pftl.core.metrics import MetricSet
 from p2pftl.live.network.status import Scores, TwinStatus
 from p2pftl.live.node.node import Node
-from p2pftl.topology.topology import CLOUD
+from p2pftl.topology.graph import CLOUD
 
 OUTAGE = "outage"
 MIRROR_SECONDS = 0.5
 MAX_SCORE = 1e6
 
 
-class Mirror:
+class RemoteEventFeed:
     """Report each change of the network once, also across restarts of the node.
 
     Args:
@@ -53,7 +53,7 @@ class Mirror:
 
     def explain_absence(self, site: str) -> str:
         """Say why a site is not heard, as far as this one can tell."""
-        problems, cards = self.node.courier.problems, self.node.members.cards
+        problems, cards = self.node.client.problems, self.node.members.cards
         if problems.get(site):
             return problems[site]
         if problems and all(problems.values()):
@@ -128,7 +128,7 @@ class Mirror:
             if name in self._absent:
                 text = f"{name} is back" if board.is_present(site) else f"{name} has finished"
                 yield events.IncidentEnded(t=t, twin=name, kind=OUTAGE, text=text)
-        elif self.node.courier.is_cut_off:  # then it cannot tell, and the node says so
+        elif self.node.client.is_cut_off:  # then it cannot tell, and the node says so
             return
         elif name not in self._absent and status and t - self._since > board.absent_after:
             text = f"{name} at {site} is absent: {self.explain_absence(site)}"
@@ -181,7 +181,7 @@ class Mirror:
     def _list_link_problems(self, t: float) -> Iterator[events.Event]:
         """Name each lasting failure to reach a site, unless an absent twin has explained it."""
         node = self.node
-        problems = {} if node.courier.is_cut_off else node.courier.problems
+        problems = {} if node.client.is_cut_off else node.client.problems
         failing = {site: text for site, text in problems.items() if text}
         self._told -= self._failing_since.keys() - failing.keys()
         self._failing_since = {site: self._failing_since.get(site, t) for site in failing}

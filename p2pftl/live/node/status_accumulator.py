@@ -12,7 +12,7 @@ from p2pftl.live.network.status import Scores, TwinStatus
 KEPT_SCORES = 4  # so that a site which misses a status misses no evaluation
 
 
-class Tally:
+class StatusAccumulator:
     """Event sink for one twin or the cloud. Nothing that it does not name can leave the site.
 
     Attributes:

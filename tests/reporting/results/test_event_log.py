@@ -12,7 +12,7 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError
-from p2pftl.reporting.results.record import EventRecorder, compute_event_digest, read_events
+from p2pftl.reporting.results.event_log import EventRecorder, compute_event_digest, read_events
 from tests.reporting.report.staged import staged
 
 
@@ -74,7 +74,8 @@ def test_a_run_that_does_not_continue_leaves_its_events_as_they_were(tmp_path):
 def test_a_killed_process_leaves_every_event_it_wrote(tmp_path):
     code = (
         "import os, sys; sys.path.insert(0, sys.argv[2])\nfrom pathlib import Path; from"
-        " tests.reporting.report.staged import staged; from p2pftl.reporting.results.record import EventRecorder\nsink"
+        " tests.reporting.report.staged import staged;"
+        " from p2pftl.reporting.results.event_log import EventRecorder\nsink"
         " = EventRecorder(Path(sys.argv[1]))\nfor event in staged()[:100]:"
         " sink(event)\nos.kill(os.getpid(), 9)\n"
     )

@@ -1,6 +1,6 @@
 """Advance all participants through virtual time, without a global barrier.
 
-Each participant reports when it could send next. From this the conductor computes for each receiver
+Each participant reports when it could send next. From this the scheduler computes for each receiver
 its safe time: no further message can arrive there earlier (conservative look-ahead after Chandy,
 Misra and Bryant, taken transitively). A participant with an event before its safe time advances at
 once. Events are released in the order (t, participant, count) as soon as no earlier one can follow,
@@ -29,13 +29,13 @@ from p2pftl.simulation.interfaces import (
 )
 from p2pftl.simulation.lookahead import IndexedHeap, SafeTimes, compute_reachability
 from p2pftl.simulation.participant_state import ParticipantState, make_last_step
-from p2pftl.topology.topology import CLOUD
-from p2pftl.topology.world import World
+from p2pftl.topology.graph import CLOUD
+from p2pftl.topology.simulated_network import SimulatedNetwork
 
 MAX_REVIVALS = 3
 
 
-class Conductor:
+class Scheduler:
     """Advance an executor through virtual time; iterating over it yields the events in order.
 
     Args:
@@ -47,7 +47,7 @@ class Conductor:
             continues the run.
         pause_every: virtual seconds after which the iteration ends in the same way, at times that
             depend on nothing but the run; `interval_ended` is then True
-        saved: `save_state` of the conductor whose run continues; `first_steps` are then those of
+        saved: `save_state` of the scheduler whose run continues; `first_steps` are then those of
             the restored participants
 
     Attributes:
@@ -59,7 +59,7 @@ class Conductor:
 
     def __init__(
         self,
-        world: World,
+        world: SimulatedNetwork,
         executor: Executor,
         first_steps: Sequence[StepResult],
         scripted: Sequence[Event] = (),
@@ -156,7 +156,7 @@ class Conductor:
         self.executor.end_after([name for name in twins if name != CLOUD], rounds)
 
     def save_state(self) -> dict[str, Any]:
-        """Return what another conductor needs to continue a paused run."""
+        """Return what another scheduler needs to continue a paused run."""
         participants = {
             name: {
                 "crashed": len(self.world.crashes(name)) - len(state.crashes),

@@ -31,7 +31,7 @@ Curve = tuple[list[float], list[float]]
 
 
 @dataclass(frozen=True)
-class Answers:
+class ScoredPredictions:
     """Class probabilities of M models for N images.
 
     Attributes:
@@ -69,9 +69,9 @@ class Answers:
         """The positive class, or else all that occur."""
         return np.unique(self.labels).tolist() if self.positive is None else [self.positive]
 
-    def select(self, rows: Bools) -> Answers:
+    def select(self, rows: Bools) -> ScoredPredictions:
         """Return the answers for some images."""
-        return Answers(
+        return ScoredPredictions(
             self.probabilities[:, rows],
             self.labels[rows],
             np.unique(self.patients[rows], return_inverse=True)[1],
@@ -79,7 +79,7 @@ class Answers:
             self.thresholds[:, rows],
         )
 
-    def pool_patients(self) -> Answers:
+    def pool_patients(self) -> ScoredPredictions:
         """Return one answer for each patient: the mean probability of the patient's images.
 
         Patients with images of several classes are left out.
@@ -88,12 +88,12 @@ class Answers:
         _, starts, counts = np.unique(self.patients[order], return_index=True, return_counts=True)
         means = np.add.reduceat(self.probabilities[:, order], starts, 1) / counts[:, None]
         lowest = np.minimum.reduceat(self.labels[order], starts)
-        pooled = Answers(
+        pooled = ScoredPredictions(
             means, lowest, np.arange(len(starts)), self.positive, self.thresholds[:, order[starts]]
         )
         return pooled.select(lowest == np.maximum.reduceat(self.labels[order], starts))
 
-    def at_threshold(self, threshold: float) -> Answers:
+    def at_threshold(self, threshold: float) -> ScoredPredictions:
         return replace(self, thresholds=np.full(self.thresholds.shape, threshold))
 
     def count_confusion(self) -> Floats:
