@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +26,7 @@ from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.evaluation.summary import RunAnswers
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.ray.environment import import_ray_for_loopback
 from p2pftl.topology.graph import CLOUD
 
 
@@ -76,17 +76,15 @@ def open_hosts(
             pool.shutdown(wait=False, cancel_futures=True)
         return
     view.show_status("starting Ray")
-    # Else Ray listens on all interfaces. It reads this when it is imported, and on any system.
-    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+    import_ray_for_loopback()
     from p2pftl.simulation.ray.cluster import RayCluster
 
     cluster = RayCluster(None, "p2pftl")
     try:
         with interrupts.delay_interrupts():
             cluster.connect()
-        from p2pftl.live.node.ray_host import RayHost, check_loopback
+        from p2pftl.live.node.ray_host import RayHost
 
-        check_loopback()
         if cluster.dashboard:
             view.show_dashboard_url(cluster.dashboard)
         yield Hosts({name: RayHost(name) for name in names}, cluster.dashboard)

@@ -47,6 +47,7 @@ from p2pftl.simulation import processes
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
+from p2pftl.simulation.ray.environment import import_ray_for_loopback
 from p2pftl.simulation.reaper import start_reaper
 
 
@@ -377,6 +378,9 @@ def _start_executor(
 
         return LocalExecutor(), 1
     view.show_status("starting Ray")
+    if address in (None, "local"):
+        address = None
+        import_ray_for_loopback()
     from p2pftl.simulation.ray.executor import RayExecutor
 
     scenario = federation.scenario

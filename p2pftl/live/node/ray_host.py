@@ -3,22 +3,12 @@
 from __future__ import annotations
 
 import signal
-from ipaddress import ip_address
 from typing import Any
 
 import ray
 from ray.exceptions import RayError
 
-from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
 from p2pftl.live.node.host import Host, HostDied, raise_returned
-
-
-def check_loopback() -> None:
-    """Raise E604 unless the cluster that was started can be reached from this machine only."""
-    if not all(ip_address(node["NodeManagerAddress"]).is_loopback for node in ray.nodes()):  # type: ignore[no-untyped-call]
-        problem = "Ray listens on the network, and a node must open no port but its gateway's"
-        raise UsageError(codes.NO_RAY_CLUSTER, problem, fix="use --executor local")
 
 
 class TwinActor(Host):

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Iterator
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.cpu_count import count_usable_cores
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
+    LOOPBACK_ONLY,
     RAY_ENVIRONMENT,
     create_private_folder,
     provide_ray_token,
@@ -136,10 +138,11 @@ class RayCluster:
 
     def _start(self, options: dict[str, Any]) -> str:
         """Start a private cluster, and return the URL of its dashboard."""
+        _check_loopback()
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
         provide_ray_token()
-        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder)):
+        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **LOOPBACK_ONLY):
             dashboard = _init_ray(
                 address="local",
                 include_dashboard=True,
@@ -160,6 +163,17 @@ class RayCluster:
                 for process in processes.find_descendants()
                 if process not in self._other_processes
             ]
+
+
+def _check_loopback() -> None:
+    """Raise E604 if a new cluster could be reached from other machines."""
+    if not ip_address(ray.util.get_node_ip_address()).is_loopback:  # type: ignore[no-untyped-call]
+        [(name, value)] = LOOPBACK_ONLY.items()
+        raise UsageError(
+            codes.NO_RAY_CLUSTER,
+            "Ray was imported earlier in this process, and would listen on the network",
+            fix=f"set {name}={value} before importing ray, or use the local executor",
+        )
 
 
 def _init_ray(**options: Any) -> str:

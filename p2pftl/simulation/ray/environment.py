@@ -23,6 +23,8 @@ RAY_ENVIRONMENT = {
     # large pages, asked for when a process starts: a training step is a tenth faster
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
+# Despite its name, this keeps Ray to loopback on every system. Ray reads it when it is imported.
+LOOPBACK_ONLY = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 
 
 @contextmanager
@@ -38,6 +40,12 @@ def set_environment(**changes: str) -> Iterator[None]:
                 del os.environ[key]
             else:
                 os.environ[key] = value
+
+
+def import_ray_for_loopback() -> None:
+    """Import Ray so that a cluster started by this process listens on loopback only."""
+    with set_environment(**LOOPBACK_ONLY):
+        import ray  # noqa: F401
 
 
 def create_private_folder() -> Path:

@@ -25,6 +25,7 @@ from p2pftl.core.events import Event
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation import processes
 from p2pftl.simulation.checkpoint_store import CheckpointStore
+from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, set_environment
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.topology.topologies import Ring
 from tests.private_data import write_private_scenario
@@ -42,6 +43,12 @@ QUICK = {
 SIX = Ring(twins=6).build(1)
 LONG = 300  # rounds, so that a machine is lost long before the end
 PAIRS = [("ct-01", "ct-02"), ("ct-03", "ct-04"), ("ct-05", "ct-06")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def keep_to_loopback() -> Iterator[None]:
+    with set_environment(**LOOPBACK_ONLY):
+        yield
 
 
 @pytest.fixture(scope="module")

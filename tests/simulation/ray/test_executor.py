@@ -13,10 +13,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.request import urlopen
 
+import psutil
 import pytest
 
 pytest.importorskip("ray")
@@ -116,6 +118,17 @@ def test_events_and_models_are_those_of_one_process(
     assert outcome.digest == play(run, tmp_path / "local").digest
     assert not outcome.degraded
     assert len({executor.process(name) for name in run.names} - {os.getpid()}) == processes
+
+
+def test_private_cluster_listens_on_loopback_only(executor: RayExecutor) -> None:
+    own = {os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True))}
+    hosts = [
+        ip_address(one.laddr.ip.removeprefix("::ffff:"))
+        for one in psutil.net_connections("tcp")
+        if one.pid in own and one.status == psutil.CONN_LISTEN
+    ]
+    assert len(hosts) > 3
+    assert [host for host in hosts if not host.is_loopback] == []
 
 
 def test_the_dashboard_answers_at_its_address(executor: RayExecutor) -> None:
