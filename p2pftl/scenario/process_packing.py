@@ -12,7 +12,7 @@ from typing import Literal
 
 import networkx as nx
 
-from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.topology.graph import Topology
 
 TWINS_PER_CORE = 2

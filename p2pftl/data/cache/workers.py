@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

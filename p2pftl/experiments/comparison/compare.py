@@ -13,7 +13,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,

@@ -20,8 +20,8 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.registry import find_policy
 from p2pftl.core.utils.cache_folder import get_cache_folder
-from p2pftl.core.utils.cpu_count import count_usable_cores
 from p2pftl.core.utils.optional import format_install_command, list_extras, list_missing_packages
+from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import Compute, Device, TrainingConfig

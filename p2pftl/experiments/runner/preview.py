@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from operator import call
 
-from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache import workers
 from p2pftl.experiments.runner.event_sinks import check_sinks

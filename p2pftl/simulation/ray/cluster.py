@@ -15,7 +15,7 @@ import ray
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.cpu_count import count_usable_cores
+from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
     LOOPBACK_ONLY,

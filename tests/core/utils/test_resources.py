@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import p2pftl
-from p2pftl.core.utils import cpu_count
+from p2pftl.core.utils import resources
 from p2pftl.simulation.ray import cluster as ray_cluster
 
 
@@ -18,8 +18,8 @@ from p2pftl.simulation.ray import cluster as ray_cluster
 def groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A machine of 64 cores whose control groups lie in this folder."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
-    monkeypatch.setattr(cpu_count, "CGROUP_LIST", tmp_path / "list")
-    monkeypatch.setattr(cpu_count, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(resources, "CGROUP_LIST", tmp_path / "list")
+    monkeypatch.setattr(resources, "CGROUP_ROOT", tmp_path)
     return tmp_path
 
 
@@ -30,7 +30,7 @@ def write(path: Path, text: str) -> None:
 
 def test_the_affinity_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {3})
-    assert cpu_count.count_usable_cores() == 1
+    assert resources.count_usable_cores() == 1
 
 
 @pytest.mark.parametrize(
@@ -40,20 +40,20 @@ def test_the_affinity_counts(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_quota_of_a_container_counts(groups: Path, limit: str, cores: int) -> None:
     write(groups / "list", "0::/job/step\n")
     write(groups / "job" / "step" / "cpu.max", f"{limit}\n")
-    assert cpu_count.count_usable_cores() == cores
+    assert resources.count_usable_cores() == cores
 
 
 def test_the_quota_of_a_group_around_it_counts(groups: Path) -> None:
     write(groups / "list", "0::/job/step\n")
     write(groups / "job" / "step" / "cpu.max", "max 100000\n")
     write(groups / "job" / "cpu.max", "400000 100000\n")
-    assert cpu_count.count_usable_cores() == 4
+    assert resources.count_usable_cores() == 4
 
 
 def test_a_group_that_is_seen_from_within_counts(groups: Path) -> None:
     write(groups / "list", "0::/docker/0123\n")  # the name outside; no such folder inside
     write(groups / "cpu.max", "200000 100000\n")
-    assert cpu_count.count_usable_cores() == 2
+    assert resources.count_usable_cores() == 2
 
 
 def test_control_groups_of_version_1_count(groups: Path) -> None:
@@ -62,11 +62,11 @@ def test_control_groups_of_version_1_count(groups: Path) -> None:
     write(groups / "cpu" / "job" / "cpu.cfs_period_us", "100000\n")
     write(groups / "cpu" / "cpu.cfs_quota_us", "-1\n")
     write(groups / "cpu" / "cpu.cfs_period_us", "100000\n")
-    assert cpu_count.count_usable_cores() == 3
+    assert resources.count_usable_cores() == 3
 
 
 def test_a_system_without_control_groups_has_its_affinity(groups: Path) -> None:
-    assert cpu_count.count_usable_cores() == 64
+    assert resources.count_usable_cores() == 64
 
 
 def test_a_cluster_of_our_own_gets_them(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,6 +81,6 @@ def test_a_cluster_of_our_own_gets_them(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_they_are_counted_in_one_place() -> None:
     package = Path(p2pftl.__file__).parent
-    counts = re.compile(r"cpu_count\(|sched_getaffinity|SC_NPROCESSORS")
+    counts = re.compile(r"resources\(|sched_getaffinity|SC_NPROCESSORS")
     found = [path.name for path in package.rglob("*.py") if counts.search(path.read_text())]
-    assert found == ["cpu_count.py"]
+    assert found == ["resources.py"]
