@@ -56,11 +56,9 @@ class Transfer(Protocol):
 
     Attributes:
         fixed: True if `shared` is the same in every round
-        trains_head_only: True if the features never change
     """
 
     fixed: ClassVar[bool] = True
-    trains_head_only: ClassVar[bool] = False
 
     @abstractmethod
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
@@ -124,8 +122,6 @@ class PartialTransfer(Transfer):
 @dataclass(frozen=True)
 class Head(PartialTransfer):
     """Train and share only the head; the features do not change (linear probe)."""
-
-    trains_head_only: ClassVar[bool] = True
 
     def select(self, layout: ParameterLayout) -> Iterable[str]:
         return ()

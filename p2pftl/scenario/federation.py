@@ -15,7 +15,6 @@ from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.split import ScannerSplit
-from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
@@ -187,9 +186,7 @@ class Federation:
         }
         scenario = self.scenario
         size = measure_backbone(scenario.model)
-        is_pretrained = isinstance(scenario.model, PretrainedSpec)
-        is_frozen = is_pretrained and getattr(scenario.transfer, "trains_head_only", False)
-        return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size, is_frozen)
+        return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size)
 
     def prepare_data(self, progress: ProgressCallback) -> Self:
         """Create the files that the data source and the cloud need.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import heapq
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -12,16 +11,17 @@ from typing import Literal
 
 import networkx as nx
 
-from p2pftl.core.utils.resources import count_usable_cores
-from p2pftl.topology.graph import Topology
+from p2pftl.core.utils.resources import count_usable_cores, measure_usable_memory
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.topology.graph import CLOUD, Topology
 
-TWINS_PER_CORE = 2
-"""Number of processes per core up to which every twin has its own.
+MAX_SINGLE_ACTORS = 16
+"""Number of twins up to which each has its own actor, also on fewer cores.
 
-More processes are not faster, and each needs one or two seconds of a core to start.
+More processes are not faster, and each needs some seconds of a core to start.
 """
 
-PROCESS_BYTES = 0.4e9
+PROCESS_BYTES = 0.5e9
 """Memory of a torch process without data.
 
 All processes together may need half of the machine's memory; the rest is for data and other uses.
@@ -45,7 +45,6 @@ def pack_participants(
     twins_per_process: int | Literal["auto"],
     cores: int,
     backbone_bytes: int = 0,
-    is_frozen: bool = False,
 ) -> Packing:
     """Distribute participants to processes.
 
@@ -54,29 +53,26 @@ def pack_participants(
 
     Args:
         speeds: compute speed of each twin; neighbours should be close to each other in the order
-        twins_per_process: number of twins per process. "auto" is one if cores and memory suffice,
-            else as many as needed for one process per core.
+        twins_per_process: number of twins per process. "auto" is one for up to 16 twins if the
+            memory suffices, else as many as needed for one process per core.
         backbone_bytes: size of the weights of a pretrained backbone, which every process holds;
             "auto" leaves cores unused if the memory is too small for them
-        is_frozen: whether only a head on it is trained. "auto" then starts at most one process per
-            core, because each one loads the backbone and may embed all test images
     """
     count = len(speeds)
     if twins_per_process == "auto":
-        each = _choose_twins_per_process(count, cores, backbone_bytes, is_frozen)
-        reason = "chosen by auto"
+        processes, why = _count_processes(count, len(isolated), cores, backbone_bytes)
     else:
-        each, reason = twins_per_process, "as asked"
-    processes = math.ceil(count / each)
+        processes = math.ceil(count / twins_per_process)
+        why = "as --workers or twins_per_actor asks"
     workers = [tuple(sorted(names)) for names in _distribute_twins(speeds, processes)]
     workers += [(name,) for name in isolated]
-    size = "one twin each" if each == 1 else f"up to {each} twins each"
-    given = f"{cores} core{'s' * (cores > 1)}"
-    more = f", {len(isolated)} more for the cloud or scripted crashes" if isolated else ""
-    return Packing(
-        tuple(workers),
-        f"{processes} actor{'s' * (processes > 1)}, {size} ({reason}, {given}){more}",
-    )
+    reason = format_count(len(workers), "actor")
+    if processes == count:
+        reason += ", one for each twin" + " and the cloud" * (CLOUD in isolated)
+    else:
+        reason += f", shared by up to {math.ceil(count / processes)} twins, {why}"
+        reason += f"; {len(isolated)} for the cloud or scripted crashes" if isolated else ""
+    return Packing(tuple(workers), reason)
 
 
 def order_by_neighbours(topology: Topology) -> list[str]:
@@ -115,12 +111,16 @@ def _distribute_twins(speeds: Mapping[str, float], processes: int) -> list[list[
     return workers
 
 
-def _choose_twins_per_process(count: int, cores: int, backbone_bytes: int, is_frozen: bool) -> int:
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    fitting = memory / 2 / (PROCESS_BYTES + BACKBONE_COPIES * backbone_bytes)
-    if count <= min(fitting, cores if is_frozen else TWINS_PER_CORE * cores):
-        return 1
-    if backbone_bytes:
-        machines = math.ceil(cores / count_usable_cores())  # of a cluster, taken to be alike
-        cores = max(1, min(cores, int(fitting) * machines))
-    return math.ceil(count / cores)
+def _count_processes(twins: int, isolated: int, cores: int, backbone_bytes: int) -> tuple[int, str]:
+    """Return the number of processes for `twins`, and the reason if they have to share."""
+    machines = math.ceil(cores / count_usable_cores())  # of a cluster, taken to be alike
+    memory = measure_usable_memory()
+    each = PROCESS_BYTES + BACKBONE_COPIES * backbone_bytes
+    fitting = max(1, int(memory / 2 / each) * machines - isolated)
+    wanted = twins if twins <= MAX_SINGLE_ACTORS else min(twins, cores)
+    if wanted <= fitting:
+        return wanted, f"because above {MAX_SINGLE_ACTORS} twins each core gets one actor"
+    return min(cores, fitting), (
+        f"because {wanted + isolated} actors of {each / 1e9:.1f} GB would take over half of the"
+        f" memory ({machines * memory / 1e9:.0f} GB)"
+    )

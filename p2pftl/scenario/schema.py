@@ -164,7 +164,8 @@ class Scenario:
             image, for statistics over patients; null for synthetic data only
         models: parameters of the last and the best model of each twin to write to the run folder,
             "all", "trained" (those that were ever trained or shared) or "none"
-        twins_per_actor: number of twins per process, "auto" to choose it from the number of cores
+        twins_per_actor: number of twins that share a Ray actor. "auto" gives each twin its own, up
+            to 16 twins and while the memory allows; otherwise each core gets one actor
         variants: changes of this scenario to compare, by name; up to 1000
         seeds: seeds of a comparison
         tune: settings that a comparison searches for each variant first, null for none

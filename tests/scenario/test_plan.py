@@ -5,7 +5,6 @@ What scanners and membership do to a run.
 
 from __future__ import annotations
 
-import os
 import pickle
 import subprocess
 import sys
@@ -28,7 +27,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, DataSource
 from p2pftl.data.sources.images import Images
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
-from p2pftl.learning.transfer import Full, Head, Transfer
+from p2pftl.learning.transfer import Full, Transfer
 from p2pftl.scanner.simulator.section import DeviceSection, convert_device_faults
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from p2pftl.scenario.federation import Federation, build_federation
@@ -366,39 +365,41 @@ def test_no_process_has_more_twins_than_another_or_all_the_fast_ones(
 
 
 @pytest.mark.parametrize(
-    ("transfer", "megabytes", "twins", "cores", "processes"),
+    ("megabytes", "twins", "cores", "processes", "reason"),
     [
-        (Full(), 90, 8, 4, 8),
-        (Head(), 90, 8, 4, 4),
-        (Head(), 90, 3, 4, 3),
-        (Head(), 1200, 8, 4, 2),
-        (Full(), 1200, 4, 4, 2),
-        (Head(), 9000, 8, 4, 1),
-        (Head(), 1200, 16, 16, 8),  # four machines
+        (1, 16, 2, 16, "each twin"),
+        (1, 17, 2, 2, "16 twins"),
+        (1, 17, 32, 17, "each twin"),
+        (90, 8, 4, 8, "each twin"),
+        (90, 16, 4, 4, "memory"),
+        (1200, 8, 4, 2, "memory"),
+        (9000, 8, 4, 1, "memory"),
+        (1200, 16, 16, 8, "memory"),  # four machines
     ],
 )
-def test_auto_starts_no_more_processes_than_a_pretrained_backbone_is_worth(
+def test_packing_gives_up_to_16_twins_their_own_actors_while_memory_allows(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    transfer: Transfer,
+    reason: str,
     megabytes: int,
     twins: int,
     cores: int,
     processes: int,
 ) -> None:
-    monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": 2**22, "SC_PAGE_SIZE": 4096}.get)
+    monkeypatch.setattr("p2pftl.scenario.process_packing.measure_usable_memory", lambda: 2**34)
     monkeypatch.setattr("p2pftl.scenario.process_packing.count_usable_cores", lambda: 4)
     with (tmp_path / "model.safetensors").open("wb") as file:
         file.truncate(megabytes * 10**6)  # sparse
     model = PretrainedSpec("owner/name", weights=file.name)
     plan = Federation(
-        scenario=Packed("auto", False, model=model, transfer=transfer),  # type: ignore[arg-type]
+        scenario=Packed("auto", False, model=model),  # type: ignore[arg-type]
         world=Crashing(Ring(twins=twins).build(1), set()),  # type: ignore[arg-type]
         catalogue=Catalogue((), (), True, "HU"),
         acquired_shards={},
         acquired_by=defaultdict(AcquisitionSettings),
     )
     assert len(plan.pack_processes(cores).workers) == processes
+    assert reason in plan.pack_processes(cores).reason
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Count the processor cores that this process may use."""
+"""Measure the processor cores and the memory that this process may use."""
 
 from __future__ import annotations
 
@@ -21,21 +21,34 @@ def count_usable_cores() -> int:
     return min([len(os.sched_getaffinity(0)), *map(math.ceil, _read_cgroup_quotas())])
 
 
+def measure_usable_memory() -> int:
+    """Return the machine's memory in bytes, or the lower limit of a container or batch job."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for folder in _list_cgroups("memory"):
+        for name in ("memory.max", "memory.limit_in_bytes"):  # versions 2 and 1
+            with suppress(OSError, ValueError):  # no such file; "max"
+                limits.append(int((folder / name).read_text()))
+    return min(limits)
+
+
 def _read_cgroup_quotas() -> Iterator[float]:
-    """Yield the quotas of this process's control groups and of those around them, in cores."""
+    """Yield the quotas of processor time that apply to this process, in cores."""
+    for folder in _list_cgroups("cpu"):
+        yield from _read_quota([folder / "cpu.max"])  # version 2: "QUOTA PERIOD"
+        yield from _read_quota([folder / "cpu.cfs_quota_us", folder / "cpu.cfs_period_us"])
+
+
+def _list_cgroups(controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's control groups and of those around them."""
     with suppress(OSError):
         for line in CGROUP_LIST.read_text().splitlines():
             _, controllers, group = line.split(":", 2)
-            root, files = CGROUP_ROOT, ["cpu.max"]  # version 2: "QUOTA PERIOD"
-            if "cpu" in controllers.split(","):
-                root, files = CGROUP_ROOT / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
-            elif controllers:
+            if controllers and controller not in controllers.split(","):
                 continue
+            root = CGROUP_ROOT / controller if controllers else CGROUP_ROOT
             # a container sees its own group as the root, and may still read the name outside
             folder = root / group.lstrip("/")
-            for place in (folder, *folder.parents):
-                if place.is_relative_to(root):
-                    yield from _read_quota([place / name for name in files])
+            yield from (place for place in (folder, *folder.parents) if place.is_relative_to(root))
 
 
 def _read_quota(files: Sequence[Path]) -> Iterator[float]:

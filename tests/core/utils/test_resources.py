@@ -84,3 +84,20 @@ def test_they_are_counted_in_one_place() -> None:
     counts = re.compile(r"resources\(|sched_getaffinity|SC_NPROCESSORS")
     found = [path.name for path in package.rglob("*.py") if counts.search(path.read_text())]
     assert found == ["resources.py"]
+
+
+@pytest.mark.parametrize(
+    ("group", "file"),
+    [("0::/job/step", "job/memory.max"), ("4:memory:/job", "memory/job/memory.limit_in_bytes")],
+)
+def test_memory_is_limited_by_a_control_group(
+    group: str, file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resources, "CGROUP_LIST", tmp_path / "groups")
+    monkeypatch.setattr(resources, "CGROUP_ROOT", tmp_path)
+    (tmp_path / "groups").write_text(group)
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).write_text("max\n")
+    assert resources.measure_usable_memory() > 10**9
+    (tmp_path / file).write_text("5000000\n")
+    assert resources.measure_usable_memory() == 5_000_000
