@@ -86,7 +86,7 @@ def open_hosts(
         from p2pftl.live.node.ray_host import RayHost
 
         if cluster.dashboard:
-            view.show_dashboard_url(cluster.dashboard)
+            view.show_dashboard(cluster.dashboard)
         yield Hosts({name: RayHost(name) for name in names}, cluster.dashboard)
     finally:
         interrupts.run_cleanup(cluster.stop)

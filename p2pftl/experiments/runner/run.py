@@ -399,6 +399,6 @@ def _start_executor(
     packing = federation.pack_processes(executor.cores)
     view.show_status(packing.reason)
     executor.start_torch_import(packing.workers)
-    if executor.dashboard:
-        view.show_dashboard_url(executor.dashboard)
+    if executor.cluster.dashboard:
+        view.show_dashboard(executor.cluster.dashboard)
     return executor, executor.cores

@@ -8,7 +8,8 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
-from p2pftl.live.node.host import Host, HostDied, raise_returned
+from p2pftl.live.node.host import Host, HostDied, Step, raise_returned
+from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 
 
 class TwinActor(Host):
@@ -16,7 +17,13 @@ class TwinActor(Host):
 
     def __init__(self, name: str) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
+        open_actor_log()
         super().__init__(name)
+
+    def flush(self) -> Step:
+        step = super().flush()
+        log_events(self.name, step.events)
+        return step
 
 
 class RayHost:
@@ -38,6 +45,8 @@ class RayHost:
 
     def _start_actor(self) -> None:
         self._starts += 1
+        # Ray frees the name of a dead actor only later.
+        title = self._name if self._starts == 1 else f"{self._name} #{self._starts}"
         # Two threads, so that a twin takes messages while it trains.
-        options = {"name": f"{self._name} #{self._starts}", "num_cpus": 0, "max_concurrency": 2}
+        options = {"name": title, "num_cpus": 0, "max_concurrency": 2}
         self._actor: Any = ray.remote(TwinActor).options(**options).remote(self._name)

@@ -27,6 +27,7 @@ from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.cpu_slots import CpuSlots
 from p2pftl.simulation.event_queue import Envelope, StepResult
+from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 from p2pftl.simulation.ray.reports import (
     ActorFailure,
     ActorLocation,
@@ -121,7 +122,9 @@ class WorkerActor:
         cpu_slots: number of actors of this machine that may compute at the same time, 0 for all
     """
 
-    def __init__(self, cpu_slots: int = 0) -> None:
+    def __init__(self, names: Sequence[str], cpu_slots: int = 0) -> None:
+        self._names = names
+        open_actor_log()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         context = ray.get_runtime_context()
         self._cpu_slots = CpuSlots(
@@ -142,6 +145,10 @@ class WorkerActor:
         self._change = threading.Condition()
         for loop in (self._run_jobs, self._send_outgoing):
             threading.Thread(target=loop, daemon=True).start()
+
+    def __repr__(self) -> str:
+        """List the participants, for the dashboard's table of actors."""
+        return ", ".join(self._names)
 
     # ------------------------------------------------------------------ starting
 
@@ -201,6 +208,8 @@ class WorkerActor:
                 else:
                     steps = worker.load_checkpoint(names, checkpoint.paths)
                 staged.write(staged.take())
+                for step in steps:
+                    log_events(step.name, step.events)
                 return steps
 
             return _catch_errors(", ".join(names), start)
@@ -350,7 +359,7 @@ class WorkerActor:
         return _catch_errors(name, lambda: worker.best_vector(name))
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T] | ActorFailure:
-        """Return what `query` makes of a twin's task with its last model, and with its best."""
+        """Evaluate `query` on the twin's final and best models."""
         worker = self._worker
         assert worker is not None
         return self._run_in_worker(
@@ -388,6 +397,7 @@ class WorkerActor:
                     incoming, self._outbox.incoming = self._outbox.incoming, []
                 worker.post_all(incoming)
                 step = worker.advance(name, until)
+                log_events(name, step.events)
                 if step.done:  # its saved model must not be older than the news that it is done
                     with self._change:
                         self._outbox.reported_states |= self._store.take()

@@ -29,6 +29,7 @@ class ActorRecord:
     """Handle, placement and status of one actor.
 
     Attributes:
+        names: participants that it was started for
         placement: machine and GPU share that it got
         location_ref: reference to its location, which is there once the actor has started
         known_version: version of the last `RoutingUpdate` that it got
@@ -37,6 +38,7 @@ class ActorRecord:
     """
 
     actor: Any
+    names: tuple[str, ...]
     placement: WorkerPlacement
     location_ref: Any
     deaths: int = 0
@@ -69,7 +71,7 @@ class ActorRegistry:
 
         Args:
             worker_groups: names of the participants; each group shares an actor
-            previous: actor numbers of the participants so far; the actor of the first one of a
+            previous: actor numbers of the participants so far; the actor of an unchanged
                 group is used again if it still answers
         """
         free = self.find_answering(self.actors)
@@ -77,24 +79,20 @@ class ActorRegistry:
         placements = place_workers(worker_groups, self.cluster.machines(), self.device)
         for group, placement in zip(worker_groups, placements, strict=True):
             number = previous.get(group[0], -1)
-            if number not in free:
-                number = self.start_actor(group[0], placement)
+            if number not in free or self.actors[number].names != tuple(group):
+                number = self.start_actor(group, placement)
             free.discard(number)
             numbers.append(number)
         for number in [number for number in self.actors if number not in numbers]:
             self.kill_actor(number)
         return numbers
 
-    def start_actor(self, name: str, placement: WorkerPlacement, deaths: int = 0) -> int:
-        """Start an actor, and return its number.
-
-        Args:
-            name: Ray's name of the actor; a number is added from the second one on, because Ray
-                frees the name of a dead actor only later
-            deaths: see `ActorRecord`
-        """
+    def start_actor(self, names: Sequence[str], placement: WorkerPlacement, deaths: int = 0) -> int:
+        """Start an actor that is named after its participants, and return its number."""
+        name = names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"
+        # Ray frees the name of a dead actor only later, so its successors are numbered.
         self._titles[name] += 1
-        title = name if self._titles[name] == 1 else f"{name}.{self._titles[name]}"
+        title = name if self._titles[name] == 1 else f"{name} #{self._titles[name]}"
         options: dict[str, Any] = {
             "name": title,
             "num_cpus": 0,
@@ -115,9 +113,11 @@ class ActorRegistry:
         actor: Any = (
             ray.remote(WorkerActor)
             .options(**options)
-            .remote(round(cores.get(placement.machine, 0.0)))
+            .remote(names, round(cores.get(placement.machine, 0.0)))
         )
-        self.actors[self._count] = ActorRecord(actor, placement, actor.locate.remote(), deaths)
+        self.actors[self._count] = ActorRecord(
+            actor, tuple(names), placement, actor.locate.remote(), deaths
+        )
         return self._count
 
     def restart_actor(self, names: Sequence[str], dead: ActorRecord) -> int | None:
@@ -136,7 +136,7 @@ class ActorRegistry:
             free = ray.available_resources().get("GPU", 0.0)  # type: ignore[no-untyped-call]
             gpu_share = placement.gpu_share if free >= placement.gpu_share else 0.0
             placement = WorkerPlacement(best.id, gpu_share)
-        return self.start_actor(names[0], placement, dead.deaths + 1)
+        return self.start_actor(names, placement, dead.deaths + 1)
 
     def find_answering(self, numbers: Collection[int]) -> set[int]:
         """Return which actors answer within ANSWER_TIMEOUT, also while they train."""

@@ -12,6 +12,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.simulation.ray.environment import TOKEN_FILE
 
 CONNECT_TIMEOUT = 2.0
 USE_LOCAL_HINT = "use --executor local"
@@ -132,7 +133,7 @@ def _read_auth_token() -> str:
         return os.environ["RAY_AUTH_TOKEN"].strip()
     with suppress(OSError, UnicodeError):
         return (
-            Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or "~/.ray/auth_token")
+            Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or TOKEN_FILE)
             .expanduser()
             .read_text()
             .strip()

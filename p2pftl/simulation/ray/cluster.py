@@ -20,7 +20,9 @@ from p2pftl.simulation import processes
 from p2pftl.simulation.ray.environment import (
     LOOPBACK_ONLY,
     RAY_ENVIRONMENT,
+    TOKEN_FILE,
     create_private_folder,
+    find_token_command,
     provide_ray_token,
     set_environment,
 )
@@ -48,7 +50,7 @@ class RayCluster:
     Attributes:
         address: address of an existing cluster; None starts a private one on this machine
         namespace: Ray's namespace for the names of the actors
-        dashboard: URL of Ray's dashboard, "" if there is none
+        dashboard: URL of Ray's dashboard and how to log in, "" if there is none
     """
 
     def __init__(self, address: str | None, namespace: str) -> None:
@@ -137,12 +139,12 @@ class RayCluster:
                 processes.remove_folder(folder)
 
     def _start(self, options: dict[str, Any]) -> str:
-        """Start a private cluster, and return the URL of its dashboard."""
+        """Start a private cluster, and describe its dashboard."""
         _check_loopback()
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
-        provide_ray_token()
-        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **LOOPBACK_ONLY):
+        variables = LOOPBACK_ONLY | provide_ray_token(self.folder)
+        with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **variables):
             dashboard = _init_ray(
                 address="local",
                 include_dashboard=True,
@@ -152,7 +154,7 @@ class RayCluster:
             )
         # Ray leaves its token readable for everybody
         with contextlib.suppress(OSError, RuntimeError):
-            (Path.home() / ".ray" / "auth_token").chmod(0o600)
+            Path(TOKEN_FILE).expanduser().chmod(0o600)
         return dashboard
 
     def _note_processes(self) -> None:
@@ -177,9 +179,11 @@ def _check_loopback() -> None:
 
 
 def _init_ray(**options: Any) -> str:
-    """Call `ray.init` with `options`; return the URL of the dashboard, "" if there is none."""
+    """Call `ray.init` and return the dashboard's URL with how to log in, "" if there is none."""
     address = ray.init(**options).dashboard_url
-    return f"http://{address}" if address else ""
+    # Not the token itself: terminal output ends up in logs of batch jobs and in bug reports.
+    login = f" (login token: {command})" if (command := find_token_command()) else ""
+    return f"http://{address}{login}" if address else ""
 
 
 def _parse_machine(node: dict[str, Any]) -> Machine:

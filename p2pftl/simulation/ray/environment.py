@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -14,6 +15,8 @@ from p2pftl.core.errors import UsageError
 from p2pftl.simulation.reaper import start_reaper
 
 MAX_TEMPORARY_PATH = 24  # letters, so that Ray's sockets in a folder below it can be opened
+TOKEN_FILE = "~/.ray/auth_token"
+_PROCESS_TOKEN = secrets.token_hex(32)  # Ray keeps the first token for all clusters of a process
 
 RAY_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -73,11 +76,29 @@ def create_private_folder() -> Path:
     return Path(folder)
 
 
-def provide_ray_token() -> None:
-    """Choose the token of a new cluster here if Ray cannot write one to the home folder."""
+def provide_ray_token(folder: Path) -> dict[str, str]:
+    """Write a token into the private `folder` if Ray has none and cannot write its own.
+
+    Returns:
+        The environment variables that make Ray use it; none if it is not needed.
+    """
+    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        return {}
     with suppress(OSError, RuntimeError):  # RuntimeError: this user has no home folder
-        folder = Path.home() / ".ray"
-        folder.mkdir(parents=True, exist_ok=True)
-        if os.access(folder, os.W_OK):
-            return
-    os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
+        home = Path(TOKEN_FILE).expanduser().parent
+        home.mkdir(parents=True, exist_ok=True)
+        if os.access(home, os.W_OK):
+            return {}
+    file = folder / "auth_token"
+    file.write_text(_PROCESS_TOKEN)
+    return {"RAY_AUTH_TOKEN_PATH": str(file)}
+
+
+def find_token_command() -> str:
+    """Return a shell command that prints Ray's token; "" if Ray asks for none."""
+    if os.environ.get("RAY_AUTH_MODE", "").lower() != "token":
+        return ""
+    if os.environ.get("RAY_AUTH_TOKEN"):
+        return "echo $RAY_AUTH_TOKEN"
+    file = os.environ.get("RAY_AUTH_TOKEN_PATH")
+    return f"cat {shlex.quote(file) if file else TOKEN_FILE}"

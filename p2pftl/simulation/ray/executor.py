@@ -93,11 +93,6 @@ class RayExecutor:
         self._watchdog = ActorWatchdog(self._actors)
 
     @property
-    def dashboard(self) -> str:
-        """URL of Ray's dashboard, "" if there is none."""
-        return self.cluster.dashboard
-
-    @property
     def cores(self) -> int:
         """Number of cores of all machines that are up."""
         return max(1, int(sum(machine.cores for machine in self.cluster.machines())))
@@ -486,7 +481,7 @@ class RayExecutor:
                 f"the process of {name} does not end",
                 fix="look for a stopped process on this machine",
             )
-        self._replacements[name] = self._actors.start_actor(name, record.placement, record.deaths)
+        self._replacements[name] = self._actors.start_actor([name], record.placement, record.deaths)
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
         for is_last in (False, True):

@@ -272,8 +272,8 @@ def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_the_address_of_the_dashboard_is_printed(on_ray: Ran) -> None:
-    assert re.search(r"^dashboard http://127\.0\.0\.1:\d+$", on_ray.out, re.M)
+def test_dashboard_address_is_printed_with_how_to_log_in(on_ray: Ran) -> None:
+    assert re.search(r"^dashboard http://127\.0\.0\.1:\d+ \(login token: .+\)$", on_ray.out, re.M)
 
 
 @pytest.mark.ray

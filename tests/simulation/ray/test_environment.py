@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from pathlib import Path
 
@@ -36,14 +35,11 @@ def test_a_temporary_folder_that_cannot_be_written_is_one_error(
 def test_a_token_is_chosen_only_where_ray_cannot_write_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAY_AUTH_TOKEN", "")  # so that it is as before afterwards
-    monkeypatch.delenv("RAY_AUTH_TOKEN")
+    monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    provide_ray_token()
-    assert "RAY_AUTH_TOKEN" not in os.environ
+    assert provide_ray_token(tmp_path) == {}
     monkeypatch.setenv("HOME", "/proc/none")
-    provide_ray_token()
-    assert len(os.environ["RAY_AUTH_TOKEN"]) == 64
+    assert len(Path(provide_ray_token(tmp_path)["RAY_AUTH_TOKEN_PATH"]).read_text()) == 64
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ Whoever is killed comes back or is named; nothing is left behind.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import time
@@ -16,7 +17,8 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, ClassVar
-from urllib.request import urlopen
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
 import psutil
 import pytest
@@ -40,6 +42,7 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.settings import ProtocolSettings
+from tests.dashboard import BROWSER, open_actor, open_actors_page, read_login
 from tests.runs import keep_fast
 from tests.toys import Large, Leaky, Mortal, Pull, Toy, conduct, make_outcome, play, storm, toy
 
@@ -131,9 +134,30 @@ def test_private_cluster_listens_on_loopback_only(executor: RayExecutor) -> None
     assert [host for host in hosts if not host.is_loopback] == []
 
 
-def test_the_dashboard_answers_at_its_address(executor: RayExecutor) -> None:
-    with urlopen(executor.dashboard) as page:
-        assert "Ray Dashboard" in page.read().decode()
+def test_dashboard_needs_the_token_that_its_line_names(executor: RayExecutor) -> None:
+    url, token = read_login(executor.cluster.dashboard)
+    assert token not in executor.cluster.dashboard
+    with pytest.raises(HTTPError) as refusal:
+        urlopen(f"{url}/logical/actors")
+    refusal.value.close()
+    assert refusal.value.code == 401
+    request = Request(f"{url}/logical/actors", headers={"Authorization": f"Bearer {token}"})
+    with urlopen(request) as page:
+        assert page.status == 200
+
+
+def test_dashboard_shows_each_twin_and_its_rounds_in_a_browser(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
+    if BROWSER is None:
+        pytest.skip("needs Chromium")
+    run = toy(Ring(names=("north", "south", "west")).build(1), rounds=2)
+    conduct(run, executor, tmp_path, crews=[("north",), ("south", "west")])
+    with open_actors_page(executor.cluster.dashboard) as page:
+        page.get_by_role("row").filter(has_text="ALIVE").get_by_text("south, west").wait_for()
+        open_actor(page, "north")
+        for number in (1, 2):
+            page.get_by_text(re.compile(f"north at .* round {number} done")).wait_for()
 
 
 @pytest.mark.slow

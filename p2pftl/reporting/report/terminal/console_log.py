@@ -52,8 +52,8 @@ class RunDisplay(Protocol):
         """Show the progress of a side task, such as reading images, until done == total_count."""
         ...
 
-    def show_dashboard_url(self, url: str) -> None:
-        """Show the address of the Ray dashboard."""
+    def show_dashboard(self, url: str) -> None:
+        """Show the address of the Ray dashboard, and how to log in."""
         ...
 
     def __enter__(self) -> RunDisplay: ...
@@ -120,7 +120,7 @@ class PlainDisplay:
             self._progress_quarters[task] = quarter
             self._print_line(f"{task} {done}/{total_count}")
 
-    def show_dashboard_url(self, url: str) -> None:
+    def show_dashboard(self, url: str) -> None:
         self._print_line(f"dashboard {url}")
 
     def __enter__(self) -> PlainDisplay:
@@ -174,7 +174,7 @@ class QuietDisplay:
     def show_progress(self, task: str, done: int, total_count: int) -> None:
         """Do nothing."""
 
-    def show_dashboard_url(self, url: str) -> None:
+    def show_dashboard(self, url: str) -> None:
         """Do nothing."""
 
     def __enter__(self) -> QuietDisplay:

@@ -95,7 +95,7 @@ class LiveDisplay:
         with self._lock:
             self._side_task = (task, done, total_count) if done < total_count else None
 
-    def show_dashboard_url(self, url: str) -> None:
+    def show_dashboard(self, url: str) -> None:
         with self._lock:
             self._dashboard_url = url
 

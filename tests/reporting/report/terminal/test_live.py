@@ -43,7 +43,7 @@ def fed(until=None, **options):
 @pytest.mark.parametrize("until", [0.0, 30.0, 99.0, None])
 def test_every_screen_fits_the_terminal(width, height, until):
     live = fed(until)
-    live.show_dashboard_url("http://127.0.0.1:8265")
+    live.show_dashboard("http://127.0.0.1:8265")
     lines = screen(live, width, height)
     assert len(lines) <= height - 1
     assert max(map(len, lines)) <= width

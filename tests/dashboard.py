@@ -1,0 +1,45 @@
+"""Use the Ray dashboard in Chromium, knowing only the line that a run prints."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Page, sync_playwright
+
+_PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
+BROWSER = next(filter(None, map(shutil.which, _PROGRAMS)), None)
+
+
+def read_login(line: str) -> tuple[str, str]:
+    """Return the URL in `line`, and the token that the command beside it prints."""
+    found = re.search(r"(http://\S+) \(login token: (.+)\)", line)
+    assert found, line
+    return found[1], subprocess.check_output(found[2], shell=True, text=True).strip()
+
+
+@contextmanager
+def open_actors_page(line: str) -> Iterator[Page]:
+    """Log in, and go to the table of actors."""
+    url, token = read_login(line)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=BROWSER)
+        page = browser.new_page(viewport={"width": 1400, "height": 1000})
+        page.set_default_timeout(90_000)
+        page.goto(url)
+        dialog = page.get_by_role("dialog")
+        dialog.locator("input").fill(token)
+        with page.expect_event("load"):  # it reloads after the login
+            dialog.get_by_role("button", name="Submit").click()
+        page.get_by_role("link", name="Actors", exact=True).click()
+        yield page
+        browser.close()
+
+
+def open_actor(page: Page, name: str) -> None:
+    """Go from the table to the page of a living actor, which shows its log."""
+    rows = page.get_by_role("row").filter(has_text="ALIVE")
+    rows.filter(has=page.get_by_text(name, exact=True)).get_by_role("link").first.click()
