@@ -89,13 +89,10 @@ def _apply_limits(value: Any, limits: Mapping[str, int]) -> Any:
     }
 
 
-def _anchor_data_paths(text: str, folder: Path) -> str | None:
-    """Make the paths that leave the repository absolute; return None if one does not exist."""
-    paths = {found: (folder / found).resolve() for found in re.findall(r"\.\./[\w./-]+", text)}
-    outside = {found: path for found, path in paths.items() if not path.is_relative_to(ROOT)}
-    if not all(path.exists() for path in outside.values()):
-        return None
-    return re.sub(r"\.\./[\w./-]+", lambda match: str(outside.get(match[0], match[0])), text)
+def _has_data(text: str) -> bool:
+    """Return whether the real data that the text of a scenario names are here."""
+    paths = re.findall(r"\$P2PFTL_DATA[\w./-]*", text)
+    return all(Path(os.path.expandvars(path)).exists() for path in paths)
 
 
 def list_hub_models(text: str) -> list[str]:
@@ -116,9 +113,9 @@ def prepare_runs(checkout: Path, *, variants: bool) -> Iterator[tuple[str, list[
     for path in sorted((checkout / "scenarios").rglob("*.yaml")):
         relative = path.relative_to(checkout)
         name = str(relative.relative_to("scenarios").with_suffix(""))
-        text = _anchor_data_paths(path.read_text("utf-8"), ROOT / relative.parent)
-        if text is None:
-            print(f"skipped {name}: its data are not here")
+        text = path.read_text("utf-8")
+        if not _has_data(text):
+            print(f"skipped {name}: its data are not in $P2PFTL_DATA")
             continue
         if not all(map(_can_fetch, list_hub_models(text))):
             print(f"skipped {name}: its pretrained models cannot be had")

@@ -1,4 +1,4 @@
-# Ways to transfer a pretrained backbone, on real lung CT (SARS-CoV-2 CT-scan, CC BY-NC-SA). Get the data first: docs/how-to/data.md.
+# Ways to transfer a pretrained backbone, on real lung CT (SARS-CoV-2 CT-scan, CC BY-NC-SA). Get the data first: docs/results/index.md.
 # The set has no patient ids: runs of 8 neighbouring files of a class stay together.
 # Small enough for a CPU: 112 pixels, and 30 steps per twin (five epochs) where the backbone is trained.
 # No learning rate is tuned. `python -m benchmarks.transfer` tables all variants with their CPU time.
@@ -10,7 +10,7 @@ topology: {use: ring, twins: 4}
 
 data:
   use: images
-  manifest: ../../shared/data/sars_cov2_ct/manifest.csv
+  manifest: $P2PFTL_DATA/sars_cov2_ct/manifest.csv
   block: 8
   split: iid
   test: 0.2

@@ -8,7 +8,7 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -122,3 +122,16 @@ def real_data() -> Path:
     if not folder.is_dir():
         pytest.skip(f"no real data at {folder}; set P2PFTL_DATA")
     return folder
+
+
+@pytest.fixture
+def provide_data(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[Path], None]:
+    """Set P2PFTL_DATA if a scenario file needs it; the test is skipped without real data."""
+
+    def provide(scenario: Path) -> None:
+        if "$P2PFTL_DATA" in scenario.read_text():
+            monkeypatch.setenv("P2PFTL_DATA", str(request.getfixturevalue("real_data")))
+
+    return provide

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,9 +25,10 @@ from p2pftl.scenario.parsing.overrides import (
     drop_cloud_incidents,
     merge_variant,
     select_overrides,
+    set_value,
     split_variants,
 )
-from p2pftl.scenario.parsing.validation import Section, fill_form
+from p2pftl.scenario.parsing.validation import Section, fill_form, is_path_text
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
@@ -36,7 +38,8 @@ __all__ = ["load_kernels", "load_scenario", "load_source_task"]
 
 MAX_VARIANTS = 1000
 MAX_NAME_LENGTH = 64
-VARIABLE_PATTERN = re.compile(r"\$\{\w+\}|^\$\w+$")
+DATA_PATTERN = re.compile(r"\$(P2PFTL_DATA|\{P2PFTL_DATA\})(/+|$)")
+VARIABLE_PATTERN = re.compile(r"\$\{\w+\}|^\$\w+(/|$)")
 
 
 def load_scenario(
@@ -203,7 +206,7 @@ def _check_scenario(
     document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
 ) -> Scenario:
     """Create the scenario of a document and check it; `suffix` is appended to its name."""
-    _check_no_variables(document)
+    document = _expand_data_paths(document)
     document = expand_method(document)
     value = {"name": _derive_name(path), **document.value}
     if suffix:
@@ -229,16 +232,22 @@ def _check_scenario(
     return replace(scenario, seed_chosen=seed_chosen, files=find_policy_files(scenario))
 
 
-def _check_no_variables(document: Document) -> None:
+def _expand_data_paths(document: Document) -> Document:
+    """Replace $P2PFTL_DATA at the start of paths; raise E135 for any other variable."""
+    folder = os.environ.get("P2PFTL_DATA")
     for path, text in iterate_texts(document.value):
+        if (found := DATA_PATTERN.match(text)) and is_path_text(str(path[-1]), text):
+            if not folder:
+                problem, fix = "P2PFTL_DATA is not set", "export P2PFTL_DATA=FOLDER_WITH_THE_DATA"
+                raise make_scenario_error(codes.ENVIRONMENT_VARIABLE, path, problem, fix, document)
+            text = str(Path(folder).expanduser().absolute() / text[found.end() :])
+            value = Document(text, {(): document.place(path)}, {})
+            document = set_value(document, path, value, document.place(path, key=True))
         if VARIABLE_PATTERN.search(text):
-            raise make_scenario_error(
-                codes.ENVIRONMENT_VARIABLE,
-                path,
-                "environment variables are not replaced",
-                "write the value itself; keep secrets out",
-                document,
-            )
+            problem = "environment variables are not replaced, except $P2PFTL_DATA in a path"
+            fix = "write the value itself; keep secrets out"
+            raise make_scenario_error(codes.ENVIRONMENT_VARIABLE, path, problem, fix, document)
+    return document
 
 
 def _explain_conflict(conflict: Conflict, document: Document) -> P2pftlError:

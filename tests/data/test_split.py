@@ -34,7 +34,7 @@ SPLITS: list[PatientSplit] = [
 
 def needs(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(
-        not (DATA / name).is_dir(), reason=f"the real images (../shared/data/{name}) are not here"
+        not (DATA / name).is_dir(), reason=f"the real images ($P2PFTL_DATA/{name}) are not here"
     )
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from benchmarks.guard import list_hub_models
-from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.core.errors import ScenarioError
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.load import load_scenario
@@ -17,27 +19,24 @@ from tests.hub import require_hub_model
 
 ROOT = Path(__file__).parents[2]
 SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
-FAR = {"E101", "E127", "E301"}
 
 
 # those on real data read every file
 @pytest.mark.parametrize(
     "path",
     [
-        pytest.param(path, marks=[pytest.mark.slow] * ("shared/data" in path.read_text()))
+        pytest.param(path, marks=[pytest.mark.slow] * ("$P2PFTL_DATA" in path.read_text()))
         for path in SCENARIOS
     ],
     ids=lambda path: path.stem,
 )
-def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(path: Path) -> None:
+def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(
+    path: Path, provide_data: Callable[[Path], None]
+) -> None:
     for name in list_hub_models(path.read_text()):
         require_hub_model(name)
-    try:
-        plan = compile_plan(load_scenario(path))
-    except (ScenarioError, DataError) as error:
-        if path.stem.startswith(("real-", "pretrained")) and error.code in FAR:
-            pytest.skip(f"{path.name} needs data that are not here ({error.code})")
-        raise
+    provide_data(path)
+    plan = compile_plan(load_scenario(path))
     facts = plan.facts()
     assert math.isfinite(facts["predicted"]["virtual_seconds"])
     assert set(facts["twins"]) == set(plan.topology.names)
@@ -95,3 +94,23 @@ def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     assert len(plan.topology.names) == 8
     assert plan.scenario.local_baseline
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
+
+
+def test_shipped_scenarios_do_not_point_outside_the_repository() -> None:
+    for file in [*SCENARIOS, *ROOT.glob("examples/**/*.yaml")]:
+        for path in re.findall(r"(?<=: )(?:\.\.|~)?/[\w./-]+", file.read_text()):
+            assert (file.parent / Path(path).expanduser()).resolve().is_relative_to(ROOT), file
+
+
+def test_data_variable_is_expanded_in_paths_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = ROOT / "scenarios" / "real-openkbp.yaml"
+    monkeypatch.setenv("P2PFTL_DATA", str(tmp_path))
+    assert Path(load_scenario(file).data.source.path) == tmp_path / "volumes" / "openkbp"
+    for change in ("name=$P2PFTL_DATA", "data.path=$HOME/ct", "data.path=$P2PFTL_DATA_2/ct"):
+        with pytest.raises(ScenarioError, match="E135"):
+            load_scenario(file, [change])
+    monkeypatch.delenv("P2PFTL_DATA")
+    with pytest.raises(ScenarioError, match="E135"):
+        load_scenario(file)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -226,9 +227,10 @@ def test_the_python_api_replaces_the_method(tmp_path: Path, synthetic_cache: Pat
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
 @pytest.mark.slow_after_first
-def test_the_four_usual_methods_fit_every_shipped_scenario(file: Path) -> None:
-    if "shared/data/weights" in file.read_text() and not (file.parents[2] / "shared").is_dir():
-        pytest.skip("its weights are not in the repository")
+def test_the_four_usual_methods_fit_every_shipped_scenario(
+    file: Path, provide_data: Callable[[Path], None]
+) -> None:
+    provide_data(file)
     for name in list_hub_models(file.read_text()):
         require_hub_model(name)
     rows = load_methods(file, (), "gossip,fedavg,local,pooled")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -39,14 +39,12 @@ def test_the_schema_accepts_every_shipped_scenario(
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)
-def test_every_shipped_scenario_loads(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_shipped_scenario_loads(
+    path: Path, provide_data: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(path.parents[1])
-    try:
-        assert load_scenario(path).name
-    except ScenarioError as error:
-        if error.code != "E127":
-            raise
-        pytest.skip(f"needs weights that are not here: {error.problem}")
+    provide_data(path)
+    assert load_scenario(path).name
 
 
 def test_the_schema_accepts_what_load_accepts(
@@ -164,6 +162,7 @@ def outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 GUESTS = '''
 from dataclasses import dataclass
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from typing import Annotated

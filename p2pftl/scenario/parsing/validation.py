@@ -364,9 +364,13 @@ def resolve_path(path: Path, folder: Path | None) -> Path:
     return path
 
 
+def is_path_text(key: str, text: str) -> bool:
+    """Return whether the value of a key names a file or folder."""
+    return key in PATH_KEYS or text.endswith(".safetensors")
+
+
 def _resolve_value(name: str, value: Any, folder: Path | None) -> Any:
-    is_path_text = name in PATH_KEYS or str(value).endswith(".safetensors")
-    if not (isinstance(value, Path) or (isinstance(value, str) and is_path_text)):
+    if not (isinstance(value, Path) or (isinstance(value, str) and is_path_text(name, value))):
         return value
     path = resolve_path(Path(value), folder)
     try:

@@ -45,7 +45,7 @@ REAL = (
     Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data")) / "dicom_ct"
 )
 needs_real = pytest.mark.skipif(
-    not REAL.is_dir(), reason="the real CT slices (../shared/data/dicom_ct) are not here"
+    not REAL.is_dir(), reason="the real CT slices ($P2PFTL_DATA/dicom_ct) are not here"
 )
 
 

@@ -29,7 +29,7 @@ def read_grey_image(path, *settings):
 
 def needs(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(
-        not (DATA / name).is_dir(), reason=f"the real images (../shared/data/{name}) are not here"
+        not (DATA / name).is_dir(), reason=f"the real images ($P2PFTL_DATA/{name}) are not here"
     )
 
 

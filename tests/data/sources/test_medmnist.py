@@ -40,7 +40,7 @@ def make_up(
     return path
 
 
-@pytest.mark.skipif(not REAL.is_file(), reason="../shared/data/pneumoniamnist is not here")
+@pytest.mark.skipif(not REAL.is_file(), reason="$P2PFTL_DATA/pneumoniamnist is not here")
 def test_the_real_file_has_its_classes_and_its_own_split() -> None:
     source = MedMnist("pneumoniamnist", size=32, folder=str(REAL.parent))
     catalogue = source.list_samples({}, 0)

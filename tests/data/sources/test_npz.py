@@ -240,7 +240,7 @@ def test_whatever_bytes_are_flipped_only_our_own_error_escapes(tmp_path: Path) -
 
 
 @pytest.mark.skipif(
-    not REAL.is_file(), reason="the real archive (../shared/data/pneumoniamnist) is not here"
+    not REAL.is_file(), reason="the real archive ($P2PFTL_DATA/pneumoniamnist) is not here"
 )
 def test_the_real_archive_is_read_row_for_row() -> None:
     source = Npz(str(REAL))

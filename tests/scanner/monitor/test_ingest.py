@@ -45,7 +45,7 @@ REAL = (
 
 
 @pytest.mark.skipif(
-    not REAL.is_dir(), reason="the real CT slices (../shared/data/dicom_ct) are not here"
+    not REAL.is_dir(), reason="the real CT slices ($P2PFTL_DATA/dicom_ct) are not here"
 )
 def test_four_vendors_appear_as_four_twins_with_the_right_configuration(tmp_path: Path) -> None:
     files = sorted(REAL.rglob("*.dcm"))
