@@ -93,6 +93,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/scenario-keys.md
+      - reference/methods.md
       - reference/api.md
       - reference/run-folder.md
       - reference/errors.md

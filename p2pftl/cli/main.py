@@ -372,6 +372,8 @@ def _load_scenario(
     scenario = load_scenario(file, changes, variant=variant, method=method)
     if warning := describe_overridden_method(dump_method(scenario)):
         print_text(f"warning {warning}")
+    for key in scenario.dropped_presets:
+        print_text(f"note the method's default for {key} does not fit your keys, and is not used")
     if method is not None:
         with suppress(P2pftlError):  # the settings may be valid only with the new method
             before = dump_method(load_scenario(file, changes, skip_source_task=True))

@@ -65,16 +65,16 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     """
     yield from _check_data_kind(scenario)
     yield from _check_volumes(scenario)
-    yield from _check_unsupported(scenario)
+    yield from _caused_by("task", _check_unsupported(scenario))
     yield from find_window_conflicts(scenario)
     yield from _check_metrics(scenario)
-    yield from _check_knowledge(scenario)
+    yield from _caused_by("task", _check_knowledge(scenario))
     for key in dict.fromkeys((*_LEADING_KEYS, *vars(scenario))):
         for feature in _list_features(getattr(scenario, key)):
-            yield from _check_feature(scenario, key, feature)
+            yield from _caused_by(key, _check_feature(scenario, key, feature))
     yield from find_weights_conflicts(scenario)
     yield from _check_plain_keys(scenario, text)
-    yield from _check_aggregator(scenario)
+    yield from _caused_by("aggregator", _check_aggregator(scenario))
     yield from _check_validation_metrics(scenario)
     yield from _check_kernels(scenario)
     yield from find_fault_conflicts(scenario)
@@ -86,10 +86,14 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
         return
     yield from _check_site_tests(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
-    yield from find_rule_conflicts(scenario, topology)
+    yield from _caused_by("topology", find_rule_conflicts(scenario, topology))
     yield from _check_twin_names(scenario, topology.names)
     yield from find_small_neighbourhoods(scenario, topology)
     yield from _check_incidents(scenario, topology, text)
+
+
+def _caused_by(key: str, conflicts: Iterable[Conflict]) -> Iterator[Conflict]:
+    return (conflict._replace(cause=conflict.cause or key) for conflict in conflicts)
 
 
 def _list_features(value: object) -> Iterator[object]:
@@ -234,8 +238,7 @@ def _format_value(value: Any) -> str:
 def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conflict]:
     training = text.get("training") or {}
     if training.get("steps") is not None and training.get("epochs") is not None:
-        fix = "keep one of them; leave epochs out if the method sets steps"
-        yield Conflict("training.steps", "epochs and steps are both given", fix)
+        yield Conflict("training.steps", "epochs and steps are both given", "keep one of them")
     if scenario.fine_tune >= scenario.rounds:
         problem = f"no round with exchange is left of {scenario.rounds}"
         yield Conflict("fine_tune", problem, "use a smaller number, or more rounds")

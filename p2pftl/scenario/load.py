@@ -18,18 +18,29 @@ from p2pftl.core.plugins.policy_files import find_policy_files
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
-from p2pftl.scenario.methods import apply_within_method, expand_method, switch_method
-from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
+from p2pftl.scenario.methods import (
+    apply_within_method,
+    expand_method,
+    is_preset,
+    list_optional_presets,
+    switch_method,
+)
+from p2pftl.scenario.parsing.error_messages import (
+    explain_validation_error,
+    format_key_path,
+    make_scenario_error,
+)
 from p2pftl.scenario.parsing.overrides import (
     apply_overrides,
     drop_cloud_incidents,
     merge_variant,
+    remove_value,
     select_overrides,
     set_value,
     split_variants,
 )
 from p2pftl.scenario.parsing.validation import Section, fill_form, is_path_text
-from p2pftl.scenario.parsing.yaml_text import Document, read_document
+from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
@@ -206,8 +217,7 @@ def _check_scenario(
     document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
 ) -> Scenario:
     """Create the scenario of a document and check it; `suffix` is appended to its name."""
-    document = _expand_data_paths(document)
-    document = expand_method(document)
+    document = expand_method(_expand_data_paths(document))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}
@@ -215,21 +225,58 @@ def _check_scenario(
     seed_chosen = value.get("seed") is None
     if seed_chosen:
         value["seed"] = secrets.randbelow(2**31)
-    try:
-        scenario: Scenario = fill_form(Scenario, value, path.absolute().parent)
-    except ValidationError as error:
-        raise explain_validation_error(error, document) from None
-    data = document.value["data"]
-    scenario = fit_data_to_model(scenario, data if isinstance(data, dict) else {})
-    conflict = next(find_conflicts(scenario, document.value), None)
-    if conflict is not None:
-        raise _explain_conflict(conflict, document)
+    scenario = _resolve_conflicts(replace(document, value=value), path.absolute().parent)
     if scenario.source is not None and not skip_source_task:
         for key_path, problem, fix in find_source_conflicts(load_source_task(scenario), scenario):
             raise make_scenario_error(
                 codes.CONFLICTING_SETTINGS, key_path, problem, fix, document, show_value=False
             )
     return replace(scenario, seed_chosen=seed_chosen, files=find_policy_files(scenario))
+
+
+def _resolve_conflicts(document: Document, folder: Path) -> Scenario:
+    """Create a scenario without those optional presets of its method that its keys rule out."""
+    scenario, conflict = _create_scenario(document, folder)
+    if conflict is None:
+        return scenario
+    for path in list_optional_presets(document):
+        without = remove_value(document, path)
+        if _create_scenario(without, folder)[1] != conflict:
+            scenario = _resolve_conflicts(without, folder)
+            dropped = (format_key_path(path), *scenario.dropped_presets)
+            return replace(scenario, dropped_presets=dropped)
+    raise _explain_conflict(_point_at_written_key(conflict, document), document)
+
+
+def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Conflict | None]:
+    """Create a scenario, and return it with its first conflict."""
+    try:
+        scenario: Scenario = fill_form(Scenario, document.value, folder)
+    except ValidationError as error:
+        raise explain_validation_error(error, document) from None
+    data = document.value["data"]
+    scenario = fit_data_to_model(scenario, data if isinstance(data, dict) else {})
+    return scenario, next(find_conflicts(scenario, document.value), None)
+
+
+def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
+    """Restate a conflict of a preset or a default as one of a key that the user has written."""
+    path, cause = _split_path(conflict), conflict.cause
+    is_cause_written = cause in document.value and not is_preset(document, (cause,))
+    if not is_preset(document, path):
+        is_default = path[0] not in document.value
+        return conflict._replace(path=cause) if is_default and is_cause_written else conflict
+    method, fix = document.value["method"], "choose another method (docs/reference/methods.md)"
+    if is_cause_written:
+        problem = f"does not work with method {method}: {conflict.problem}"
+        return Conflict(cause, problem, f"change {cause}, or {fix}", conflict.code, key=True)
+    return Conflict(
+        "method", f"{method} does not work here: {conflict.problem}", fix, conflict.code
+    )
+
+
+def _split_path(conflict: Conflict) -> KeyPath:
+    return tuple(conflict.path.split(".")) if isinstance(conflict.path, str) else conflict.path
 
 
 def _expand_data_paths(document: Document) -> Document:
@@ -253,7 +300,7 @@ def _expand_data_paths(document: Document) -> Document:
 def _explain_conflict(conflict: Conflict, document: Document) -> P2pftlError:
     error = make_scenario_error(
         conflict.code,
-        tuple(conflict.path.split(".")) if isinstance(conflict.path, str) else conflict.path,
+        _split_path(conflict),
         conflict.problem,
         conflict.fix,
         document,

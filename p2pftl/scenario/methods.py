@@ -21,7 +21,12 @@ DEFINING_KEYS = (*POLICY_KEYS, "pooled")
 
 _GOSSIP_ONLY_KEYS = ("exchange", "aggregator", "secure_aggregation")
 _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
+_OPTIONAL_TRAINING_KEYS = ("steps", "loss", "own_prior", "drift_correction")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
+
+
+class _PresetPlace(str):
+    """The place of a value that a method has set; it stays with the value as a document changes."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +90,11 @@ METHODS = {
     "fedavgm": _no_gossip("FedAvg with server momentum (Hsu 2019)", "fedavgm"),
     "fedadam": _no_gossip("FedAvg with Adam on the server (Reddi 2021)", "fedadam"),
     "clustered": _no_gossip("clustered federated learning (Sattler 2020)", "clustered"),
-    "universal": _no_gossip("a server fuses encoders by distillation", "universal"),
+    "universal": Method(
+        "a server fuses encoders by distillation",
+        {"partners": "none", "cloud": "universal"},
+        {"transfer": "fedper"},
+    ),
     "def_kt": _gossip(
         "mutual learning in pairs (Li 2021)",
         partners="pairs",
@@ -132,6 +141,18 @@ def expand_method(document: Document) -> Document:
     return document
 
 
+def is_preset(document: Document, path: KeyPath) -> bool:
+    """Return whether the value at `path` comes from a method, and not from the user."""
+    return isinstance(document.place(path), _PresetPlace)
+
+
+def list_optional_presets(document: Document) -> list[KeyPath]:
+    """Return the keys that a method has set, and that it also works without."""
+    training = document.value.get("training") or {}
+    paths = [("training", key) for key in _OPTIONAL_TRAINING_KEYS if key in training]
+    return [path for path in paths if is_preset(document, path)]
+
+
 def identify_method(values: Mapping[str, Any]) -> str:
     """Return the name of the method that the plain values of a scenario amount to.
 
@@ -171,9 +192,7 @@ def switch_method(document: Document, name: Any, place: str) -> Document:
     if identify_method(document.value) != name:
         for path in list(_list_replaced_keys(document.value, method)):
             document = remove_value(document, path)
-    if "steps" in method.presets.get("training", ()):
-        document = remove_value(document, ("training", "epochs"))
-    document = _set_preset(document, ("method",), name, place)
+    document = set_value(document, ("method",), Document(name, {(): place}, {}), place)
     # such as `transfer: fedprox` of a gossip scenario, which would turn FedAvg into FedProx
     other = METHODS[identify_method(expand_method(document).value)]
     for key in (key for key in POLICY_KEYS if key in other.keys and key not in method.keys):
@@ -282,7 +301,8 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
         dropped.discard("partners")
     dropped |= {key for key, name in new.conditions.items() if _get_name(values.get(key)) != name}
     yield from ((key,) for key in dropped - {"training", "cloud"})
-    yield from (("training", key) for key in new.keys.get("training", ()))
+    required = new.keys.get("training", {}).keys() - _OPTIONAL_TRAINING_KEYS
+    yield from (("training", key) for key in required)
     if "drift_correction" in old.keys.get("training", ()):
         yield ("training", "drift_correction")
     if "optimizer" in new.keys.get("training", ()):
@@ -298,7 +318,7 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
 
 
 def _set_preset(document: Document, path: KeyPath, value: Any, place: str) -> Document:
-    return set_value(document, path, Document(value, {(): place}, {}), place)
+    return set_value(document, path, Document(value, {(): _PresetPlace(place)}, {}), place)
 
 
 def _get_name(value: Any) -> Any:

@@ -37,7 +37,11 @@ PAGES = (
     "CONTRIBUTING.md",
     *sorted(str(page.relative_to(ROOT)) for page in (ROOT / "docs").rglob("*.md")),
 )
-GENERATED = ("docs/reference/commands.md", "docs/reference/scenario-keys.md")
+GENERATED = (
+    "docs/reference/methods.md",
+    "docs/reference/commands.md",
+    "docs/reference/scenario-keys.md",
+)
 SCRIPTS = {"optuna_search"}  # no policies; tests/project/test_search.py runs it
 EXAMPLES = sorted({page.stem for page in (ROOT / "examples").glob("[!_]*.py")} - SCRIPTS)
 # pages whose commands need more than this process -> the file with the test that runs them

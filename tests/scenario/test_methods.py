@@ -262,3 +262,48 @@ def test_an_unknown_method_is_reported_at_its_place(tmp_path: Path, value: Any) 
             load_scenario(write(tmp_path, **keys))
         assert caught.value.code == "E126"
         assert "s.yaml:" in caught.value.where
+
+
+@pytest.mark.parametrize("is_switched", [False, True])
+@pytest.mark.parametrize(
+    ("method", "keys", "training"),
+    [
+        (
+            "gossip_robust",
+            {"training": {"epochs": 2}},
+            {"epochs": 2, "steps": None, "loss": "balanced"},
+        ),
+        ("gossip_robust", {"privacy": {"epsilon": 3}}, {"steps": 5, "loss": "cross_entropy"}),
+        ("gossip_exact", {"knowledge": "scaffold"}, {"drift_correction": 0}),
+        ("gossip_exact", {"training": {"drift_correction": 0.2}}, {"drift_correction": 0.2}),
+        ("gossip_lda", {"device": {}}, {"own_prior": True}),
+    ],
+)
+def test_method_defaults_yield_to_given_keys(
+    tmp_path: Path, method: str, keys: dict[str, Any], training: dict[str, Any], is_switched: bool
+) -> None:
+    file = write(tmp_path, method="gossip" if is_switched else method, **keys)
+    scenario = load_scenario(file, method=method if is_switched else None)
+    assert {key: getattr(scenario.training, key) for key in training} == training
+    file.write_text(dump_scenario(scenario))
+    assert load_scenario(file) == scenario  # as when the run is resumed
+
+
+@pytest.mark.parametrize(
+    ("keys", "named"),
+    [
+        ({"method": "fedavg", "secure_aggregation": {}}, "secure_aggregation"),
+        ({"method": "gossip_lda", "privacy": {"epsilon": 3}}, "privacy"),
+        ({"method": "hybrid", "aggregator": "push_sum"}, "aggregator"),
+        ({"method": "gossip_robust", "training": {"steps": 5, "epochs": 2}}, "training.steps"),
+        ({"method": "universal"}, "method"),
+        ({"exchange": "records"}, "exchange"),
+    ],
+)
+def test_conflict_points_at_a_written_key(tmp_path: Path, keys: dict[str, Any], named: str) -> None:
+    file = write(tmp_path, **keys)
+    with pytest.raises(P2pftlError) as caught:
+        load_scenario(file)
+    assert caught.value.problem.startswith(f"{named}:")
+    line = file.read_text().splitlines()[int(caught.value.where.split(":")[-2]) - 1]
+    assert named.rpartition(".")[2] in line

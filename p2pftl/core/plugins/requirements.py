@@ -23,6 +23,7 @@ class Conflict(NamedTuple):
         path: the key to report, dotted or as its parts: "training.lr" or ("attacks", 0, "use")
         where: place of the error if it is in another file, such as a topology file
         key: whether the key is wrong, not its value
+        cause: the key that it does not fit; reported if the user has not written `path`
     """
 
     path: str | tuple[str | int, ...]
@@ -31,6 +32,7 @@ class Conflict(NamedTuple):
     code: str = codes.CONFLICTING_SETTINGS
     where: str = ""
     key: bool = False
+    cause: str = ""
 
 
 @dataclass(frozen=True)
