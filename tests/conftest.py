@@ -15,8 +15,11 @@ import pytest
 from hypothesis import settings
 
 from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.simulation.ray.environment import import_ray_for_loopback
 
 sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports torch's compiler, and that triton, which prints pages at exit
+
+import_ray_for_loopback()  # before any test module imports it
 
 _DRAW = Figure.to_html
 

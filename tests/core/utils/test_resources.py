@@ -81,7 +81,7 @@ def test_a_cluster_of_our_own_gets_them(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_they_are_counted_in_one_place() -> None:
     package = Path(p2pftl.__file__).parent
-    counts = re.compile(r"resources\(|sched_getaffinity|SC_NPROCESSORS")
+    counts = re.compile(r"cpu_count\(|sched_getaffinity|SC_NPROCESSORS")
     found = [path.name for path in package.rglob("*.py") if counts.search(path.read_text())]
     assert found == ["resources.py"]
 
