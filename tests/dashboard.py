@@ -42,4 +42,4 @@ def open_actors_page(line: str) -> Iterator[Page]:
 def open_actor(page: Page, name: str) -> None:
     """Go from the table to the page of a living actor, which shows its log."""
     rows = page.get_by_role("row").filter(has_text="ALIVE")
-    rows.filter(has=page.get_by_text(name, exact=True)).get_by_role("link").first.click()
+    rows.filter(has=page.get_by_text(name, exact=True)).get_by_role("link", name="Log").click()

@@ -13,8 +13,8 @@ logger = logging.getLogger(__name__)
 
 
 def open_actor_log() -> None:
-    """Send this log to the standard output, which Ray keeps in a file for each actor."""
-    handler = logging.StreamHandler(sys.stdout)
+    """Send this log to the standard error, which the dashboard shows first on an actor's page."""
+    handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
