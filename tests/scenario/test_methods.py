@@ -152,10 +152,8 @@ def test_settings_win_over_the_method_of_a_single_run(tmp_path: Path) -> None:
         assert [(each.twin, each.at) for each in scenario.incidents] == [("ct-01", 9), ("ct-02", 1)]
 
 
-def test_gossip_robust_replaces_epochs_by_equal_steps_and_says_so(tmp_path: Path) -> None:
-    plain, robust = load_methods(
-        write(tmp_path, training={"epochs": 2}), (), "gossip,gossip_robust"
-    )
+def test_gossip_robust_sets_equal_steps_and_says_so(tmp_path: Path) -> None:
+    plain, robust = load_methods(write(tmp_path), (), "gossip,gossip_robust")
     assert (plain.scenario.training.steps, robust.scenario.training.steps) == (None, 5)
     assert {text.split()[1] for text in robust.caveats} == {"training.steps", "training.loss"}
     file = write(tmp_path, method="gossip_robust", training={"steps": 9})
