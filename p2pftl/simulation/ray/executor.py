@@ -116,7 +116,8 @@ class RayExecutor:
         name = next((name for name in self._actor_numbers if name != CLOUD), None)
         if name is None:
             return function()
-        self.notice("importing torch")
+        if not self._run:
+            self.notice("importing torch")
         while True:
             number = self._actor_numbers[name]
             try:

@@ -203,7 +203,7 @@ def _build_twin_table(facts: PlanFacts) -> Table:
         rows.append(
             [
                 name,
-                _format_plan_scanner(twin.scanner),
+                "same" if (scanner := _format_plan_scanner(twin.scanner)) == name else scanner,
                 f"{twin.scanner['speed']:g}x",
                 str(twin.patients),
                 f"{twin.train}+{twin.validation}",

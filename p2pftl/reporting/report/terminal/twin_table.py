@@ -68,8 +68,11 @@ class TwinTable:
             for value in row.headline_scores.get(self.split, ())[-30:]
         ]
         self.low, self.high = (min(values), max(values)) if values else (0.0, 1.0)
-        self.name_width = min(max(len(row.name) for row in run_state.all_participants()), 16)
-        self.has_scanner_names = any(row.scanner for row in run_state.rows.values())
+        longest = max(len(row.name) for row in run_state.all_participants())
+        self.name_width = min(longest, 20 if width >= 100 else 16)
+        self.has_scanner_names = any(
+            row.scanner not in ("", row.name) for row in run_state.rows.values()
+        )
         self.sparkline_width = 14 if width >= 130 else 9 if width >= 100 else 7
         self.visible_rows = _select_visible_rows(run_state, self.split, max_rows)
 
