@@ -6,6 +6,8 @@ BIN := $(VENV)/bin
 READY := $(VENV)/ready
 DEV := $(VENV)/dev-ready
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+# With PYTHONDONTWRITEBYTECODE, as in many containers, each actor would compile the package anew.
+COMPILE := $(BIN)/python -m compileall -q p2pftl
 OUT ?=
 TESTS ?=
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder
@@ -27,6 +29,7 @@ $(DEV): $(READY)
 	touch $@
 
 run: $(READY)
+	@$(COMPILE)
 	$(BIN)/p2pftl run scenarios/quickstart.yaml $(if $(OUT),--out $(OUT))
 
 $(VENV)/pacs-ready: $(READY)
@@ -37,8 +40,7 @@ demo-hospital: $(VENV)/pacs-ready
 	$(BIN)/python -m examples.hospital $(if $(OUT),--out $(OUT))
 
 test: $(DEV)
-	@# With PYTHONDONTWRITEBYTECODE, as in many containers, each process of a test would compile it anew.
-	$(BIN)/python -m compileall -q p2pftl
+	@$(COMPILE)
 	$(BIN)/python -m pytest $(PARALLEL) $(TESTS)
 
 test-all: $(VENV)/docs-ready
