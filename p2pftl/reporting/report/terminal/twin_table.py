@@ -68,11 +68,11 @@ class TwinTable:
             for value in row.headline_scores.get(self.split, ())[-30:]
         ]
         self.low, self.high = (min(values), max(values)) if values else (0.0, 1.0)
-        longest = max(len(row.name) for row in run_state.all_participants())
-        self.name_width = min(longest, 20 if width >= 100 else 16)
         self.has_scanner_names = any(
             row.scanner not in ("", row.name) for row in run_state.rows.values()
         )
+        longest = max(len(row.name) for row in run_state.all_participants())
+        self.name_width = min(longest, 16 if self.has_scanner_names or width < 80 else 20)
         self.sparkline_width = 14 if width >= 130 else 9 if width >= 100 else 7
         self.visible_rows = _select_visible_rows(run_state, self.split, max_rows)
 
