@@ -15,7 +15,7 @@ data:
   size: 64
   split: scanner
 
-model: timm/resnet18.a1_in1k
+model: {use: timm/resnet18.a1_in1k, size: 128}
 method: gossip_lda
 evaluate: {positive_class: malignant}
 local_baseline: true
