@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import ValidationError
 
@@ -317,7 +317,7 @@ def _derive_name(path: Path) -> str:
 
 
 def iterate_texts(
-    value: Any, path: tuple[str | int, ...] = ()
+    value: object, path: tuple[str | int, ...] = ()
 ) -> Iterator[tuple[tuple[str | int, ...], str]]:
     """Yield the path and the text of each text in a nested value."""
     if isinstance(value, str):

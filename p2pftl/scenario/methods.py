@@ -41,10 +41,10 @@ class Method:
 
     summary: str
     keys: Mapping[str, Any]
-    conditions: Mapping[str, Any] = field(default_factory=dict)
+    conditions: Mapping[str, object] = field(default_factory=dict)
 
     @property
-    def presets(self) -> Mapping[str, Any]:
+    def presets(self) -> Mapping[str, object]:
         """Values of all keys that it sets."""
         return {**self.keys, **self.conditions}
 
@@ -53,11 +53,11 @@ class Method:
         return bool(self.keys["partners"] != "none")
 
 
-def _gossip(summary: str, **keys: Any) -> Method:
+def _gossip(summary: str, **keys: object) -> Method:
     return Method(summary, {"partners": "all", "cloud": None, **keys})
 
 
-def _no_gossip(summary: str, cloud: str | None, **keys: Any) -> Method:
+def _no_gossip(summary: str, cloud: str | None, **keys: object) -> Method:
     return Method(summary, {"partners": "none", "cloud": cloud, **keys})
 
 
@@ -106,7 +106,7 @@ METHODS = {
 }
 
 
-def find_method(name: Any, where: str) -> Method:
+def find_method(name: object, where: str) -> Method:
     """Return a method by name.
 
     Raises:
@@ -153,7 +153,7 @@ def list_optional_presets(document: Document) -> list[KeyPath]:
     return [path for path in paths if is_preset(document, path)]
 
 
-def identify_method(values: Mapping[str, Any]) -> str:
+def identify_method(values: Mapping[str, object]) -> str:
     """Return the name of the method that the plain values of a scenario amount to.
 
     The key `method` is not consulted, since other keys may override it. A server strategy that
@@ -175,7 +175,7 @@ def identify_method(values: Mapping[str, Any]) -> str:
     return max(matches, key=lambda name: len(METHODS[name].keys), default=fallback)
 
 
-def switch_method(document: Document, name: Any, place: str) -> Document:
+def switch_method(document: Document, name: object, place: str) -> Document:
     """Replace the method of a scenario, and keep the conditions that methods share.
 
     Data, model, head, training and links stay. Keys of the former method go, and so do keys that
@@ -224,14 +224,16 @@ def apply_within_method(document: Document, overrides: Sequence[str]) -> Documen
     return document
 
 
-def describe_method(values: Mapping[str, Any]) -> str:
+def describe_method(values: Mapping[str, object]) -> str:
     """Describe the method of a scenario's plain values, with the keys that make it up."""
     name = identify_method(values)
     keys = [key for key in METHODS.get(name, METHODS["fedavg"]).keys if key in DEFINING_KEYS]
     return f"{name} ({', '.join(_format_key(values, key) for key in keys)})"
 
 
-def list_unequal_settings(values: Mapping[str, Any], other: Mapping[str, Any]) -> tuple[str, ...]:
+def list_unequal_settings(
+    values: Mapping[str, object], other: Mapping[str, object]
+) -> tuple[str, ...]:
     """Describe settings in which two scenarios differ, apart from what makes up their methods.
 
     Args:
@@ -277,14 +279,14 @@ def describe_overridden_method(values: Mapping[str, Any]) -> str:
     )
 
 
-def _list_defining_keys(method: Method) -> Iterator[tuple[str, Any]]:
+def _list_defining_keys(method: Method) -> Iterator[tuple[str, object]]:
     """Yield the keys that identify a method; any choice of partners is gossip."""
     for key, value in method.keys.items():
         if key in DEFINING_KEYS and key != "partners":
             yield key, value
 
 
-def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyPath]:
+def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[KeyPath]:
     """Yield the paths of the keys that must go when the method changes to `new`."""
     old = METHODS.get(identify_method(values), METHODS["fedavg"])
     exchanges = new.gossips or new.keys["cloud"] is not None
@@ -317,14 +319,14 @@ def _list_replaced_keys(values: Mapping[str, Any], new: Method) -> Iterator[KeyP
         yield ("cloud",)
 
 
-def _set_preset(document: Document, path: KeyPath, value: Any, place: str) -> Document:
+def _set_preset(document: Document, path: KeyPath, value: object, place: str) -> Document:
     return set_value(document, path, Document(value, {(): _PresetPlace(place)}, {}), place)
 
 
-def _get_name(value: Any) -> Any:
+def _get_name(value: object) -> object:
     return value.get("use") if isinstance(value, dict) else value
 
 
-def _format_key(values: Mapping[str, Any], key: str) -> str:
+def _format_key(values: Mapping[str, object], key: str) -> str:
     name = _get_name(values.get(key))
     return f"{key}: {'null' if name is None else 'true' if name is True else name}"

@@ -267,7 +267,7 @@ class Worker:
         return self._get_twin(name).best_vector
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        """Return what `query` makes of a twin's task with its last model, and with its best."""
+        """Evaluate `query` on the twin's final and best models."""
         return query_twin_models(self._get_twin(name), query)
 
     def _get_twin(self, name: str) -> Twin:

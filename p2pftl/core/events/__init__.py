@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
-from typing import Any
 
 import msgpack
 
@@ -82,7 +81,7 @@ def _pack_fields(event: Event, names: Sequence[str]) -> bytes:
     return packed
 
 
-def _sort_keys(value: Any) -> Any:
+def _sort_keys(value: object) -> object:
     if value is None or isinstance(value, str | int | float):
         return value
     if isinstance(value, Mapping):

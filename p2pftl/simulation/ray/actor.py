@@ -475,7 +475,7 @@ def _send_messages(
     run: int, actors: Mapping[int, Any], outgoing: Sequence[tuple[int, Envelope]]
 ) -> None:
     """Send messages to actors; receivers of one large payload share one object of Ray's store."""
-    stored: dict[int, Any] = {}
+    stored: dict[int, ray.ObjectRef[object]] = {}
     for number in sorted({number for number, _ in outgoing}):
         envelopes = [envelope for receiver, envelope in outgoing if receiver == number]
         payloads = {id(envelope.payload): envelope.payload for envelope in envelopes}

@@ -40,7 +40,7 @@ class ActorRecord:
     actor: Any
     names: tuple[str, ...]
     placement: WorkerPlacement
-    location_ref: Any
+    location_ref: ray.ObjectRef[ActorLocation]
     deaths: int = 0
     known_version: int = -1
     location: ActorLocation | None = None
@@ -181,7 +181,7 @@ class ActorRegistry:
             return "its process is gone"
         return "its machine is gone"
 
-    def _record_location(self, number: int, ref: Any) -> bool:
+    def _record_location(self, number: int, ref: ray.ObjectRef[ActorLocation]) -> bool:
         try:
             self.actors[number].location = ray.get(ref)
         except RayError:

@@ -72,7 +72,7 @@ class RayCluster:
         for key, value in RAY_ENVIRONMENT.items():
             os.environ.setdefault(key, value)
         logging.getLogger("ray").setLevel(logging.ERROR)
-        options: dict[str, Any] = {
+        options: dict[str, object] = {
             "namespace": self.namespace,
             "log_to_driver": False,
             "logging_level": "ERROR",
@@ -138,7 +138,7 @@ class RayCluster:
             for folder in _used_folders:
                 processes.remove_folder(folder)
 
-    def _start(self, options: dict[str, Any]) -> str:
+    def _start(self, options: dict[str, object]) -> str:
         """Start a private cluster, and describe its dashboard."""
         _check_loopback()
         self.folder = create_private_folder()

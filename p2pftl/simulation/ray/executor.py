@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import ray
 from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
@@ -49,6 +49,7 @@ from p2pftl.twin.security.keys import PrivateKeys
 
 ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
+FirstStepsRef: TypeAlias = "ray.ObjectRef[list[StepResult] | ActorFailure]"
 
 
 class RayExecutor:
@@ -77,11 +78,11 @@ class RayExecutor:
         self._actors = ActorRegistry(self.cluster, device)
         self._actor_numbers: dict[str, int] = {}
         self._run = 0  # number of calls of `start`
-        self._worker_arguments: tuple[Any, Any] = (None, None)  # references to builder and store
+        self._worker_arguments: tuple[object, ...] = ()  # references to builder and store
         self._private_keys: Mapping[str, PrivateKeys] = {}
         self._moved: list[str] = []  # participants that got another actor since the start
         self._orders: dict[int, list[AdvanceOrder]] = {}
-        self._awaited: dict[Any, int] = {}  # reference to the next news -> actor number
+        self._awaited: dict[ray.ObjectRef[StepReports], int] = {}  # -> actor number
         self._reports: list[ExecutorReport] = []
         self._in_flight: dict[MessageId, str] = {}  # message -> receiver
         # messages that arrived before their sender reported them
@@ -156,12 +157,13 @@ class RayExecutor:
         handles = {number: self._actors[number].actor for number in numbers}
         moves = ray.put(RoutingUpdate(0, handles, dict(self._actor_numbers)))
 
-        def begin(group: Sequence[str]) -> Any:
+        def begin(group: Sequence[str]) -> FirstStepsRef:
             number = self._actor_numbers[group[0]]
             self._actors[number].known_version = 0
-            return self._actors[number].actor.begin.remote(
+            ref: FirstStepsRef = self._actors[number].actor.begin.remote(
                 self._run, number, *self._list_arguments(group), list(group), moves, checkpoint
             )
+            return ref
 
         starting = {begin(group): group for group in worker_groups}
         steps: dict[str, list[StepResult]] = {}  # by the first name of the group
@@ -242,7 +244,7 @@ class RayExecutor:
         self._actor_numbers |= dict.fromkeys(names, replacement)
         self._moved += names
 
-    def _list_arguments(self, names: Sequence[str]) -> tuple[Any, ...]:
+    def _list_arguments(self, names: Sequence[str]) -> tuple[object, ...]:
         """Return builder, store and private keys for the actor of the participants `names`."""
         keys = self._private_keys
         return *self._worker_arguments, {name: keys[name] for name in names if name in keys}
@@ -251,7 +253,9 @@ class RayExecutor:
         """Return the participants in an actor, sorted."""
         return sorted(name for name, actor in self._actor_numbers.items() if actor == number)
 
-    def _get_first_steps(self, ref: Any, number: int, names: Sequence[str]) -> list[StepResult]:
+    def _get_first_steps(
+        self, ref: FirstStepsRef, number: int, names: Sequence[str]
+    ) -> list[StepResult]:
         """Return the first steps of the participants in an actor.
 
         Raises:
@@ -369,7 +373,7 @@ class RayExecutor:
         handles = {number: self._actors[number].actor for number in numbers.values()}
         return RoutingUpdate(version, handles, numbers)
 
-    def _handle_news(self, ref: Any) -> None:
+    def _handle_news(self, ref: ray.ObjectRef[StepReports]) -> None:
         number = self._awaited.pop(ref)
         try:
             news: StepReports = ray.get(ref)
@@ -564,7 +568,7 @@ def _translate_death() -> Iterator[None]:
         ) from error
 
 
-def get_actor_result(ref: Any, timeout: float | None = None) -> Any:
+def get_actor_result(ref: ray.ObjectRef[T | ActorFailure], timeout: float | None = None) -> T:
     """Return the result of a call, or raise the error that it returned."""
     result = ray.get(ref, timeout=timeout)
     if isinstance(result, ActorFailure):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import threading
 from dataclasses import dataclass
-from typing import Any
 
 import psutil
 import ray
@@ -41,7 +40,7 @@ class _Probe:
         idle_checks: checks in a row without an answer and without processor time
     """
 
-    answer: Any
+    answer: ray.ObjectRef[object]
     cpu_time: float
     checks: int = 0
     idle_checks: int = 0
