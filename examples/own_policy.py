@@ -6,9 +6,11 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge
 
+from p2pftl.twin.interfaces import Partners
+
 
 @dataclass(frozen=True)
-class InTurn:
+class InTurn(Partners):
     """`k` neighbours a round, in turn: after enough rounds each was chosen equally often."""
 
     k: Annotated[int, Ge(1)] = 1

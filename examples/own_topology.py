@@ -2,11 +2,16 @@
 
 from dataclasses import dataclass
 
-from p2pftl.topology.graph import Topology, build_static_topology, resolve_twin_names
+from p2pftl.topology.graph import (
+    Topology,
+    TopologyPolicy,
+    build_static_topology,
+    resolve_twin_names,
+)
 
 
 @dataclass(frozen=True)
-class Wheel:
+class Wheel(TopologyPolicy):
     """The first twin is the hub, joined to all others; these form a ring."""
 
     twins: int | None = None

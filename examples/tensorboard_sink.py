@@ -3,11 +3,11 @@
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from p2pftl.core.events import Merged
+from p2pftl.core.events import Merged, SinkPolicy
 
 
 @dataclass(frozen=True)
-class MergeWeights:
+class MergeWeights(SinkPolicy):
     """Writes the weight that each twin gives to each sender, round by round."""
 
     @contextmanager

@@ -6,10 +6,13 @@ Summary, report, live view and comparison read them, and know no metric by name.
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar
+
+from p2pftl.core.plugins.requirements import Component
 
 HEADLINE_SIZE = 3  # the leading metric and the two that are shown beside it
 STANDARD_ERRORS = 1.96  # a difference beyond so many is significant, at 5 %
@@ -222,7 +225,7 @@ class MetricSet:
         )
 
 
-class ImageMetric(Protocol):
+class ImageMetric(Component, ABC):
     """Interface of a custom metric.
 
     Attributes:
@@ -234,10 +237,12 @@ class ImageMetric(Protocol):
     for_classifiers: ClassVar[bool] = True
 
     @property
+    @abstractmethod
     def title(self) -> str:
         """Its name within a sentence."""
         ...
 
+    @abstractmethod
     def compute(self, labels: Any, probabilities: Any) -> float | None:
         """Compute the metric, None if it is undefined for these images.
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Any, ClassVar, Literal, Protocol
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -13,6 +13,7 @@ from annotated_types import Gt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import DecodeCache
@@ -220,7 +221,7 @@ class TrueAnatomy:
     pixel_mm: float
 
 
-class DataSource(Protocol):
+class DataSource(Component, ABC):
     """Interface of data sources (entry point `p2pftl.data`).
 
     A data source is a frozen dataclass; its fields are its keys in the scenario.
@@ -231,14 +232,20 @@ class DataSource(Protocol):
         has_masks: True if read() returns VolumeCohorts, which only segmentation can use
         targets: names of the values that each image has instead of a class
         is_grey: True if its images never have CT numbers
+        has_ct_window: True if it keeps CT numbers and has a field `window`, which `model.windows`
+            then sets
+        at_site: True if the data are those of one live site; see `SiteSource`
     """
 
     has_boxes: ClassVar[bool] = False
     has_masks: ClassVar[bool] = False
     targets: tuple[str, ...] = ()
     is_grey: ClassVar[bool] = False
+    has_ct_window: ClassVar[bool] = False
+    at_site: bool = False
 
     @property
+    @abstractmethod
     def size(self) -> int: ...
 
     @property
@@ -288,6 +295,14 @@ class DataSource(Protocol):
         """
         return None
 
+    def describe_preprocessing(self) -> dict[str, object]:
+        """Return the settings that `p2pftl predict` needs to read new files in the same way.
+
+        They are stored under `input` in the model card: `spacing`, `stretch`, `deep_range`,
+        `dataset_range` and `assume_hu`, each only if it applies.
+        """
+        return {}
+
 
 @dataclass(frozen=True)
 class SiteSource(DataSource):
@@ -307,12 +322,16 @@ class SiteSource(DataSource):
     )
     classes_key: ClassVar[str] = "classes"
 
+    @property
+    def data_path(self) -> str | None:
+        """The folder or file that holds or lists the data, if there is one."""
+        return None
+
     def open_cache(self) -> DecodeCache:
-        """Return the cache of the decoded files, which is named after `path` or `manifest`."""
+        """Return the cache of the decoded files, which is named after `data_path`."""
         if self.cache_folder is None:
             return DecodeCache()
-        data = getattr(self, "path", None) or getattr(self, "manifest", None)
-        return DecodeCache(data or type(self).__name__, self.cache_folder)
+        return DecodeCache(self.data_path or type(self).__name__, self.cache_folder)
 
     def _make_cohort(
         self, samples: Sequence[Sample], pixels: Any, unit: Literal["HU", "grey"], **details: Any
@@ -333,14 +352,16 @@ class SiteSource(DataSource):
         return {sample.label for sample in samples}
 
 
-class PatientSplit(Protocol):
+class PatientSplit(Component, ABC):
     """Interface of splits, which divide patients among twins (entry point `p2pftl.split`).
 
-    One that makes the twins differ in their classes sets `needs_classes`.
+    Attributes:
+        needs_classes: True if it divides the patients by class
     """
 
     needs_classes: ClassVar[bool] = False
 
+    @abstractmethod
     def assign_patients(
         self,
         patients: Mapping[str, Sequence[Sample]],

@@ -16,7 +16,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.policy_files import NetworkFile, OwnFunction
 from p2pftl.core.plugins.registry import FunctionOrName
-from p2pftl.core.plugins.requirements import Conflict, Requires
+from p2pftl.core.plugins.requirements import Component, Conflict, Requires
 from p2pftl.core.utils.cache_folder import get_cache_folder
 
 Backbone = Literal[
@@ -256,14 +256,14 @@ _DRIFT_REQUIREMENTS = (
     _require_for_drift("cloud.coordinator", _is_mean, "cloud: fedavg"),
     _require_for_drift(
         "knowledge",
-        lambda knowledge: knowledge is None or getattr(knowledge, "has_closed_form_head", False),
+        lambda knowledge: knowledge is None or knowledge.has_closed_form_head,
         "knowledge: null or lda",
     ),
 )
 
 
 @dataclass(frozen=True)
-class TrainingConfig:
+class TrainingConfig(Component):
     """Hyperparameters of local training in one round.
 
     Attributes:

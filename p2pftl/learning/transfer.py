@@ -9,16 +9,17 @@ This module imports no torch.
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol, final
+from typing import TYPE_CHECKING, Annotated, ClassVar, final
 
 from annotated_types import Ge, Le
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout
+from p2pftl.core.plugins.requirements import Component
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -49,7 +50,7 @@ class TrainingPlan:
     shared: tuple[str, ...]
 
 
-class Transfer(Protocol):
+class Transfer(Component, ABC):
     """Base class of the transfer policies, which select trained and shared parameters.
 
     A policy that does not change the loss defines only `plan`.

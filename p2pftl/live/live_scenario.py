@@ -122,7 +122,7 @@ def outline_plan(plan: Plan) -> Outline:
 def _describe_disclosure(scenario: Scenario) -> tuple[str, ...]:
     """Return what the policies say that they reveal, for the operator's consent."""
     policies = scenario.knowledge, scenario.exchange
-    return tuple(filter(None, (getattr(policy, "disclosure", "") for policy in policies)))
+    return tuple(policy.disclosure for policy in policies if policy and policy.disclosure)
 
 
 def make_live_factory(
@@ -140,7 +140,7 @@ def make_live_factory(
         min_patients: the site's own limit for class statistics, see `SiteLimits`
     """
     knowledge: Any = plan.settings.knowledge
-    if getattr(knowledge, "min_patients", min_patients) < min_patients:
+    if knowledge and knowledge.min_patients is not None and knowledge.min_patients < min_patients:
         knowledge = replace(knowledge, min_patients=min_patients)
     factory = plan.make_participant_factory(previews, keys)
     cache = "" if site is None else str(site.absolute() / SITE_CACHE)

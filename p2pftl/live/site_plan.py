@@ -95,7 +95,7 @@ def load_site_scenario(
     force_safe_settings(values)
     scenario = drop_unused_settings(load_values(values, path))
     get_declared_classes(scenario.data.source)
-    if None in (getattr(scenario.task, "mean", 0), getattr(scenario.task, "deviation", 1)):
+    if scenario.task.needs_target_scale:
         problem = "no site sees all targets, so the scenario must give their scale"
         fix = "set task.mean and task.deviation"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where="task", fix=fix)

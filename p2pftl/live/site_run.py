@@ -425,7 +425,7 @@ class _SiteRun:
                 for round in range(settings.rounds - settings.fine_tune)
             )
             most = max((s.heard.get(name, 0) for s in statuses.values() if s), default=0)
-            is_fixed = plan.topology.static and getattr(settings.partners, "chooses_all", False)
+            is_fixed = plan.topology.static and settings.partners.chooses_all
             if 2 * (count := most if is_fixed else heard[name]) < rounds:
                 yield f"{name} took part in only {count} of {rounds} rounds"
 

@@ -13,14 +13,14 @@ from annotated_types import Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
-from p2pftl.twin.interfaces import Bytes, DecodedPayload
+from p2pftl.twin.interfaces import Bytes, Codec, DecodedPayload
 
 _MAX_INT8_MAGNITUDE = np.float32(3.4e38)
 """Largest magnitude for which 127 steps of 1/127 of it do not overflow float32."""
 
 
 @dataclass(frozen=True)
-class Dense:
+class Dense(Codec):
     """Send every element as little-endian float32: exact, 4 bytes each."""
 
     exact: ClassVar[bool] = True
@@ -33,7 +33,7 @@ class Dense:
 
 
 @dataclass(frozen=True)
-class Half:
+class Half(Codec):
     """Send every element as little-endian float16: 2 bytes each, relative error at most 2^-11.
 
     Magnitudes above 65504, the largest float16, are sent as 65504.
@@ -47,7 +47,7 @@ class Half:
 
 
 @dataclass(frozen=True)
-class Int8:
+class Int8(Codec):
     """Send each element as a signed byte, with a float32 scale per block: 1 + 4/block bytes each.
 
     Block-wise quantization (Dettmers et al. 2022), rounded to the nearest step. The scale of a

@@ -11,7 +11,7 @@ from typing import Annotated
 
 from annotated_types import Gt, Interval
 
-from p2pftl.twin.interfaces import EdgeEnd
+from p2pftl.twin.interfaces import EdgeEnd, Mixing
 
 FINGERPRINT_SCALE = (0.4, 0.07, 0.15, 0.5, 1.0, 1.0)
 """Unit of distance for each number of a fingerprint: about the step between neighbouring kernel
@@ -20,7 +20,7 @@ groups (ln HU, 1/mm, 1/mm), from 1.5 to 2.5 mm slices, 20 kV and 1 HU of cupping
 
 
 @dataclass(frozen=True)
-class Metropolis:
+class Metropolis(Mixing):
     """Metropolis-Hastings weights: W_ij = 1 / (1 + max(d_i, d_j)).
 
     It is symmetric, so the mean of all twins is conserved (Xiao, Boyd, Lall 2005).
@@ -31,7 +31,7 @@ class Metropolis:
 
 
 @dataclass(frozen=True)
-class Uniform:
+class Uniform(Mixing):
     """Uniform weights, the mean of the neighbourhood: W_ij = 1 / (1 + d_i).
 
     Rows sum to one, columns only on regular graphs. On other graphs the common model that gossip
@@ -43,7 +43,7 @@ class Uniform:
 
 
 @dataclass(frozen=True)
-class Similarity:
+class Similarity(Mixing):
     """Weight similar scanners more: W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j)).
 
     s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 tau^2 6)) is the similarity of the

@@ -7,9 +7,11 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge, Gt, Le
 
+from p2pftl.twin.interfaces import Pace
+
 
 @dataclass(frozen=True)
-class Synchronous:
+class Synchronous(Pace):
     """Close a round when the messages of all partners have arrived, or at the deadline.
 
     An edge counts only if the messages of both its ends arrive in time, so the mixing stays
@@ -38,7 +40,7 @@ class Synchronous:
 
 
 @dataclass(frozen=True)
-class Asynchronous:
+class Asynchronous(Pace):
     """Merge the updates that have arrived, and never wait.
 
     An update `lag` rounds behind the receiver has its weight multiplied by (1 + lag)^-power.
@@ -52,7 +54,6 @@ class Asynchronous:
     power: Annotated[float, Ge(0)] = 0.5
 
     lockstep: ClassVar[bool] = False
-    catch_up: ClassVar[bool] = False
 
     def closing_time(self, sent_at: float, all_received: bool) -> float:
         return sent_at

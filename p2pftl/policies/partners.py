@@ -10,13 +10,14 @@ from typing import Annotated, ClassVar
 from annotated_types import Ge, Interval
 
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.twin.interfaces import Partners
 
 CACHED_DRAWS = 1 << 14
 """Number of cached draws: enough for some rounds of some thousand twins."""
 
 
 @dataclass(frozen=True)
-class AllNeighbours:
+class AllNeighbours(Partners):
     """Send to every neighbour in every round."""
 
     directed: ClassVar[bool] = False
@@ -29,7 +30,7 @@ class AllNeighbours:
 
 
 @dataclass(frozen=True)
-class NoPartners:
+class NoPartners(Partners):
     """Send to no neighbour: the local-only baseline, the lower bound of every comparison."""
 
     directed: ClassVar[bool] = False
@@ -42,7 +43,7 @@ class NoPartners:
 
 
 @dataclass(frozen=True)
-class RandomNeighbours:
+class RandomNeighbours(Partners):
     """Choose `k` neighbours at random, uniformly and without replacement.
 
     Attributes:
@@ -79,7 +80,7 @@ CACHED_PAIR_ROUNDS = 1 << 10
 
 
 @dataclass(frozen=True)
-class DisjointPairs:
+class DisjointPairs(Partners):
     """Draw random disjoint pairs of twins in each round; one of each pair sends to the other.
 
     Used by Def-KT (Li et al. 2021).

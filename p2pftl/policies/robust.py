@@ -47,7 +47,7 @@ class RobustAggregator(Aggregator):
     requires: ClassVar[tuple[Requires, ...]] = (
         Requires(
             "knowledge",
-            lambda knowledge: not getattr(knowledge, "shares_sums", False),
+            lambda knowledge: knowledge is None or not knowledge.shares_sums,
             "it needs the mean of what twins send, and a robust rule gives none",
             "leave it out, or merge by a mean",
         ),

@@ -15,13 +15,14 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, suggest_name
 from p2pftl.core.plugins.policy_files import get_policy_file
 from p2pftl.core.plugins.registry import find_policy, get_policy_name, list_policies
-from p2pftl.core.plugins.requirements import LEAVE_OUT, Conflict
+from p2pftl.core.plugins.requirements import LEAVE_OUT, Component, Conflict
 from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.data.cohort import DataSource
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import has_extra_parameters
-from p2pftl.learning.tasks.interfaces import DataKind
+from p2pftl.learning.tasks.interfaces import DataKind, TaskPolicy
 from p2pftl.policies.attacks.interfaces import ScriptedAttack
 from p2pftl.policies.attacks.script import find_attack_conflicts
 from p2pftl.scanner.simulator.section import find_fault_conflicts
@@ -71,7 +72,8 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from _caused_by("task", _check_knowledge(scenario))
     for key in dict.fromkeys((*_LEADING_KEYS, *vars(scenario))):
         for feature in _list_features(getattr(scenario, key)):
-            yield from _caused_by(key, _check_feature(scenario, key, feature))
+            if isinstance(feature, Component):
+                yield from _caused_by(key, _check_feature(scenario, key, feature))
     yield from find_weights_conflicts(scenario)
     yield from _check_plain_keys(scenario, text)
     yield from _caused_by("aggregator", _check_aggregator(scenario))
@@ -104,9 +106,9 @@ def _list_features(value: object) -> Iterator[object]:
             yield from vars(item).values()
 
 
-def _check_feature(scenario: Scenario, key: str, feature: object) -> Iterator[Conflict]:
+def _check_feature(scenario: Scenario, key: str, feature: Component) -> Iterator[Conflict]:
     """Check what a policy or section declares in `requires` and `find_conflicts`."""
-    for wanted in getattr(feature, "requires", ()):
+    for wanted in feature.requires:
         try:
             if not wanted.is_met(scenario):
                 yield Conflict(wanted.key, wanted.because, wanted.describe_fix(), wanted.code)
@@ -114,8 +116,7 @@ def _check_feature(scenario: Scenario, key: str, feature: object) -> Iterator[Co
             problem = f"`requires` of {get_policy_name(feature)} cannot be checked: {error}"
             fix = "list Requires(KEY, VALUE, because) with keys that `p2pftl schema` shows"
             yield Conflict(key, problem, fix, codes.USER_CODE_FAILED)
-    if hasattr(feature, "find_conflicts"):
-        yield from (Conflict(*found) for found in feature.find_conflicts(scenario))
+    yield from (Conflict(*found) for found in feature.find_conflicts(scenario))
 
 
 def _check_unsupported(scenario: Scenario) -> Iterator[Conflict]:
@@ -183,7 +184,7 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
 def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
     kind, task = _get_data_kind(scenario.data.source), scenario.task
     split = scenario.data.split
-    if kind in ("targets", "volume_targets", "masks") and getattr(split, "needs_classes", False):
+    if kind in ("targets", "volume_targets", "masks") and split.needs_classes:
         problem = f"{get_policy_name(split)} divides patients by class, and these have none"
         yield Conflict("data.split", problem, "use iid, quantity, scanner or site")
     if kind in task.data_kinds:
@@ -197,22 +198,22 @@ def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
     )
 
 
-def _get_data_kind(source: Any) -> DataKind:
+def _get_data_kind(source: DataSource) -> DataKind:
     if isinstance(source, Domains):
         return "domains"
-    if getattr(source, "has_boxes", False):
+    if source.has_boxes:
         return "boxes"
-    if getattr(source, "has_masks", False):
+    if source.has_masks:
         return "masks"
-    has_targets = bool(getattr(source, "targets", ()))
-    if getattr(source, "volume_slices", 0):
+    has_targets = bool(source.targets)
+    if source.volume_slices:
         return "volume_targets" if has_targets else "volume_labels"
     return "targets" if has_targets else "labels"
 
 
 def _list_data_kinds(task: str) -> tuple[DataKind, ...]:
-    kinds: tuple[DataKind, ...] = getattr(find_policy("task", task), "data_kinds", ())
-    return kinds
+    policy_class = find_policy("task", task)
+    return policy_class.data_kinds if issubclass(policy_class, TaskPolicy) else ()
 
 
 def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
@@ -231,7 +232,7 @@ def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
 def _format_value(value: Any) -> str:
     """Return a value as in `--set KEY=VALUE`, a policy by its name."""
     if is_dataclass(value):
-        return get_policy_name(getattr(value, "coordinator", value))
+        return get_policy_name(value.coordinator if isinstance(value, CloudSection) else value)
     return str(value).lower()
 
 
@@ -254,9 +255,9 @@ def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
 def _check_aggregator(scenario: Scenario) -> Iterator[Conflict]:
     """Check what follows from an aggregator's `requires_every_update`."""
     name = get_policy_name(scenario.aggregator)
-    if not getattr(scenario.aggregator, "requires_every_update", False):
+    if not scenario.aggregator.requires_every_update:
         return
-    if not getattr(scenario.transfer, "fixed", True):
+    if not scenario.transfer.fixed:
         problem = (
             f"{name} needs the same shared layers in every round, but"
             f" {get_policy_name(scenario.transfer)} shares other layers in later rounds"
@@ -269,8 +270,8 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_validation_metrics(scenario: Scenario) -> Iterator[Conflict]:
-    for key in ("stop", "tune"):
-        if (wanted := getattr(getattr(scenario, key), "metric", None)) is None:
+    for key, section in (("stop", scenario.stop), ("tune", scenario.tune)):
+        if section is None or (wanted := section.metric) is None:
             continue
         known = [metric.key for metric in scenario.measured if metric.on_validation]
         if wanted not in known:

@@ -84,7 +84,7 @@ def _predict_exchange_cost(
         seconds += hops * max(
             _predict_transit(federation, *ab, length) for ab in _list_pairs(federation)
         )
-    warning = getattr(exchange, "under_attack", "") if federation.scenario.attacks else ""
+    warning = exchange.under_attack if federation.scenario.attacks else ""
     return {
         "bytes": round(cost.full_messages * payload + messages * header_size),
         "virtual_seconds": round(max(seconds, (rounds - 1) * federation.settings.round_seconds), 3),

@@ -110,8 +110,7 @@ class ParticipantFactory:
         task = self._build_cloud_task() if self._can_score_cloud() else None
         initial = None
         # Where a minority may disagree, only the initial model tells an inverted one from it.
-        forms_clusters = getattr(coordinator, "forms_clusters", False)
-        if forms_clusters and self.shards and not self.own_classes:
+        if coordinator.forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
         topology, keys = self.world.topology, self.keys.get_keys(CLOUD)
         return Cloud(coordinator, self.settings, topology, keys, self.layout, task, initial)
@@ -242,7 +241,7 @@ class ParticipantFactory:
     def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""
         scenario = self.scenario
-        is_exact = getattr(scenario.exchange, "is_exact_mean", False)
+        is_exact = scenario.exchange is not None and scenario.exchange.is_exact_mean
         setup = TwinSetup(
             name=name,
             data=DataShape(self.class_names, self.source.size, scenario.model, scenario.transfer),
@@ -267,8 +266,7 @@ class ParticipantFactory:
 
     def _find_own_test_rows(self, name: str) -> tuple[int, ...]:
         shard = self.shards[name]
-        is_all_own = getattr(self.source, "at_site", False)
-        return tuple(range(len(shard.test))) if is_all_own else shard.find_own_test_rows()
+        return tuple(range(len(shard.test))) if self.source.at_site else shard.find_own_test_rows()
 
     def _build_device_link(
         self, name: str, cohorts: Mapping[str, Cohort]
@@ -312,7 +310,7 @@ class ParticipantFactory:
 
     def _read_samples(self, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples, of which there may be none: an empty cohort has the shape of others."""
-        if samples or getattr(self.source, "has_masks", False):
+        if samples or self.source.has_masks:
             return self.source.read(samples)
         example = self.source.read(next(iter(self.shards.values())).train[:1])
         empty: dict[str, Any] = {"pixels": example.pixels[:0], "labels": example.labels[:0]}

@@ -213,7 +213,7 @@ class Plan(Federation):
         )
         labels = dict(zip(self.catalogue.classes, facts.pop("labels"), strict=True))
         source = self.scenario.data.source
-        if getattr(source, "has_masks", False) or getattr(source, "targets", ()):
+        if source.has_masks or source.targets:
             labels = {}  # they have no classes
         return {
             **facts,

@@ -43,7 +43,7 @@ def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
     has_free_size = isinstance(scenario.data.source, SiteSource) and not model.volume_slices
     if isinstance(model, PretrainedSpec) and "size" not in given and has_free_size:
         scenario = replace(scenario, model=replace(model, sets_data_size=True))
-    if model.windows and "window" not in given and _reads_hounsfield_units(scenario):
+    if model.windows and "window" not in given and scenario.data.source.has_ct_window:
         scenario = _change_source(scenario, window=model.covering_window)
     return scenario
 
@@ -53,7 +53,7 @@ def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
     model = scenario.model
     if not model.windows:
         return
-    if not _reads_hounsfield_units(scenario):
+    if not scenario.data.source.has_ct_window:
         problem = "windows need CT numbers, and these data are grey values"
         yield Conflict("model.windows", problem, "leave them out, or use DICOM or NIfTI")
     elif tuple(vars(scenario.data.source)["window"]) != model.covering_window:
@@ -150,11 +150,6 @@ def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
             f"images are enlarged from data.size {size} to the model's {model.size} pixels;"
             f" model.size: {size} is faster"
         )
-
-
-def _reads_hounsfield_units(scenario: Scenario) -> bool:
-    """Return whether the data source keeps CT numbers; one of pictures has no window by default."""
-    return getattr(type(scenario.data.source), "window", None) is not None
 
 
 def _change_source(scenario: Scenario, **changes: Any) -> Scenario:

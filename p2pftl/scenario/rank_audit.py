@@ -34,7 +34,7 @@ def iterate_senders(
     If all rounds are alike, the senders are one object. Otherwise it ends after
     MAX_AUDITED_MESSAGES.
     """
-    is_static = topology.static and getattr(settings.partners, "chooses_all", False)
+    is_static = topology.static and settings.partners.chooses_all
     messages = 0
     for round in range(min(settings.rounds - settings.fine_tune, MAX_AUDITED_ROUNDS)):
         if round == 0 or not is_static:

@@ -81,7 +81,7 @@ def describe_robustness(
 def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
     """Return the robust rule of the twins and that of the cloud, each None if there is none."""
     gossips = not (isinstance(scenario.partners, NoPartners) or scenario.pooled)
-    of_cloud = getattr(scenario.cloud and scenario.cloud.coordinator, "rule", None)
+    of_cloud = scenario.cloud.coordinator.robust_rule if scenario.cloud else None
     rules = (scenario.aggregator if gossips else None, of_cloud)
     return [rule if isinstance(rule, RobustAggregator) else None for rule in rules]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
+from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Interval, Len
 from pydantic import AfterValidator, WithJsonSchema
@@ -47,6 +47,7 @@ from p2pftl.scenario.sections import (
     TuningSection,
 )
 from p2pftl.scenario.source_task import SourceTask
+from p2pftl.topology.graph import TopologyPolicy
 from p2pftl.topology.incidents import Incident
 from p2pftl.topology.links import Link
 from p2pftl.twin.interfaces import (
@@ -60,17 +61,8 @@ from p2pftl.twin.interfaces import (
 from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
 from p2pftl.twin.security.section import SecuritySection
 
-if TYPE_CHECKING:
-    from p2pftl.topology.graph import Topology
-
 SCHEMA_VERSION = 1
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-
-
-class TopologyPolicy(Protocol):
-    """Interface of the policies that build the communication graph."""
-
-    def build(self, seed: int) -> Topology: ...
 
 
 def _check_name(name: str) -> str:
@@ -254,8 +246,7 @@ class Scenario:
     def __post_init__(self) -> None:
         """Tell the network how large its inputs are, and the recipe how long the run is."""
         source = self.data.source
-        slices = getattr(source, "volume_slices", 0)
-        model = replace(self.model, volume_slices=slices, image_size=source.size)
+        model = replace(self.model, volume_slices=source.volume_slices, image_size=source.size)
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
 
@@ -266,7 +257,7 @@ class Scenario:
     @property
     def gossips(self) -> bool:
         """Whether twins send to their neighbours."""
-        return not getattr(self.partners, "chooses_none", False)
+        return not self.partners.chooses_none
 
     @property
     def exchanges(self) -> bool:
@@ -281,8 +272,8 @@ class Scenario:
     @property
     def filters_updates(self) -> bool:
         """Whether the update filter is on, and gets to see single models."""
-        sees_models = getattr(self.exchange, "filters_updates", not self.secure_aggregation)
-        return self.update_filter and sees_models
+        sees_models = self.exchange is None or self.exchange.filters_updates
+        return self.update_filter and sees_models and not self.secure_aggregation
 
     @property
     def network(self) -> str:
@@ -305,7 +296,7 @@ class Scenario:
     @property
     def weights_key(self) -> tuple[str, str]:
         """Path of the key with the initial weights."""
-        return ("task" if hasattr(self.task, "weights") else "model", "weights")
+        return ("task" if self.task.has_own_weights else "model", "weights")
 
     @property
     def weights(self) -> str | None:
@@ -336,7 +327,7 @@ class Scenario:
     @property
     def at_site(self) -> bool:
         """Whether this is the scenario of one site, whose twins have only their own test set."""
-        return bool(getattr(self.data.source, "at_site", False))
+        return self.data.source.at_site
 
     @property
     def measured(self) -> MetricSet:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Gt, Interval, Le, Lt
 
-from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.plugins.requirements import Component, Conflict
 from p2pftl.data.cohort import DataSource, PatientSplit
 from p2pftl.scenario.parsing.validation import (
     DefaultPolicy,
@@ -70,7 +70,7 @@ class CloudSection:
 
 
 @dataclass(frozen=True)
-class EvaluateSection:
+class EvaluateSection(Component):
     """Evaluation frequency, primary test set, and the operating point of a binary classifier.
 
     Attributes:

@@ -33,7 +33,7 @@ TIME_FIELDS = frozenset({"twin", "at", "day", "until", "until_day"})
 
 
 @dataclass(frozen=True)
-class DeviceIncident:
+class DeviceIncident(Incident):
     """An incident of a scanner that happens once and has no end.
 
     Attributes:
@@ -156,6 +156,7 @@ class LastingDeviceIncident(DeviceIncident):
 
     until: OptionalEnd = None
     until_day: OptionalEnd = field(default=None, kw_only=True)
+    is_lasting: ClassVar[bool] = True
 
     def _end_times(self) -> tuple[float | None, float | None]:
         return self.until, self.until_day

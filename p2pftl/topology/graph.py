@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from abc import ABC, abstractmethod
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,6 +17,7 @@ import networkx as nx
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, TopologyError
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.topology.links import LinkOverride
 
 Graph: TypeAlias = "nx.Graph[str]"
@@ -157,6 +159,19 @@ class Topology:
             if key not in ("_union_graph", "_twin_indices")
         }
         return state | {"_graphs": OrderedDict(), "_adjacencies": OrderedDict()}
+
+
+class TopologyPolicy(Component, ABC):
+    """Interface of the policies that build the communication graph."""
+
+    @abstractmethod
+    def build(self, seed: int) -> Topology:
+        """Return the graph, the same for the same `seed`.
+
+        Raises:
+            TopologyError: no graph has these settings
+        """
+        ...
 
 
 class _PeersByName(Protocol):

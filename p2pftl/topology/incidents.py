@@ -1,6 +1,6 @@
 """Scripted incidents (outages, partitions, stragglers, churn) and their effects.
 
-An incident of your own is a frozen dataclass with the methods of `Incident`; the world only looks
+An incident of your own is a frozen dataclass that derives from `Incident`; the world only looks
 at its effects. Incidents of scanners are in device_incidents.py. Times are virtual seconds; `until:
 null` means for ever.
 """
@@ -8,6 +8,7 @@ null` means for ever.
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Protocol
@@ -16,6 +17,7 @@ from annotated_types import Ge, Gt, Interval, Le
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.rng import make_generator
 
 At = Annotated[float, Ge(0)]
@@ -105,30 +107,40 @@ class DeviceFault:
 Effect = ParticipantDown | LinkDown | NetworkSplit | LinkSlowdown | ComputeSlowdown | DeviceFault
 
 
-class Incident(Protocol):
-    """Interface of scripted incidents that happen during a run."""
+class Incident(Component, ABC):
+    """Interface of scripted incidents that happen during a run.
+
+    Attributes:
+        kind: its name in events and messages
+        is_lasting: True if it has a key `until`, which must be later than its start
+    """
 
     kind: ClassVar[str]
+    is_lasting: ClassVar[bool] = False
 
+    @abstractmethod
     def describe(self) -> str:
         """Return one plain sentence: who, what and when."""
         ...
 
+    @abstractmethod
     def time_span(self) -> Span:
         """Return when it begins and ends, inf if it never ends; both are equal for an instant."""
         ...
 
+    @abstractmethod
     def participants(self) -> tuple[str, ...]:
         """Return the participants it names; the first one reports the incident."""
         ...
 
+    @abstractmethod
     def effects(self) -> tuple[Effect, ...]:
         """Return what the incident does to the world."""
         ...
 
 
 @dataclass(frozen=True)
-class Outage:
+class Outage(Incident):
     """A twin, or the cloud, is switched off, and continues later with its old state.
 
     Attributes:
@@ -141,6 +153,7 @@ class Outage:
     twin: str
     at: At
     until: Until = None
+    is_lasting: ClassVar[bool] = True
 
     def describe(self) -> str:
         return _capitalize_article(f"{_format_participant(self.twin)} is off {_format_time(self)}.")
@@ -156,7 +169,7 @@ class Outage:
 
 
 @dataclass(frozen=True)
-class Absences:
+class Absences(Incident):
     """Random dropout: the same share of the twins is switched off at any time.
 
     `draw_outages` says who and when; by itself the incident has no effect.
@@ -173,6 +186,7 @@ class Absences:
     length: Annotated[float, Gt(0), Le(1e9)]
     until: Annotated[float, Gt(0), Le(1e9)]
     at: At = 0.0
+    is_lasting: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the number of draws.
@@ -234,7 +248,7 @@ def draw_absences(
 
 
 @dataclass(frozen=True)
-class Partition:
+class Partition(Incident):
     """The network is split into groups that cannot reach each other.
 
     Twins that are not named form one more group. The cloud belongs to the first group, unless it is
@@ -250,6 +264,7 @@ class Partition:
     groups: tuple[tuple[str, ...], ...]
     at: At
     until: Until = None
+    is_lasting: ClassVar[bool] = True
 
     def describe(self) -> str:
         groups = " | ".join(_abbreviate_names(group) for group in self.groups)
@@ -267,7 +282,7 @@ class Partition:
 
 
 @dataclass(frozen=True)
-class SlowLink:
+class SlowLink(Incident):
     """A link becomes slower in both directions.
 
     Attributes:
@@ -282,6 +297,7 @@ class SlowLink:
     at: At
     until: Until = None
     factor: Factor = 10.0
+    is_lasting: ClassVar[bool] = True
 
     def describe(self) -> str:
         link = _format_link(self.link)
@@ -298,7 +314,7 @@ class SlowLink:
 
 
 @dataclass(frozen=True)
-class CutLink:
+class CutLink(Incident):
     """A link is cut in both directions.
 
     Attributes:
@@ -311,6 +327,7 @@ class CutLink:
     link: tuple[str, str]
     at: At
     until: Until = None
+    is_lasting: ClassVar[bool] = True
 
     def describe(self) -> str:
         return f"The link {_format_link(self.link)} is cut {_format_time(self)}."
@@ -326,7 +343,7 @@ class CutLink:
 
 
 @dataclass(frozen=True)
-class SlowScanner:
+class SlowScanner(Incident):
     """Straggler: a twin computes more slowly.
 
     Attributes:
@@ -341,6 +358,7 @@ class SlowScanner:
     at: At
     until: Until = None
     factor: Factor = 10.0
+    is_lasting: ClassVar[bool] = True
 
     def describe(self) -> str:
         return f"{self.twin} computes {self.factor:g} times slower {_format_time(self)}."
@@ -356,7 +374,7 @@ class SlowScanner:
 
 
 @dataclass(frozen=True)
-class Join:
+class Join(Incident):
     """A twin joins the run later.
 
     Attributes:
@@ -384,7 +402,7 @@ class Join:
 
 
 @dataclass(frozen=True)
-class Leave:
+class Leave(Incident):
     """A twin leaves the run permanently.
 
     Attributes:
@@ -412,7 +430,7 @@ class Leave:
 
 
 @dataclass(frozen=True)
-class Crash:
+class Crash(Incident):
     """The process of a participant is killed, and restored later from its last saved state.
 
     Attributes:

@@ -44,9 +44,8 @@ def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud:
                     where=where,
                     fix=suggest_name(name, names),
                 )
-        until = getattr(incident, "until", None)
-        if until is not None and until <= incident.time_span()[0]:
-            start, _ = incident.time_span()
+        start, until = incident.time_span()
+        if incident.is_lasting and until <= start:
             problem = f"{incident.kind} ends at {until:g} s, not after its beginning at {start:g} s"
             raise ScenarioError(
                 codes.INVALID_INCIDENT_TIME, problem, where=where, fix="until must be later than at"

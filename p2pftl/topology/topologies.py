@@ -22,6 +22,7 @@ from p2pftl.topology.graph import (
     Graph,
     Pair,
     Topology,
+    TopologyPolicy,
     build_graph,
     build_static_topology,
     check_graph_size,
@@ -38,7 +39,7 @@ Names = tuple[str, ...]
 
 
 @dataclass(frozen=True)
-class _Sized:
+class _Sized(TopologyPolicy):
     """Base class of the topologies that their twins alone determine.
 
     Attributes:
@@ -89,7 +90,7 @@ class Line(_Sized):
 
 
 @dataclass(frozen=True)
-class Grid:
+class Grid(TopologyPolicy):
     """Twins in rows and columns, each linked with up to four neighbours.
 
     Attributes:
@@ -115,7 +116,7 @@ class Grid:
 
 
 @dataclass(frozen=True)
-class Regular:
+class Regular(TopologyPolicy):
     """A random connected graph in which every twin has the same number of neighbours.
 
     Attributes:
@@ -143,7 +144,7 @@ class Regular:
 
 
 @dataclass(frozen=True)
-class ErdosRenyi:
+class ErdosRenyi(TopologyPolicy):
     """Erdős-Rényi graph: each link exists with the same probability.
 
     It is drawn again until it is connected.
@@ -190,7 +191,7 @@ class Exponential(_Sized):
 
 
 @dataclass(frozen=True)
-class Clusters:
+class Clusters(TopologyPolicy):
     """Regions in a ring; hospitals of a region are all linked, neighbouring regions by slow links.
 
     Attributes:
@@ -257,7 +258,7 @@ class Clusters:
 
 
 @dataclass(frozen=True)
-class GraphmlFile:
+class GraphmlFile(TopologyPolicy):
     """A network drawn in an editor and saved as GraphML.
 
     Node ids are the names of the twins. Edges may have latency, bandwidth, jitter, loss and
@@ -299,7 +300,7 @@ class OnePeerExponential(_Sized):
 
 
 @dataclass(frozen=True)
-class Epidemic:
+class Epidemic(TopologyPolicy):
     """A new random graph in each round, in which every twin has `s` neighbours.
 
     EL-Oracle, de Vos 2023.

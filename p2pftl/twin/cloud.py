@@ -31,7 +31,6 @@ from p2pftl.twin.merging import drop_overflows, filter_uploads
 from p2pftl.twin.message_checks import find_round_limit
 from p2pftl.twin.messaging import number_message
 from p2pftl.twin.security.keys import ParticipantKeys
-from p2pftl.twin.security.update_filter import discount_refused
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader, hash_payload
@@ -180,7 +179,7 @@ class Cloud:
             self._send_models(t, models, without_upload)
             self.uploads = {}
             return
-        coordinator = discount_refused(self.coordinator, offered - len(uploads))
+        coordinator = self.coordinator.discount_attackers(offered - len(uploads))
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
         except (
@@ -209,7 +208,7 @@ class Cloud:
 
     def _filter_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
         """Return the plausible uploads, and add an event for each other one."""
-        clusters = getattr(self.coordinator, "forms_clusters", False)
+        clusters = self.coordinator.forms_clusters
         refused = filter_uploads(uploads, self.settings, self.layout, self.initial, clusters)
         for name, reason in sorted(refused.items()):
             number = self.uploads[name].header.round

@@ -5,12 +5,15 @@ A policy gets its memory as an argument and returns it, so that it can be saved 
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from p2pftl.core.params import ParameterLayout, Ranges, Vector
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.data.cohort import ImageLocation
+from p2pftl.twin.interfaces import Aggregator
 
 CoordinatorMemory = Mapping[str, Any]
 """Numbers, texts, None, arrays, and lists and mappings of these; empty before the first answer."""
@@ -84,13 +87,25 @@ class CheckingCoordinator(Protocol):
         ...
 
 
-class Coordinator(Protocol):
+class Coordinator(Component, ABC):
     """Server strategy: aggregates the twins' uploads in the cloud (entry point `p2pftl.cloud`).
 
-    One that keeps several models has a class attribute `forms_clusters = True`, so that the update
-    filter lets the uploads of a minority through.
+
+    Attributes:
+        forms_clusters: True if it keeps several models; the update filter then lets the uploads of
+            a minority through
+        is_mean: see `Aggregator`
     """
 
+    forms_clusters: ClassVar[bool] = False
+    is_mean: ClassVar[bool] = False
+
+    @property
+    def robust_rule(self) -> Aggregator | None:
+        """The Byzantine-robust rule that it aggregates with, if any."""
+        return None
+
+    @abstractmethod
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
@@ -100,3 +115,10 @@ class Coordinator(Protocol):
             memory: memory of the last reply; empty before the first
         """
         ...
+
+    def discount_attackers(self, refused: int) -> Coordinator:
+        """Return the policy to use after the update filter has rejected `refused` uploads.
+
+        A robust rule then expects fewer attackers, or it would leave out honest models as well.
+        """
+        return self

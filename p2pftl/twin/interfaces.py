@@ -5,15 +5,16 @@ Policies hold no state between calls, so each can be tested with two vectors.
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.params import Vector
+from p2pftl.core.plugins.requirements import Component
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -69,7 +70,7 @@ class WeightedUpdate:
     staleness: float
 
 
-class Aggregator(Protocol):
+class Aggregator(Component, ABC):
     """Merges the updates of the neighbours into a twin's own parameters.
 
     Attributes:
@@ -110,6 +111,13 @@ class Aggregator(Protocol):
         The result must be the same, bit for bit, for every order of `updates`.
         """
         ...
+
+    def discount_attackers(self, refused: int) -> Aggregator:
+        """Return the policy to use after the update filter has rejected `refused` updates.
+
+        A robust rule then expects fewer attackers, or it would leave out honest models as well.
+        """
+        return self
 
 
 @dataclass(frozen=True)
@@ -171,16 +179,22 @@ class DecodedPayload:
     raw: npt.NDArray[np.uint8] = field(default_factory=lambda: np.empty(0, np.uint8))
 
 
-class Codec(Protocol):
+class Codec(Component, ABC):
     """Encodes a vector as payload bytes, and decodes it.
 
-    A codec that sends every value unchanged says so by `exact`.
+
+    Attributes:
+        exact: True if it is lossless, as secure aggregation requires
     """
 
+    exact: ClassVar[bool] = False
+
+    @abstractmethod
     def encode(self, vector: Vector) -> npt.NDArray[np.uint8]:
         """Return the payload for `vector`."""
         ...
 
+    @abstractmethod
     def decode(self, payload: memoryview, size: int) -> DecodedPayload:
         """Return the values in a payload that encodes a vector of `size` elements.
 
@@ -191,7 +205,7 @@ class Codec(Protocol):
 
 
 @dataclass(frozen=True)
-class RawCodec:
+class RawCodec(Codec):
     """Codec for messages that an exchange reads itself: passes their bytes on unread."""
 
     def encode(self, vector: Vector) -> npt.NDArray[np.uint8]:
@@ -201,7 +215,7 @@ class RawCodec:
         return DecodedPayload(np.empty(0, np.float32), raw=np.frombuffer(payload, np.uint8))
 
 
-class Pace(Protocol):
+class Pace(Component, ABC):
     """Decides when a round closes and how much a late update counts.
 
     Attributes:
@@ -209,13 +223,15 @@ class Pace(Protocol):
             of both ends arrive in time
         catch_up: whether a twin gives the weight of missing partners to those that arrived, and
             merges the messages of partners that closed the round without it; only for lockstep
+        witnesses: number of other twins that must confirm a partner's later round before a twin
+            skips to it
     """
 
     lockstep: ClassVar[bool]
+    catch_up: bool = False
+    witnesses: int = 1
 
-    @property
-    def catch_up(self) -> bool: ...
-
+    @abstractmethod
     def closing_time(self, sent_at: float, all_received: bool) -> float:
         """Return the virtual time at which a round merges.
 
@@ -225,6 +241,7 @@ class Pace(Protocol):
         """
         ...
 
+    @abstractmethod
     def discount(self, lag: int) -> float:
         """Return the factor on the weight of an update that is `lag` rounds behind the receiver.
 
@@ -233,29 +250,33 @@ class Pace(Protocol):
         ...
 
 
-class Mixing(Protocol):
+class Mixing(Component, ABC):
     """Gives the weight W_ij of a neighbour's update.
 
     It depends only on what both ends of the edge know: their degrees and device status.
     """
 
+    @abstractmethod
     def weight(self, mine: EdgeEnd, peer: EdgeEnd) -> float:
         """Return W_ij, from 0 (not merged) to 1 / (1 + mine.degree)."""
         ...
 
 
-class Partners(Protocol):
+class Partners(Component, ABC):
     """Chooses the neighbours that a twin sends to in a round.
 
     Attributes:
         directed: True if only the twin that chose an edge sends over it; False if both ends send
             (symmetric mixing)
-
-    A policy that always chooses all neighbours, or none, says so by `chooses_all`, `chooses_none`.
+        chooses_all: True if it always chooses all neighbours
+        chooses_none: True if it never chooses any
     """
 
     directed: ClassVar[bool]
+    chooses_all: ClassVar[bool] = False
+    chooses_none: ClassVar[bool] = False
 
+    @abstractmethod
     def choose(
         self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int
     ) -> tuple[str, ...]:
@@ -287,20 +308,29 @@ class ExchangeCost:
     small_hops: float = 0.0
 
 
-class ExchangePolicy(Protocol):
+class ExchangePolicy(Component, ABC):
     """Carries values beyond a twin's neighbours (entry point `p2pftl.exchange`).
 
     It replaces the merge of the neighbours' models by a protocol with messages of its own.
 
-    Optional attributes: `filters_updates = False` says that `update_filter` has no effect on it;
-    `under_attack` is a note that `plan` shows if the scenario has attacks; `is_exact_mean = True`
-    says that each round ends with the mean of all twins that are present.
+    Attributes:
+        filters_updates: False if `update_filter` has no effect on it
+        is_exact_mean: True if each round ends with the mean of all twins that are present
+        under_attack: note that the plan shows if the scenario has attacks
+        disclosure: what its messages reveal, for the consent of a live site's operator
     """
 
+    filters_updates: ClassVar[bool] = True
+    is_exact_mean: ClassVar[bool] = False
+    under_attack: ClassVar[str] = ""
+    disclosure: ClassVar[str] = ""
+
+    @abstractmethod
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
         """Return the codec of each kind of message, "update" among them, given the scenario's."""
         ...
 
+    @abstractmethod
     def build(self, twin: Any, round_trip: Callable[[str], float]) -> Any:
         """Return the `p2pftl.twin.twin_parts.Exchange` of a `p2pftl.twin.twin.Twin`.
 
@@ -309,6 +339,7 @@ class ExchangePolicy(Protocol):
         """
         ...
 
+    @abstractmethod
     def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
         """Predict the cost of `rounds` exchanges of `payload_bytes` bytes on `graph`."""
         ...

@@ -17,7 +17,6 @@ from p2pftl.twin.merging import (
     find_merge_round,
 )
 from p2pftl.twin.messaging import weight_updates
-from p2pftl.twin.security.update_filter import discount_refused
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import NO_PAYLOAD, Twin
 from p2pftl.twin.twin_parts import Exchange
@@ -65,7 +64,7 @@ class PlainExchange(Exchange):
             weighted = self._filter_anomalous_updates(now, weighted)
         refused = offered - {update.sender for update in weighted}
         # Each model that the filter refused counts as one of the attackers that the rule expects.
-        aggregator = discount_refused(settings.aggregator, len(refused))
+        aggregator = settings.aggregator.discount_attackers(len(refused))
         weights: dict[str, float] = {}
         if weighted:
             twin.shared_model, weights = aggregator.merge(twin.shared_model, weighted)

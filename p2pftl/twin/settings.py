@@ -113,8 +113,7 @@ class ProtocolSettings:
     @cached_property
     def witnesses(self) -> int:
         """Number of twins that must confirm the round that another claims; at most all others."""
-        wanted: int = getattr(self.pace, "witnesses", 1)
-        return max(1, min(wanted, len(self.everyone) - 2))
+        return max(1, min(self.pace.witnesses, len(self.everyone) - 2))
 
     @cached_property
     def peers(self) -> frozenset[str]:

@@ -144,10 +144,10 @@ ALARM = """
 import os, signal
 from contextlib import contextmanager
 from dataclasses import dataclass
-from p2pftl.core.events import RoundDone
+from p2pftl.core.events import RoundDone, SinkPolicy
 
 @dataclass(frozen=True)
-class Alarm:
+class Alarm(SinkPolicy):
     @contextmanager
     def open(self, folder):
         def ring(event):

@@ -35,19 +35,28 @@ class Quake(Outage):
 FAULTY = """
 from dataclasses import dataclass
 import numpy as np
+from p2pftl.twin.interfaces import Mixing, Partners
 
 @dataclass
-class Mutable:
+class Mutable(Mixing):
     x: int = 1
 
 @dataclass(frozen=True)
-class Empty:
+class Empty(Mixing):
     x: int = 1
 
 @dataclass(frozen=True)
-class Array:
+class Array(Mixing):
     x: np.ndarray
     def weight(self, mine, peer): ...
+
+@dataclass(frozen=True)
+class Duck:
+    def weight(self, mine, peer): ...
+
+@dataclass(frozen=True)
+class Undecided(Partners):
+    def choose(self, me, neighbours, everyone, round, seed): ...
 """
 
 
@@ -160,7 +169,8 @@ def test_a_source_task_finds_its_files_beside_itself(beside: Path, write: Write)
         ("own_aggregator:CentredCliping", "E126", "did you mean CentredClipping?"),
         ("own_aggregator:replace", "E126", "no class replace in"),
         ("own_aggregator:", "E126", "must be the name of a policy, or FILE:CLASS"),
-        ("own_policy:InTurn", "E126", "InTurn lacks weight; see p2pftl.twin.interfaces.Mixing"),
+        ("own_policy:InTurn", "E126", "InTurn is not a subclass of Mixing"),
+        ("faulty:Duck", "E126", "`from p2pftl.policies import Mixing` and `class Duck(Mixing):`"),
         ("faulty:Mutable", "E126", "is not a frozen dataclass"),
         ("faulty:Empty", "E126", "Empty lacks weight"),
         ("faulty:Array", "E126", "cannot be keys of a scenario"),
@@ -182,6 +192,13 @@ def test_what_is_wrong_with_a_file_is_said_with_the_place_that_names_it(
     assert says in str(error)
     error = refusal(overrides=(f"mixing.use={named}",)) if named[-1] != ":" else error
     assert error.code == code
+
+
+def test_policy_without_a_required_attribute_is_refused(tmp_path: Path, refusal: Refusal) -> None:
+    (tmp_path / "faulty.py").write_text(FAULTY)
+    error = refusal(partners="faulty:Undecided")
+    assert error.code == "E126"
+    assert "directed" in error.problem
 
 
 def test_a_subclass_that_leaves_out_what_has_no_default_is_refused(

@@ -149,7 +149,7 @@ def outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     info.mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: guests\nVersion: 1\n")
     (info / "entry_points.txt").write_text(
-        "[p2pftl.codec]\nrounded = guests:Rounded\nbroken = nowhere:Codec\n"
+        "[p2pftl.codec]\nrounded = guests:Rounded\ntable = guests:Table\nbroken = nowhere:Codec\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
     caches = (registry.list_all_policies, registry.find_policy, validation.build_form)
@@ -167,6 +167,7 @@ from pathlib import Path
 from typing import Any
 from typing import Annotated
 from annotated_types import Interval
+from p2pftl.policies.codecs import Dense
 
 @dataclass(frozen=True)
 class Table:
@@ -174,7 +175,7 @@ class Table:
     rows: int = 1
 
 @dataclass(frozen=True)
-class Rounded:
+class Rounded(Dense):
     """Rounds. digits: how many digits stay; table: where it is."""
     digits: Annotated[int, Interval(ge=1, le=9)]
     json: str = "x"
@@ -211,6 +212,7 @@ def test_a_policy_from_outside_is_an_equal_citizen(write: Write, tmp_path: Path)
         ("{use: rounded, digit: 3}", "E109", "did you mean digits?"),
         ("{use: rounded, digits: 3, table: {row: 1}}", "E109", "did you mean rows?"),
         ("{use: rounded, digits: 7}", "E118", "Rounded does not accept these values (ValueError)"),
+        ("table", "E126", "from p2pftl.policies import Codec"),
         ("broken", "E126", "cannot be imported (ModuleNotFoundError)"),
     ],
 )

@@ -323,7 +323,7 @@ def test_the_world_travels_without_what_it_remembers() -> None:
 
 
 def test_an_incident_of_ones_own_needs_only_the_four_methods() -> None:
-    class Holiday:
+    class Holiday(Incident):
         kind = "holiday"
 
         def describe(self) -> str:

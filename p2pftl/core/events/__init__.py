@@ -3,7 +3,7 @@
 Everything a user sees (live view, report, metrics) is computed from this stream. Events
 hold no wall-clock time, so the digest of the stream identifies the run.
 
-May import: no other package of p2pftl.
+May import `plugins`.
 """
 
 from __future__ import annotations

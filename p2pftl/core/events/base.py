@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+
+from p2pftl.core.plugins.requirements import Component
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,9 +24,10 @@ class Event:
     twin: str = ""
 
 
-class SinkPolicy(Protocol):
+class SinkPolicy(Component, ABC):
     """Event sink that runs in the driver process (entry point `p2pftl.sink`)."""
 
+    @abstractmethod
     def open(self, folder: Path) -> AbstractContextManager[Callable[[Event], None]]:
         """Return a context manager that gives what is called with each event, in order.
 
@@ -34,3 +37,10 @@ class SinkPolicy(Protocol):
             folder: for what the sink writes, part of the run folder
         """
         ...
+
+    def check(self) -> None:
+        """Check before the run starts that the sink can work.
+
+        Raises:
+            P2pftlError: it cannot, for example because a library is missing
+        """

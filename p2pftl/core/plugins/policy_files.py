@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import inspect
 import re
 import sys
 import threading
 import traceback
+from abc import ABCMeta
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -217,16 +219,16 @@ def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
     return file, name
 
 
-def load_policy_class(reference: str, folder: Path, protocol: type) -> type:
+def load_policy_class(reference: str, folder: Path, base: type) -> type:
     """Return the policy class that `reference` names.
 
     Args:
         reference: FILE:CLASS, or FILE:CLASS@sha256:HASH
         folder: folder of the scenario; the file is there, or in its folder `code`
-        protocol: protocol that the class must implement
+        base: base class of its interface
 
     Raises:
-        ScenarioError: E126 if the class is missing or does not implement `protocol`, E139 if the
+        ScenarioError: E126 if the class is missing or does not implement `base`, E139 if the
             file is missing, has another hash or cannot be imported
     """
     file, name = find_policy_file(reference, folder)
@@ -239,7 +241,7 @@ def load_policy_class(reference: str, folder: Path, protocol: type) -> type:
     if name not in classes:
         fix = suggest_name(name, classes) if classes else "define it there"
         raise ScenarioError(codes.UNKNOWN_POLICY, f"no class {name} in {file.path}", fix=fix)
-    _check_policy_class(classes[name], protocol)
+    check_policy_class(classes[name], base)
     return classes[name]
 
 
@@ -308,12 +310,20 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
         ) from None
 
 
-def _check_policy_class(policy_class: type, protocol: type) -> None:
-    """Check that a class is a frozen dataclass with all members of `protocol`.
+def check_policy_class(policy_class: type, base: type) -> None:
+    """Check that a class is a frozen dataclass that derives from `base` and implements it.
 
     Raises:
         ScenarioError: E126 if it is not
     """
+    if not (inspect.isclass(policy_class) and issubclass(policy_class, base)):
+        name = policy_class.__name__
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY,
+            f"{name} is not a subclass of {base.__name__}",
+            fix=f"write `from p2pftl.policies import {base.__name__}`"
+            f" and `class {name}({base.__name__}):`",
+        )
     if (
         not dataclasses.is_dataclass(policy_class)
         or policy_class.__setattr__ is object.__setattr__  # not frozen
@@ -324,12 +334,12 @@ def _check_policy_class(policy_class: type, protocol: type) -> None:
             fix="write @dataclass(frozen=True) above the class",
         )
     members = {*dir(policy_class), *(item.name for item in dataclasses.fields(policy_class))}
-    required = {*dir(protocol), *getattr(protocol, "__annotations__", ())}
-    missing = {name for name in required - members if not name.startswith("_")}
-    missing |= getattr(policy_class, "__abstractmethods__", frozenset())
+    missing = inspect.get_annotations(base).keys() - members
+    if isinstance(policy_class, ABCMeta):
+        missing |= policy_class.__abstractmethods__
     if missing:
         raise ScenarioError(
             codes.UNKNOWN_POLICY,
             f"{policy_class.__name__} lacks {', '.join(sorted(missing))}",
-            fix=f"see {protocol.__module__}.{protocol.__name__}",
+            fix=f"see p2pftl.policies.{base.__name__}",
         )

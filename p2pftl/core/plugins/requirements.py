@@ -1,13 +1,12 @@
 """Requirements that a policy declares on the other keys of a scenario.
 
-The core reads the attribute `requires` and calls the method `find_conflicts(scenario)` of every
-policy and section that has them. It never compares a policy's name, so a user's policy gets the
-same checks as a built-in one.
+The core checks `requires` and `find_conflicts` of every `Component`. It never compares a policy's
+name, so a user's policy gets the same checks as a built-in one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -70,3 +69,16 @@ class Requires:
         words: dict[Any, str] = {None: "null", True: "true", False: "false"}
         is_word = self.value is None or isinstance(self.value, bool)
         return self.fix or f"use {self.key}: {words[self.value] if is_word else self.value}"
+
+
+class Component:
+    """Base class of all policies, and of the sections that depend on other keys of a scenario."""
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        """Conditions on single keys of the scenario. A class attribute can override it."""
+        return ()
+
+    def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
+        """Return the conflicts with a `Scenario` that `requires` cannot express."""
+        return ()

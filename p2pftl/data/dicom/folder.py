@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import ClassVar, Literal, TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -223,6 +223,10 @@ class DicomSource(SiteSource):
     kernels: dict[str, BuiltInKernel] = field(default_factory=dict)
     broken: Literal["refuse", "skip"] = "refuse"
     assume_hu: bool = False
+    has_ct_window: ClassVar[bool] = True
+
+    def describe_preprocessing(self) -> dict[str, object]:
+        return {"assume_hu": True} if self.assume_hu else {}
 
     def _make_reader(self, kind: type[_Reader]) -> _Reader:
         choice = self.series or SeriesChoice()

@@ -90,6 +90,10 @@ class DicomBoxes(_BoxSource, DicomSource):
     block: Annotated[int, Ge(1)] | None = None
     window: Window = (-550.0, 1500.0)
 
+    @property
+    def data_path(self) -> str | None:
+        return self.path
+
     def get_declared_classes(self) -> tuple[str, ...]:
         return self._slices.get_declared_classes()
 
@@ -168,6 +172,10 @@ class CocoBoxes(_BoxSource):
     broken: Literal["refuse", "skip"] = "refuse"
     is_grey: ClassVar[bool] = True
 
+    @property
+    def data_path(self) -> str | None:
+        return self.path
+
     def get_declared_classes(self) -> tuple[str, ...]:
         return (NO_BOX_CLASS, *self.classes) if self.classes else ()
 
@@ -234,6 +242,9 @@ class CocoBoxes(_BoxSource):
         kinds = tuple(np.array(image.kinds, np.int64) for image in images)
         return BoxCohort(pixels, label_images(kinds), "grey", boxes=tuple(boxes), kinds=kinds)
 
+    def describe_preprocessing(self) -> dict[str, object]:
+        return {"deep_range": self._pictures.deep_range}
+
     def _list_files(self, images: Sequence[CocoImage], total: int) -> list[ListedFile]:
         folder, table = Path(self.path).expanduser(), self.annotations
         return [
@@ -275,11 +286,6 @@ class CocoBoxes(_BoxSource):
         return Reason(
             codes.IMAGE_CONVERTED, f"have an EXIF turn and boxes of the {side} picture, {basis}"
         )
-
-    @property
-    def deep_range(self) -> tuple[float, float]:
-        """The values of a 16-bit image that become black and white."""
-        return self._pictures.deep_range
 
     @property
     def _pictures(self) -> Images:

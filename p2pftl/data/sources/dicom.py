@@ -86,6 +86,10 @@ class Dicom(DicomSource):
     block: Annotated[int, Ge(1)] | None = None
     window: Window = (-550.0, 1500.0)
 
+    @property
+    def data_path(self) -> str | None:
+        return self.path or self.manifest
+
     def get_declared_classes(self) -> tuple[str, ...]:
         """Return the targets or classes; labels from boxes need no declaration."""
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)

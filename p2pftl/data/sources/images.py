@@ -122,6 +122,10 @@ class Images(SiteSource):
     dataset_range: tuple[tuple[float, float], ...] | None = None
     is_grey: ClassVar[bool] = True
 
+    @property
+    def data_path(self) -> str | None:
+        return self.path or self.manifest
+
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the images and check each.
 
@@ -257,6 +261,10 @@ class Images(SiteSource):
         reasons += [reason for image in facts for reason in image.reasons]
         reasons += [not_square for image in facts if not image.is_square]
         reasons += [_COPY] * (len(facts) - len({image.fingerprint for image in facts}))
+
+    def describe_preprocessing(self) -> dict[str, object]:
+        ranges = {"dataset_range": self.dataset_range} if self.dataset_range else {}
+        return {"stretch": self.stretch, "deep_range": self.deep_range, **ranges}
 
     def _check_contrast(self, facts: Sequence[ImageFacts], root: str) -> None:
         ranges = np.array([image.deep_range for image in facts if image.deep_range])

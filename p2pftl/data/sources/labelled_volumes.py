@@ -95,6 +95,10 @@ class LabelledVolumes(VolumeSource):
     window: Window = (-550.0, 1500.0)
 
     @property
+    def data_path(self) -> str | None:
+        return self.path or self.manifest
+
+    @property
     def volume_slices(self) -> int:
         return self.slices
 
@@ -140,6 +144,9 @@ class LabelledVolumes(VolumeSource):
         for box, decoded in zip(voxels, self._load(decoder, samples), strict=True):
             box[:] = decoded.arrays["hu"]
         return self._make_cohort(samples, voxels, "HU", window=self.window, pixel_mm=pixel_mm)
+
+    def describe_preprocessing(self) -> dict[str, object]:
+        return {"spacing": self.spacing, **super().describe_preprocessing()}
 
     def _make_item(
         self, row: ManifestRow, index: int, files: VolumeFiles, facts: VolumeFacts

@@ -59,6 +59,10 @@ class Npz(SiteSource):
     is_grey: ClassVar[bool] = True
 
     @property
+    def data_path(self) -> str | None:
+        return self.path
+
+    @property
     def volume_slices(self) -> int:
         return self.slices or 0
 

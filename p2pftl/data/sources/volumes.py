@@ -98,6 +98,10 @@ class Volumes(VolumeSource):
     classes_key: ClassVar[str] = "structures"
 
     @property
+    def data_path(self) -> str | None:
+        return self.path or self.manifest
+
+    @property
     def size(self) -> int:
         """0, as volumes have different sizes."""
         return 0

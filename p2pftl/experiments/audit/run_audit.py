@@ -120,7 +120,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         is_member = np.array([rows[0] < len(shard.train) for rows in patients])
         labels = np.array([samples[rows[0]].label for rows in patients])
         mechanism = plan.privacy[name].mechanism if plan.privacy else None
-        draws = PATCH_DRAWS if getattr(source, "has_masks", False) else 1
+        draws = PATCH_DRAWS if source.has_masks else 1
         yield name, Candidates(task, patients, is_member, labels, mechanism, draws)
 
 

@@ -116,7 +116,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
             "training.own_prior": training.own_prior,
             **({"fine_tune": scenario.fine_tune} if exchanges else {}),  # else it changes nothing
         },
-        closed_form_head=getattr(scenario.knowledge, "has_closed_form_head", False),
+        closed_form_head=bool(scenario.knowledge and scenario.knowledge.has_closed_form_head),
         links=_hash_parts(
             [scenario.links, (scenario.cloud and scenario.cloud.links) or scenario.links]
         ),

@@ -11,7 +11,7 @@ from p2pftl.policies.robust import count_tolerated
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import SuspicionTracker, abbreviate_names
 from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.security.update_filter import discount_refused
+from p2pftl.twin.interfaces import Aggregator
 
 
 class AttackImpactCheck:
@@ -30,8 +30,8 @@ class AttackImpactCheck:
     def __init__(
         self,
         attacks: Sequence[ScriptedAttack],
-        aggregator: object,
-        cloud_rule: object,
+        aggregator: Aggregator | None,
+        cloud_rule: Aggregator | None,
         suspicion: SuspicionTracker,
         *,
         distils: bool = False,
@@ -62,7 +62,7 @@ class AttackImpactCheck:
             self._check_merge(CLOUD, weights, self._cloud_rule, len(weights) - 1)
 
     def _check_merge(
-        self, receiver: str, weights: Mapping[str, float], rule: object, neighbours: int
+        self, receiver: str, weights: Mapping[str, float], rule: Aggregator | None, neighbours: int
     ) -> None:
         filtered = self._filtered.pop(receiver, 0)
         malicious = [
@@ -72,7 +72,9 @@ class AttackImpactCheck:
         ]
         if self._distils and receiver != CLOUD:
             rule, weights = None, dict.fromkeys(weights, 1.0)
-        if len(malicious) <= count_tolerated(discount_refused(rule, filtered), neighbours):
+        if len(malicious) <= count_tolerated(
+            rule and rule.discount_attackers(filtered), neighbours
+        ):
             return
         if merged := [name for name in malicious if weights[name] > 0]:
             self._merged_attacks.update(merged)

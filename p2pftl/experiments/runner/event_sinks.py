@@ -82,10 +82,9 @@ class OpenedSink:
 
 
 def check_sinks(sinks: Sequence[SinkPolicy]) -> None:
-    """Let each sink that has a method `check` refuse the run, such as for a missing library."""
+    """Let each sink refuse the run, such as for a missing library."""
     for sink in sinks:
-        if hasattr(sink, "check"):
-            sink.check()
+        sink.check()
 
 
 class DivergedRounds:

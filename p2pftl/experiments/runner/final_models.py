@@ -87,7 +87,8 @@ def save_final_models(
     saved_names = _select_saved_names(plan)
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
     threshold = partial(describe_threshold, plan.threshold_rule, plan.last_round)
-    least = max(min_patients, getattr(plan.settings.knowledge, "min_patients", 1))
+    knowledge = plan.settings.knowledge
+    least = max(min_patients, (knowledge.min_patients if knowledge else None) or 1)
     # No noise covers these statistics, so a private model has none.
     is_checked = plan.scenario.task.checks_inputs and not plan.scenario.privacy
     familiar = partial(record_reference, least, plan.last_round) if is_checked else None

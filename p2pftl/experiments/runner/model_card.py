@@ -11,6 +11,7 @@ from typing import Any
 from p2pftl import __version__
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
+from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.model_file import CARD_FORMAT
 from p2pftl.policies.attacks.script import describe_attacks
@@ -96,18 +97,17 @@ def _describe_inputs(plan: Plan) -> dict[str, dict[str, Any]]:
 
 def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str, Any]:
     """Return how a source prepares its images. Only an image that was read tells all."""
-    cohort = source.read([sample])
+    cohort: Cohort | VolumeCohort = source.read([sample])
     unit = cohort.unit if isinstance(cohort, Cohort) else "HU"
     return {
         "unit": unit,
         "window": cohort.window if unit == "HU" else None,
         "size": source.size or None,
         "slices": plan.scenario.model.volume_slices or None,
-        "spacing": getattr(cohort, "spacing_mm", None) or getattr(source, "spacing", None),
-        "stretch": getattr(source, "stretch", unit == "grey"),
-        "deep_range": getattr(source, "deep_range", None),
-        **({"dataset_range": found} if (found := getattr(source, "dataset_range", None)) else {}),
-        **({"assume_hu": True} if getattr(source, "assume_hu", False) else {}),
+        "spacing": cohort.spacing_mm if isinstance(cohort, VolumeCohort) else None,
+        "stretch": unit == "grey",
+        "deep_range": None,
+        **source.describe_preprocessing(),
         **plan.catalogue.input_facts,
         **plan.normalisation,
     }

@@ -283,7 +283,7 @@ class RunFlaws:
         self._doubts = AttackImpactCheck(
             scenario.attacks,
             scenario.aggregator,
-            getattr(scenario.cloud and scenario.cloud.coordinator, "rule", None),
+            scenario.cloud.coordinator.robust_rule if scenario.cloud else None,
             state.suspicion,
             distils=scenario.knowledge is not None,
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import yaml
 
-from p2pftl.core.events import Event, RunFinished
+from p2pftl.core.events import Event, RunFinished, SinkPolicy
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.trackers.curves import CurveBuilder, Point
@@ -47,7 +47,7 @@ class TrackedRun:
     status: str = "failed"
 
 
-class Tracker(ABC):
+class Tracker(SinkPolicy):
     """A sink that writes the curves of a run with the library of a tracker."""
 
     extra: ClassVar[str]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, TypeGuard
@@ -11,22 +11,16 @@ from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Requires
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.distillation.interfaces import NoDistillation, Student
+from p2pftl.learning.distillation.interfaces import DistillationPolicy, NoDistillation, Student
 from p2pftl.learning.interfaces import DistillationLoss, Teacher
 from p2pftl.learning.transfer import TrainingPlan, Transfer
 
 
-class ParameterExtension(ABC):
-    """A knowledge policy with parameters of its own, behind those of the model in a twin's vector.
-
-    Attributes:
-        shares_sums: whether its parameters are sums over images, which add up over twins
-        has_closed_form_head: whether `set_head` computes a head
-    """
+class ParameterExtension(DistillationPolicy):
+    """A knowledge policy whose own parameters follow those of the model in a twin's vector."""
 
     prefix: ClassVar[str]
     shares_sums: ClassVar[bool] = True
-    has_closed_form_head: ClassVar[bool] = False
 
     @property
     def requires(self) -> tuple[Requires, ...]:
@@ -35,7 +29,7 @@ class ParameterExtension(ABC):
         return (
             Requires(
                 "aggregator",
-                lambda aggregator: getattr(aggregator, "merges", True),
+                lambda aggregator: aggregator.merges,
                 f"{name} needs merged updates, but keep_own merges nothing",
                 "use weighted_mean",
             ),

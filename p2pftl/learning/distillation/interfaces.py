@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.interfaces import Batch, Teacher
 from p2pftl.learning.transfer import Phase
@@ -42,9 +44,25 @@ class Student:
     make_objective: Callable[[FlatModule], Objective]
 
 
-class DistillationPolicy(Protocol):
-    """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`)."""
+class DistillationPolicy(Component, ABC):
+    """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`).
 
+    Attributes:
+        shares_sums: whether it sends sums over images, which add up over twins
+        has_closed_form_head: whether it computes the head instead of training it
+        uses_embeddings: whether the network must provide embeddings
+        disclosure: what its messages reveal, for the consent of a live site's operator
+        min_patients: fewest training patients of which it sends statistics, None if it sends none.
+            Override it with a field: a live site raises it to its own limit.
+    """
+
+    shares_sums: ClassVar[bool] = False
+    has_closed_form_head: ClassVar[bool] = False
+    uses_embeddings: ClassVar[bool] = False
+    disclosure: ClassVar[str] = ""
+    min_patients: int | None = None
+
+    @abstractmethod
     def relative_cost(self, teachers: int) -> float:
         """Return the training time with `teachers` teachers, relative to that with none.
 
@@ -52,6 +70,7 @@ class DistillationPolicy(Protocol):
         """
         ...
 
+    @abstractmethod
     def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
         """Return the loss of the next local training; call its `close` after local training.
 

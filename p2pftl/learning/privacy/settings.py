@@ -10,7 +10,7 @@ from annotated_types import Gt, Interval, Le, Lt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.plugins.requirements import Component, Conflict
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cohort import Sample
 from p2pftl.learning.batching import iterate_batches
@@ -24,7 +24,7 @@ UnitRows = tuple[tuple[int, ...], ...]
 
 
 @dataclass(frozen=True)
-class Privacy:
+class Privacy(Component):
     """Differential privacy for the training data of each twin, by DP-SGD (docs/how-to/privacy.md).
 
     Attributes:

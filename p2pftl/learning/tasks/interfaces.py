@@ -5,8 +5,8 @@ This module imports no torch, so that reading a scenario is fast.
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from p2pftl.core.metrics import ImageMetric, MetricSet
 from p2pftl.core.params import ParameterLayout
-from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.terminal_text import join_names as join_names
 from p2pftl.data.cohort import Catalogue
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, TrainingConfig
@@ -108,12 +108,11 @@ class TwinSetup:
     exact_rounds: int = 0
 
 
-class TaskPolicy(Protocol):
+class TaskPolicy(Component, ABC):
     """Interface of a task in a scenario (entry point `p2pftl.task`).
 
-    A task is a frozen dataclass; its fields are its keys in the scenario. If it has a field
-    `weights`, the initial weights are given there, else in the section `model`. Most tasks train a
-    network on batches, and derive from `p2pftl.learning.tasks.network_task.NetworkTask`.
+    A task is a frozen dataclass; its fields are its keys in the scenario. Most tasks train a
+    network on batches, and derive from `NetworkTask`.
 
     Attributes:
         unsupported: settings of the scenario that do not work with it, and the reason for each: KEY
@@ -126,6 +125,8 @@ class TaskPolicy(Protocol):
             `compute_logits`, and the policy `tabulate_probabilities`
         checks_inputs: whether a saved model flags inputs that are unlike its training data
         output_names: what a saved network returns, in order; see `is_detector`
+        has_own_weights: whether its field `weights` names the initial weights, instead of
+            `model.weights`
     """
 
     metrics: ClassVar[MetricSet]
@@ -136,15 +137,17 @@ class TaskPolicy(Protocol):
     is_classifier: ClassVar[bool] = False
     checks_inputs: ClassVar[bool] = False
     output_names: ClassVar[tuple[str, ...]] = ("outputs",)
+    has_own_weights: ClassVar[bool] = False
+
+    @property
+    def needs_target_scale(self) -> bool:
+        """Whether it uses `TwinSetup.target_scale`, which no live site can compute."""
+        return False
 
     @property
     def is_detector(self) -> bool:
         """Whether a saved network returns boxes; its exported files take one image at a time."""
         return self.output_names == ("boxes",)
-
-    def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
-        """Return what in the scenario does not work with this task."""
-        return ()
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
         """Return whether an additional metric can judge the answers of this task."""

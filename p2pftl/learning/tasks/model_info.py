@@ -69,7 +69,7 @@ def inspect_network(
 
         try_functions(recipe, task, data)
     network = task.build_inference_network(data, 0)
-    if network is not None and getattr(knowledge, "uses_embeddings", False):
+    if network is not None and knowledge is not None and knowledge.uses_embeddings:
         check_embeddings(network, data.model)
     layout = task.get_layout(data) if network is None else network.layout
     if has_extra_parameters(knowledge) and any(

@@ -11,7 +11,7 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.policies.attacks.interfaces import Attack, AttackerView
+from p2pftl.policies.attacks.interfaces import Attack, AttackerView, TriggerAttack
 
 Boost = Annotated[float, Interval(ge=1, le=1e6)]
 
@@ -36,7 +36,7 @@ class LabelFlip(Attack):
 
 
 @dataclass(frozen=True)
-class Backdoor(Attack):
+class Backdoor(TriggerAttack):
     """Plant a backdoor: predict `target` for any image with a white square at its top left.
 
     BadNets (Gu, Dolan-Gavitt, Garg 2017), and with `boost` model replacement (Bagdasaryan et al.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Protocol, runtime_checkable
+from typing import Annotated, Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -14,6 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.metrics import Metric
 from p2pftl.core.params import Vector
+from p2pftl.core.plugins.requirements import Component
 from p2pftl.data.cohort import Cohort
 from p2pftl.twin.transport.messages import MessageHeader
 
@@ -57,7 +59,7 @@ class AttackerView:
         return np.where(self.is_statistic, self.own, forged)
 
 
-class Attack(Protocol):
+class Attack(Component, ABC):
     """Byzantine attack (entry point `p2pftl.attack`). Each method is honest unless overridden.
 
     Attributes:
@@ -90,10 +92,16 @@ class Attack(Protocol):
         return header
 
 
-@runtime_checkable
-class TriggerAttack(Protocol):
-    """An attack that plants a backdoor, whose success is then measured."""
+class TriggerAttack(Attack):
+    """An attack that plants a backdoor, whose success is then measured.
 
+    Attributes:
+        target: index of the class that images with the trigger should get
+    """
+
+    target: int = 0
+
+    @abstractmethod
     def make_trigger_test(self, cohort: Cohort) -> Cohort:
         """Return test images with the trigger, labelled as the attacker wants them answered."""
         ...
@@ -134,5 +142,5 @@ def list_attackers(attacks: Iterable[ScriptedAttack]) -> frozenset[str]:
 
 def list_triggers(attacks: Iterable[ScriptedAttack]) -> list[TriggerAttack]:
     """Return the attacks that plant a backdoor."""
-    policies: list[object] = [scripted.attack for scripted in attacks]
+    policies = [scripted.attack for scripted in attacks]
     return [attack for attack in policies if isinstance(attack, TriggerAttack)]

@@ -48,7 +48,7 @@ def check_backdoor_target(scenario: Any, classes: Sequence[str]) -> None:
         ScenarioError: E161 if it does not
     """
     for trigger in list_triggers(scenario.attacks):
-        if (target := getattr(trigger, "target", 0)) >= len(classes):
+        if (target := trigger.target) >= len(classes):
             allowed = ", ".join(f"{number} ({name})" for number, name in enumerate(classes))
             problem = f"attacks: target = {target}: the data have no such class"
             raise ScenarioError(codes.ATTACK_NEEDS_CLASSES, problem, fix=f"allowed: {allowed}")

@@ -38,7 +38,7 @@ from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
-from p2pftl.twin.interfaces import Codec, ExchangeCost, RawCodec, SharedModel
+from p2pftl.twin.interfaces import Codec, ExchangeCost, ExchangePolicy, RawCodec, SharedModel
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import NO_PAYLOAD, Twin
 from p2pftl.twin.twin_parts import Exchange
@@ -54,7 +54,7 @@ EQUIVOCATION = "it signed two records of one version"
 
 
 @dataclass(frozen=True)
-class Records:
+class Records(ExchangePolicy):
     """Give every twin the class statistics of all twins, and so the head of the pooled data.
 
     Attributes:

@@ -23,7 +23,7 @@ from p2pftl.policies.exchanges.tree_sweep import TreeExchange
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.topology.graph import Graph
-from p2pftl.twin.interfaces import Codec, ExchangeCost
+from p2pftl.twin.interfaces import Codec, ExchangeCost, ExchangePolicy
 
 
 def _is_fixed_and_undirected(policy: Any) -> bool:
@@ -35,7 +35,7 @@ def _is_fixed_and_undirected(policy: Any) -> bool:
 
 
 @dataclass(frozen=True)
-class SpanningTree:
+class SpanningTree(ExchangePolicy):
     """Give all twins that can reach each other the mean that a FedAvg server would compute.
 
     The twins build a spanning tree in each round, around the most central one that is present.

@@ -17,7 +17,7 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.policies.codecs import Dense
 from p2pftl.topology.graph import Graph
-from p2pftl.twin.interfaces import Bytes, DecodedPayload
+from p2pftl.twin.interfaces import Bytes, Codec, DecodedPayload
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 
@@ -134,7 +134,7 @@ def pack_payload(wave: Wave, flags: int, part: Part) -> Bytes:
 
 
 @dataclass(frozen=True)
-class TreeCodec:
+class TreeCodec(Codec):
     """Splits a payload of `pack_payload` into its prefix and its values, if it has any."""
 
     def encode(self, vector: Vector) -> Bytes:

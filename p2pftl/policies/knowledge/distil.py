@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 from annotated_types import Gt, Interval
 
 from p2pftl.learning.distillation.interfaces import (
+    DistillationPolicy,
     NoDistillation,
     Student,
     count_equal_groups,
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Distil:
+class Distil(DistillationPolicy):
     """Knowledge distillation: learn from the received models' predictions on local images.
 
     Added to the loss: weight T^2 KL(received || own). The logits of several received models are

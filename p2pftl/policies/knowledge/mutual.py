@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from annotated_types import Interval
 
 from p2pftl.learning.distillation.interfaces import (
+    DistillationPolicy,
     Student,
     draw_teacher,
 )
@@ -19,7 +20,7 @@ from p2pftl.learning.interfaces import (
 
 
 @dataclass(frozen=True)
-class Mutual:
+class Mutual(DistillationPolicy):
     """Def-KT: train the received and the own model together; each learns from the other's output.
 
     L_received = CE + kl_weight KL(p_own || p_received), L_own = CE +

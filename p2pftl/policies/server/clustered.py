@@ -24,7 +24,7 @@ from p2pftl.policies.server.similarity import (
     normalize_vector,
 )
 from p2pftl.policies.server.tree import ClusterTree
-from p2pftl.twin.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 EPS1, EPS2 = 0.2, 0.4
 """Default thresholds, relative to the longest update so far.
@@ -34,7 +34,7 @@ The paper's rule of thumb, 0.1 of the longest mean, is lower than twins with few
 
 
 @dataclass(frozen=True)
-class ClusteredFL:
+class ClusteredFL(Coordinator):
     """Clustered FL: split a cluster when its twins' updates are large but point apart.
 
     That is when the longest update is above eps2 and the mean update below eps1. An update is the

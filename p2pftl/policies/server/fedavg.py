@@ -10,17 +10,17 @@ import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
 from p2pftl.policies.server.similarity import mask_kinds
-from p2pftl.twin.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 
 @dataclass(frozen=True)
-class FedAvg:
+class FedAvg(Coordinator):
     """FedAvg: x <- sum_i w_i x_i / sum_i w_i over the twins that uploaded.
 
     Each tensor is averaged over the twins that sent it.
     """
 
-    is_mean: ClassVar[bool] = True  # see `Aggregator`
+    is_mean: ClassVar[bool] = True
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

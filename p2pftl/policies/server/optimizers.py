@@ -18,13 +18,13 @@ from annotated_types import Ge, Gt, Lt
 from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
 from p2pftl.policies.server.fedavg import average_uploads
 from p2pftl.policies.server.similarity import mask_trainable_elements
-from p2pftl.twin.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 Moments = tuple[npt.NDArray[Any], ...]
 
 
 @dataclass(frozen=True)
-class FedAvgM:
+class FedAvgM(Coordinator):
     """FedAvg with server momentum: v <- momentum v + d, x <- x + lr v.
 
     See Hsu, Qi, Brown 2019. With momentum 0 and lr 1 it is FedAvg.
@@ -48,7 +48,7 @@ class FedAvgM:
 
 
 @dataclass(frozen=True)
-class FedAdam:
+class FedAdam(Coordinator):
     """FedAdam: apply Adam on the server to the twins' mean update d.
 
     m <- beta1 m + (1 - beta1) d, v <- beta2 v + (1 - beta2) d^2, x <- x + lr m / (sqrt(v) + tau).

@@ -12,13 +12,12 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.registry import NestedPolicy
 from p2pftl.policies.robust import GeometricMedian, RobustAggregator
-from p2pftl.twin.cloud_interfaces import CoordinatorMemory, CoordinatorReply, Upload
+from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 from p2pftl.twin.interfaces import Aggregator
-from p2pftl.twin.security.update_filter import discount_refused
 
 
 @dataclass(frozen=True)
-class RobustCloud:
+class RobustCloud(Coordinator):
     """Aggregate uploads by a Byzantine-robust rule, ignoring the sample counts they claim.
 
     Only the uploads with the most frequent set of layers are merged and answered. With fewer of
@@ -40,9 +39,13 @@ class RobustCloud:
                 fix="allowed: geometric_median, krum, median, nnm, trimmed_mean",
             )
 
+    @property
+    def robust_rule(self) -> Aggregator:
+        return self.rule
+
     def discount_attackers(self, refused: int) -> RobustCloud:
         """Return the coordinator for the uploads that passed the update filter."""
-        return RobustCloud(discount_refused(self.rule, refused))
+        return RobustCloud(self.rule.discount_attackers(refused))
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

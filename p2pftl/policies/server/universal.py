@@ -40,7 +40,7 @@ def make_default_phantoms() -> DataSource:
 
 
 @dataclass(frozen=True)
-class UniversalFusion(Masking, Fusion):
+class UniversalFusion(Masking, Fusion, Coordinator):
     """Average the encoders of the twins, and improve the mean by distillation.
 
     The mean learns to give the same features as each twin's encoder, on images that no twin has.

@@ -63,7 +63,7 @@ def find_fault_conflicts(scenario: Any) -> Iterator[Conflict]:
         faults = [effect for effect in incident.effects() if isinstance(effect, DeviceFault)]
         kind, path = incident.kind, ("incidents", index, "kind")
         changes_images = any(affects_images(fault.kind, fault.params) for fault in faults)
-        if changes_images and getattr(source, "is_grey", False):
+        if changes_images and source.is_grey:
             data = get_policy_name(source)
             problem = f"{kind} changes CT numbers, but the images of data: {data} have none"
             yield Conflict(path, problem, "use synthetic_ct or dicom data")

@@ -37,6 +37,7 @@ from p2pftl.core.plugins.policy_files import (
     REFERENCE_PATTERN,
     NetworkFile,
     OwnFunction,
+    check_policy_class,
     find_policy_file,
     load_policy_class,
 )
@@ -192,9 +193,9 @@ class Policy:
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> CoreSchema:
         holder = {"holder": source, "slot": self.slot} if self.slot else {}
-        protocol = get_type_hints(source)[self.slot] if self.slot else source
+        base = get_type_hints(source)[self.slot] if self.slot else source
         return core_schema.with_info_plain_validator_function(
-            partial(self._read_policy, holder, protocol), metadata={"holder": holder}
+            partial(self._read_policy, holder, base), metadata={"holder": holder}
         )
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
@@ -224,7 +225,7 @@ class Policy:
         return {"oneOf": choices}
 
     def _read_policy(
-        self, holder: dict[str, Any], protocol: type, value: Any, info: ValidationInfo
+        self, holder: dict[str, Any], base: type, value: Any, info: ValidationInfo
     ) -> Any:
         known = self._list_allowed() or ["my_file:MyClass"]
         if isinstance(value, str):
@@ -249,9 +250,9 @@ class Policy:
             )
         folder = get_base_folder(info)
         if ":" in name:
-            cls = _load_policy_class(name, folder or Path(), protocol, self.key)
+            cls = _load_policy_class(name, folder or Path(), base, self.key)
         elif name in known:
-            cls = _import_policy(self.interface, name, self.key)
+            cls = _import_policy(self.interface, name, base, self.key)
         else:
             raise make_validation_error(
                 codes.UNKNOWN_POLICY,
@@ -387,9 +388,12 @@ def _resolve_value(name: str, value: Any, folder: Path | None) -> Any:
     return path if isinstance(value, Path) else str(path)
 
 
-def _import_policy(interface: str, name: str, key: str) -> type:
+def _import_policy(interface: str, name: str, base: type, key: str) -> type:
     try:
-        return find_policy(interface, name)
+        cls = find_policy(interface, name)
+        check_policy_class(cls, base)
+    except P2pftlError as error:
+        raise make_validation_error(error.code, error.problem, error.fix, at=(key,)) from None
     except (ImportError, AttributeError) as error:
         problem = (
             f"{name} is registered as {list_policies(interface)[name]}, which cannot be imported"
@@ -402,11 +406,12 @@ def _import_policy(interface: str, name: str, key: str) -> type:
             at=(key,),
             show_value=False,
         ) from None
+    return cls
 
 
-def _load_policy_class(reference: str, folder: Path, protocol: type, key: str) -> type:
+def _load_policy_class(reference: str, folder: Path, base: type, key: str) -> type:
     try:
-        cls = load_policy_class(reference, folder, protocol)
+        cls = load_policy_class(reference, folder, base)
         build_form(cls)
     except P2pftlError as error:
         raise make_validation_error(error.code, error.problem, error.fix, at=(key,)) from None

@@ -26,7 +26,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector
 from p2pftl.core.plugins.registry import get_policy_name
-from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.plugins.requirements import Component, Conflict
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.twin.security.keys import ParticipantKeys
 
@@ -43,7 +43,7 @@ STREAM_CHUNK = 16_384  # words: zeros, stream and values fit into the cache of a
 
 
 @dataclass(frozen=True)
-class SecureAggregation:
+class SecureAggregation(Component):
     """Secure aggregation: a twin receives only the weighted sum of its neighbours' models.
 
     Attributes:
@@ -79,7 +79,7 @@ class SecureAggregation:
         if scenario.knowledge is not None and not has_extra_parameters(scenario.knowledge):
             problem = f"distillation learns from {hidden}"
             yield refuse("knowledge", "null", problem)
-        if not getattr(scenario.codec, "exact", False):
+        if not scenario.codec.exact:
             problem = "secure aggregation needs every value in 64 bits"
             yield refuse("codec", "dense", f"{problem}, so this codec would have no effect")
         if not scenario.pace.lockstep:

@@ -12,13 +12,10 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from statistics import median_high
-from typing import TypeVar, cast
 
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Ranges, TensorKind, Vector, gather_ranges
-
-Policy = TypeVar("Policy")
 
 TOO_LARGE = "values far larger than those of others"
 INVERTED = "weights opposed to the initial ones"
@@ -81,15 +78,6 @@ def filter_models(
             for index in _find_inverted(weights, centre, gather_ranges(initial, places)):
                 reasons[index] = INVERTED
     return reasons
-
-
-def discount_refused(policy: Policy, refused: int) -> Policy:
-    """Return an aggregator or coordinator that expects `refused` fewer attackers, if any.
-
-    Otherwise a robust rule would leave out as many honest models as well, or lack inputs.
-    """
-    discount = getattr(policy, "discount_attackers", None)
-    return cast(Policy, discount(refused)) if refused and discount else policy
 
 
 @lru_cache(maxsize=16)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.core.events import Event, Merged
+from p2pftl.core.events import Event, Merged, SinkPolicy
 from p2pftl.experiments.runner.run import run_scenario
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.scenario.load import load_scenario
@@ -19,9 +19,10 @@ SHORT = ("--set", "rounds=2", "--set", "training.epochs=1", "--quiet")
 FRAGILE = """
 from contextlib import contextmanager
 from dataclasses import dataclass
+from p2pftl.core.events import SinkPolicy
 
 @dataclass(frozen=True)
-class Fragile:
+class Fragile(SinkPolicy):
     events: int = 3
 
     @contextmanager
@@ -41,7 +42,7 @@ class Fragile:
 
 
 @dataclass(frozen=True)
-class Collector:
+class Collector(SinkPolicy):
     """Keeps what it hears; "closed" comes last."""
 
     heard: list[Event | str] = field(default_factory=list)
@@ -72,7 +73,7 @@ def test_a_sink_that_raises_is_closed_and_named_and_the_run_goes_on(tmp_path: Pa
     named = "sinks=['fragile:Fragile', {use: 'fragile:Fragile', events: 1000000}]"
     ran = here(tmp_path / EXAMPLE.name, *SHORT, "--set", named, out=tmp_path / "out")
     assert ran.code == 0
-    assert "KeyError at fragile.py:16\n" in ran.out
+    assert "KeyError at fragile.py:17\n" in ran.out
     assert ran.out.count("stopped") == 1
     assert "DOE" not in ran.out
     written = {file.name: file.read_text() for file in (ran.folder / "sinks").iterdir()}

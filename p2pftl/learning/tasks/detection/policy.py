@@ -50,6 +50,7 @@ class Detection(DetectorSpec, TaskPolicy):
         "training.loss": "a detector has its own losses",
         "training.augment": "a detector has its own augmentation",
     }
+    has_own_weights: ClassVar[bool] = True
 
     def describe_network(self) -> str:
         overlaps = ", ".join(f"{stage.iou:g}" for stage in self.cascade)

@@ -62,6 +62,7 @@ class EncoderTask(EncoderSpec, TaskPolicy):
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "domains")
     output_names: ClassVar[tuple[str, ...]] = ("features", "outputs")
     initial_settings: ClassVar[tuple[str, ...] | None] = ("width",)
+    has_own_weights: ClassVar[bool] = True
 
     def describe_network(self) -> str:
         return "universal encoder"

@@ -53,6 +53,10 @@ class Regression(TargetTask):
         )
     )
 
+    @property
+    def needs_target_scale(self) -> bool:
+        return self.mean is None or self.deviation is None
+
     def check_data(self, catalogue: Catalogue) -> None:
         """Check that there is one number for each image.
 

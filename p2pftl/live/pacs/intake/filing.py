@@ -16,6 +16,7 @@ from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.kernels import find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.pacs.intake.deidentify import deidentify
 from p2pftl.live.pacs.intake.inbox import Entry
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
@@ -94,7 +95,8 @@ class Filing:
     def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
         patient, pseudonymize = entry.keys.patient, self.store.pseudonymize_uid
         if found.kind == "mask":
-            copy = deidentify(data, patient, pseudonymize, getattr(self.source, "structures", {}))
+            structures = self.source.structures if isinstance(self.source, Volumes) else {}
+            copy = deidentify(data, patient, pseudonymize, structures)
             return Prepared(entry, "" if copy else "mask_unmatched", copy)
         values = HeaderValues(found.elements.split_frames("")[0])
         if found.kind == "report" or values.is_phantom(self.phantoms):

@@ -52,7 +52,7 @@ class Worker:
         self._twins, self._say, self._on_complete = twins, say, on_complete
         self._filing = Filing(store, source, twins.phantoms, bool(settings.answers), self.log)
         self._labels = None
-        if settings.labels and hasattr(source, "structures"):
+        if settings.labels and source.has_masks:
             say("pacs.labels is not read: this federation learns from masks", "warn")
         elif settings.labels:
             self._labels = LabelWatcher(settings.labels, source, say)

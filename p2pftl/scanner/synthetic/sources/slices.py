@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -60,6 +60,7 @@ class SyntheticSlices(PhantomSource):
     contoured: Annotated[float, Interval(ge=0, le=1)] = 1.0
     window: Window = (-400.0, 1200.0)
     cache: str = ""
+    has_ct_window: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any slice exists."""

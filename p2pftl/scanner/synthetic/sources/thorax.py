@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, cast
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -77,6 +77,7 @@ class SyntheticCT(PhantomSource):
     size: Literal[128, 256] = 128
     cache: str = ""
     window: Window = (-550.0, 1500.0)
+    has_ct_window: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any image exists.

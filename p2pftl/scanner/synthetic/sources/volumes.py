@@ -67,6 +67,7 @@ class SyntheticVolumes(PhantomSource):
     window: Window = (-400.0, 1200.0)
     cache: str = ""
     has_masks: ClassVar[bool] = True
+    has_ct_window: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the samples, before any volume exists.
