@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperGroup, TyperOption
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
@@ -34,10 +34,11 @@ MAX_NAME_LENGTH = 60
 def _hide_flag_types(command: Any, ctx: Any) -> None:
     """Keep typer from showing `<bool>` beside flags, which take no value."""
     for parameter in command.get_params(ctx):
-        if getattr(parameter, "is_flag", False):
+        if isinstance(parameter, TyperOption) and parameter.is_flag:
             parameter.metavar = ""
-    for subcommand in getattr(command, "commands", {}).values():
-        _hide_flag_types(subcommand, ctx)
+    if isinstance(command, TyperGroup):
+        for subcommand in command.commands.values():
+            _hide_flag_types(subcommand, ctx)
 
 
 @contextmanager
@@ -77,8 +78,8 @@ class ErrorHandlingGroup(TyperGroup):
             close_stdout()
             raise typer.Exit(1) from None
         except Exception as error:
-            if hasattr(error, "exit_code") or isinstance(error, typer.Abort):
-                if hasattr(error, "message"):
+            if isinstance(error, typer.TyperException | typer.Exit | typer.Abort):
+                if isinstance(error, typer.TyperException):
                     error.message = escape_control_characters(error.message)
                 raise  # usage errors and exits, which typer handles
             if isinstance(error, OSError) and error.errno in PATH_ERRNOS:

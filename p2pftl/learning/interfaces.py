@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.params import ParameterLayout, Vector
@@ -119,6 +119,27 @@ class Task(Protocol):
         Args:
             split: "validation" or "test"
         """
+        ...
+
+
+@runtime_checkable
+class LastRoundTask(Protocol):
+    """A task that does more in the last round, which early stopping can move."""
+
+    def with_last_round(self, round: int) -> Task:
+        """Return the task for a run that ends with `round` (from 0)."""
+        ...
+
+
+@runtime_checkable
+class WrappingTask(Protocol):
+    """A task whose vector is that of another task, followed by a knowledge policy's parameters."""
+
+    @property
+    def task(self) -> Task: ...
+
+    def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
+        """Return the parameters of `task` and those of the policy."""
         ...
 
 

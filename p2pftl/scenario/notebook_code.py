@@ -98,7 +98,7 @@ def _import_submodules(name: str, value: Any, source: str) -> list[str]:
     if not (isinstance(value, ModuleType) and value.__name__ == name):
         return []
     paths = re.findall(rf"\b({name}(?:\.\w+)+)\.\w", source)
-    return [f"import {p}" for p in paths if getattr(sys.modules.get(p), "__name__", "") == p]
+    return [f"import {p}" for p in paths if (module := sys.modules.get(p)) and module.__name__ == p]
 
 
 def _is_literal(value: Any) -> bool:

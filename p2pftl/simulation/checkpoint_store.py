@@ -19,7 +19,7 @@ from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_s
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.twin.checkpoint import CHECKPOINT_TYPES
 from p2pftl.twin.io import Output, Peer
-from p2pftl.twin.privacy_budget import PrivacyBudget
+from p2pftl.twin.twin import Twin
 
 PRIVATE = 0o600  # permissions: parameters can reveal training data
 GENERATION_PREFIX = "checkpoint-"
@@ -104,7 +104,7 @@ class CheckpointStore:
         cast(Any, peer).privacy.restore(steps, crashes=0)
 
     def _find_privacy_file(self, peer: Peer) -> Path | None:
-        budget: PrivacyBudget | None = getattr(peer, "privacy", None)
+        budget = peer.privacy if isinstance(peer, Twin) else None
         if not (self.privacy_folder and budget) or budget.mechanism.privacy.randomness != "system":
             return None
         return self.privacy_folder / f"{peer.name}.steps"

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -19,7 +19,13 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.metrics import count_scored_images
 from p2pftl.core.params import Ranges, Vector, gather_ranges
-from p2pftl.learning.interfaces import CurrentData, OptimizerState, Task, TrainingDiverged
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LastRoundTask,
+    OptimizerState,
+    Task,
+    TrainingDiverged,
+)
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import (
@@ -540,8 +546,8 @@ class Twin:
     def end_after(self, rounds: int) -> None:
         """Change the number of rounds; the twin must have completed fewer."""
         self.settings = replace(self.settings, rounds=rounds)
-        if hasattr(self.task, "last_round"):  # some tasks do more in it
-            self.task = replace(cast(Any, self.task), last_round=rounds - 1)
+        if isinstance(self.task, LastRoundTask):
+            self.task = self.task.with_last_round(rounds - 1)
 
     def snapshot(self) -> memoryview:
         """Return the saved state: parameters, optimiser state, round and knowledge about peers."""

@@ -129,8 +129,8 @@ def _import_shipped_file(path: str, source: bytes) -> PolicyFile:
 
 def get_policy_file(module_name: str) -> PolicyFile | None:
     """Return the policy file of a module; None for any other module."""
-    spec = getattr(sys.modules.get(module_name), "__spec__", None)
-    loader = getattr(spec, "loader", None)
+    module = sys.modules.get(module_name)
+    loader = module.__spec__.loader if module and module.__spec__ else None
     return loader if isinstance(loader, PolicyFile) else None
 
 

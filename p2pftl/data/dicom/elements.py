@@ -114,7 +114,8 @@ class Elements:
 
     def raw(self, key: Key) -> bytes:
         """Return the bytes of an element, b"" if it is missing."""
-        value = getattr(self._found.get(get_tag(key)), "value", None)
+        element = self._found.get(get_tag(key))
+        value = None if element is None else element.value
         return value if isinstance(value, bytes) else b""
 
     def text(self, key: Key) -> str:

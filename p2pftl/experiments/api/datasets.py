@@ -8,7 +8,7 @@ import re
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from PIL import Image
 from torch.utils.data import (
+    BatchSampler,
     ConcatDataset,
     DataLoader,
     IterableDataset,
@@ -117,7 +118,8 @@ def _name_twins(data: Mapping[Any, Any]) -> dict[Any, str]:
 def _get_dataset(value: Any, where: str) -> Any:
     """Return something that has a length, and an item for each index."""
     if isinstance(value, DataLoader):
-        sampler = getattr(value.batch_sampler, "sampler", value.batch_sampler or value.sampler)
+        batches = value.batch_sampler
+        sampler = batches.sampler if isinstance(batches, BatchSampler) else batches or value.sampler
         is_plain = type(sampler) in (RandomSampler, SequentialSampler)
         if not is_plain or value.collate_fn not in (default_collate, default_convert):
             problem = "the DataLoader has a sampler or a collate_fn, which would be ignored"
@@ -129,7 +131,7 @@ def _get_dataset(value: Any, where: str) -> Any:
             problem = f"the arrays have {' and '.join(str(len(part)) for part in value)} rows"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix="give one per image")
         value = list(zip(*value, strict=True))
-    is_indexed = hasattr(value, "__len__") and hasattr(value, "__getitem__")
+    is_indexed = isinstance(value, Sized) and hasattr(value, "__getitem__")
     if not is_indexed or isinstance(value, str | Mapping | IterableDataset):
         problem = f"is a {type(value).__name__}, not a map-style dataset"
         fix = "pass a Dataset, a list of (image, label), or (images, labels)"
@@ -141,7 +143,7 @@ def _get_dataset(value: Any, where: str) -> Any:
 
 def _are_columns(value: Sequence[Any]) -> bool:
     """Return whether these are (images, labels), and not two or three items."""
-    is_long = all(hasattr(part, "__len__") for part in value)
+    is_long = all(isinstance(part, Sized) for part in value)
     return is_long and not isinstance(value[0], tuple)
 
 

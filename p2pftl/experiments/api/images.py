@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -22,11 +22,21 @@ _COLOUR_TOLERANCE = 1.0  # grey levels by which channels may differ, for roundin
 _RANGE_TOLERANCE = 0.25  # share of the range by which new images may exceed it
 
 
+@runtime_checkable
+class ShapedArray(Protocol):
+    """An array or a tensor of any library."""
+
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+
+
 def convert_to_array(value: Any) -> npt.NDArray[Any]:
     """Return a tensor on any device, a PIL image or a number as an array."""
+    import torch
+
     if isinstance(value, Image.Image) and value.mode in ("1", "P", "LA", "RGBA", "CMYK", "YCbCr"):
         value = value.convert("L" if value.mode in ("1", "LA") else "RGB")
-    if hasattr(value, "detach"):
+    if isinstance(value, torch.Tensor):
         value = value.detach().cpu()
         value = value.float() if value.is_floating_point() else value  # numpy has no bfloat16
         return value.numpy()  # type: ignore[no-any-return]
@@ -39,7 +49,7 @@ def read_values(image: Any, where: str) -> Values:
     Raises:
         DataError: E331 for another shape, or values that are no finite numbers
     """
-    is_image = isinstance(image, Image.Image) or hasattr(image, "shape")
+    is_image = isinstance(image, Image.Image | ShapedArray)
     array = convert_to_array(image) if is_image else np.empty(0)
     found = f"has the shape {list(array.shape)}" if is_image else f"is a {type(image).__name__}"
     if array.ndim == 2:
@@ -92,7 +102,7 @@ def convert_batch(images: Any, size: int, value_range: ValueRange) -> tuple[Valu
         DataError: E331 if shape or values are not those of the training images
     """
     if not isinstance(images, list):
-        shape = list(getattr(images, "shape", ()))
+        shape = images.shape if isinstance(images, ShapedArray) else ()
         is_batch = len(shape) == 4 or (len(shape) == 3 and not {shape[0], shape[2]} & {1, 3})
         images = images if is_batch else [images]
     values = [read_values(image, f"image {k}") for k, image in enumerate(images)]

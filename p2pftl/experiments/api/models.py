@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.utils.terminal_text import print_text
-from p2pftl.experiments.api.images import UNIT_RANGE, convert_batch
+from p2pftl.experiments.api.images import UNIT_RANGE, ShapedArray, convert_batch
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
 
@@ -156,6 +156,5 @@ class Model:
 
 def _is_one_input(value: Any) -> bool:
     """Return whether a value is a path, an image or a batch, and no collection of them."""
-    return (
-        isinstance(value, str) or not isinstance(value, Iterable) or getattr(value, "ndim", 0) > 1
-    )
+    has_rows = isinstance(value, ShapedArray) and len(value.shape) > 1
+    return has_rows or isinstance(value, str) or not isinstance(value, Iterable)

@@ -113,7 +113,7 @@ def _find_classes_argument(factory: Any) -> str | None:
     named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
     keys = [key for key in CLASSES_ARGUMENTS if key in {p.name for p in named}]
     keys += [p.name for p in named if p.default is p.empty]
-    is_bare_module = getattr(factory, "__init__", None) is nn.Module.__init__
+    is_bare_module = factory.__init__ is nn.Module.__init__
     if not is_bare_module and any(p.kind is p.VAR_KEYWORD for p in parameters):
         keys.append(CLASSES_ARGUMENTS[0])  # as torchvision's functions take it
     return keys[0] if keys else None
@@ -171,7 +171,7 @@ def _write_builder(factory: Any, name: str) -> str:
     call = factory if isinstance(factory, partial) else partial(factory)
     arguments = [*map(repr, call.args), *(f"{k}={value!r}" for k, value in call.keywords.items())]
     arguments += [f"{key}=num_classes"] if key else []
-    own_name, module = _get_name(factory), getattr(call.func, "__module__", None) or "__main__"
+    own_name, module = _get_name(factory), call.func.__module__ or "__main__"
     source = f"from {module} import {own_name}\n"
     if not _is_installed(module):
         source = write_module({own_name: call.func})
@@ -192,7 +192,8 @@ def _list_imports(source: str) -> Iterator[str]:
 def _is_installed(module: str) -> bool:
     """Return whether another process can import a module, wherever it was started."""
     package = module.partition(".")[0]
-    folders = Path(getattr(sys.modules.get(package), "__file__", None) or "").parts
+    spec = sys.modules[package].__spec__ if package in sys.modules else None
+    folders = Path(spec.origin).parts if spec and spec.origin else ()
     return package in sys.stdlib_module_names or bool(
         {"site-packages", "dist-packages"} & {*folders}
     )
@@ -200,4 +201,6 @@ def _is_installed(module: str) -> bool:
 
 def _get_name(model: Any) -> str:
     named = model.func if isinstance(model, partial) else model
-    return re.sub(r"\W", "", getattr(named, "__name__", type(named).__name__), flags=re.ASCII)
+    if not (inspect.isclass(named) or inspect.isroutine(named)):
+        named = type(named)
+    return re.sub(r"\W", "", named.__name__, flags=re.ASCII)

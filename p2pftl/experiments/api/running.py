@@ -19,7 +19,7 @@ from p2pftl.experiments.runner.run_folder import (
     check_outside_scenario,
     choose_run_path,
 )
-from p2pftl.learning.config import GIVEN_NETWORK
+from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import describe_overridden_method
 from p2pftl.scenario.schema import Scenario
@@ -114,7 +114,9 @@ def _check_network_unchanged(scenario: Scenario) -> None:
     from p2pftl.experiments.api.networks import compute_fingerprint
     from p2pftl.learning.given_network import BUILDERS
 
-    fingerprint = json.loads(getattr(scenario.model, "arguments", "{}")).get("fingerprint")
+    if not isinstance(scenario.model, CustomModelSpec):
+        return
+    fingerprint = json.loads(scenario.model.arguments).get("fingerprint")
     if fingerprint in BUILDERS and compute_fingerprint(BUILDERS[fingerprint]) != fingerprint:
         problem, fix = "has changed since the run began", "restore it, or start a new run"
         raise UsageError(codes.CANNOT_RESUME, problem, where="model", fix=fix)

@@ -15,6 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import PolicyFile, provide_policy_file
 from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.experiments.api.images import ShapedArray
 from p2pftl.learning.config import GIVEN_NETWORK
 from p2pftl.scenario.notebook_code import write_module
 from p2pftl.scenario.parsing.yaml_text import parse_yaml, provide_document, read_document
@@ -112,8 +113,8 @@ def _holds_images(value: Any) -> bool:
         return any(map(_holds_images, value.values()))
     if isinstance(value, list | tuple):
         return any(map(_holds_images, value))
-    if hasattr(value, "ndim"):
-        return bool(value.ndim >= 2)
+    if isinstance(value, ShapedArray):
+        return len(value.shape) >= 2
     return not isinstance(value, str | int | float | PathLike | None)
 
 

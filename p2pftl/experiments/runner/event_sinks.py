@@ -5,12 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 from p2pftl.core.events import Event, RunFinished, SinkPolicy, TrainingRejected
 from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.reporting.results.event_log import EventRecorder
 
 EventSink = Callable[[Event], None]
+
+
+@runtime_checkable
+class ReplayingSink(Protocol):
+    """A sink that treats the past events of a resumed run differently from new ones."""
+
+    def replay(self, event: Event) -> None: ...
 
 
 class SinkGroup:
@@ -24,9 +32,10 @@ class SinkGroup:
         self.failed_sinks: list[str] = []
 
     def send(self, event: Event, *, replayed: bool = False) -> None:
-        """Pass on an event. A sink with a method `replay` takes a `replayed` one there."""
+        """Pass on an event. A `ReplayingSink` takes a `replayed` one in `replay`."""
         for sink in list(self.sinks):
-            self._send_event(sink, getattr(sink, "replay", sink) if replayed else sink, event)
+            send = sink.replay if replayed and isinstance(sink, ReplayingSink) else sink
+            self._send_event(sink, send, event)
 
     def _send_event(self, sink: EventSink, send: EventSink, event: Event) -> None:
         try:

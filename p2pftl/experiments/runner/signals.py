@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []))
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 HANDLED_SIGNALS = (*SIGNALS, signal.SIGALRM)
 GRACE = 3.0  # seconds of cleaning up during which further signals are ignored
 SAVE_PATIENCE = 5.0  # seconds from a signal until the run must be ready to be saved

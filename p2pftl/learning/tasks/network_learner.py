@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass, field, fields
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -135,7 +135,8 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
 
 def _identify_code(policy: NetworkPolicy, model: ModelSpec) -> str:
     """Return all that builds a network, except for its weights and the places of files."""
-    files = getattr(model, "file", None), get_policy_file(type(policy).__module__)
+    network_file = model.file if isinstance(model, CustomModelSpec) else None
+    files = network_file, get_policy_file(type(policy).__module__)
     ignored = ("weights", "head", "sha256", "file", "config_file", "config_sha256", "revision")
     names = (item.name for item in fields(model) if item.compare and item.name not in ignored)
     settings = [getattr(model, name) for name in names]
@@ -264,6 +265,9 @@ class NetworkLearner(LocalTask):
         layers = self.cache.freeze(self.count_frozen(self.last_round))
         with self.model.use_32_bits():
             return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
+
+    def with_last_round(self, round: int) -> Self:
+        return replace(self, last_round=round)
 
 
 def _convert_to_numbers(scores: Any) -> Any:

@@ -20,7 +20,7 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.volumes.cohort import Volume, VolumeCohort
-from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.interfaces import CurrentData, Task, WrappingTask
 
 MIN_PATIENTS = 10
 MAX_IMAGES = 256  # more would cost time, and hardly change a mean
@@ -36,7 +36,7 @@ Integers = npt.NDArray[np.int64]
 
 
 def record_reference(
-    min_patients: int, round: int, task: Any, vector: Vector, data: CurrentData
+    min_patients: int, round: int, task: Task, vector: Vector, data: CurrentData
 ) -> dict[str, Any] | None:
     """Return `fit_reference` of a twin's training images. Runs in the process of the twin.
 
@@ -48,9 +48,11 @@ def record_reference(
     """
     import torch
 
-    if hasattr(task, "split_vector"):  # a knowledge policy has appended its parameters
-        task, vector = task.task, task.split_vector(vector)[0]
-    if not hasattr(task, "embed_images"):
+    from p2pftl.learning.tasks.network_learner import NetworkLearner
+
+    if isinstance(task, WrappingTask):
+        vector, task = task.split_vector(vector)[0], task.task
+    if not isinstance(task, NetworkLearner):
         return None
     cohort = task.cohort("train", data)
     patients = cohort.get_patients()

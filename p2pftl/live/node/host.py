@@ -103,7 +103,7 @@ class Host:
         self._store = CheckpointStore(folder / STATE_FOLDER, 1, folder / PRIVACY_FOLDER, True)
         self._store.load_privacy(self.peer)
         self._has_trained = False
-        link = getattr(self.peer, "device_link", None)
+        link = self.peer.device_link if isinstance(self.peer, Twin) else None
         self._link = link if isinstance(link, SiteLink) else None
 
     def find_news(self) -> tuple[bool, str]:

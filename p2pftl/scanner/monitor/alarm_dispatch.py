@@ -115,7 +115,8 @@ class AlarmDispatcher:
             except TimeoutError:
                 hangs = True
             except Exception as failure:  # its message may hold the address
-                problem = getattr(failure, "strerror", None) or type(failure).__name__
+                reason = failure.strerror if isinstance(failure, OSError) else None
+                problem = reason or type(failure).__name__
             with self._changed:
                 if not problem:
                     self._mark_delivered(name, alarm)

@@ -141,7 +141,8 @@ def _read_text(path: File) -> str:
             fix=_suggest_scenario(path),
         ) from None
     except (OSError, ValueError) as error:
-        name = errno.errorcode.get(getattr(error, "errno", None) or 0, "EINVAL")
+        number = error.errno if isinstance(error, OSError) else None
+        name = errno.errorcode.get(number or 0, "EINVAL")
         raise ScenarioError(
             codes.FILE_NOT_ACCESSIBLE,
             f"cannot be read ({name})",
@@ -250,10 +251,10 @@ class _DocumentBuilder:
 
     def _read_node(self, event: yaml.Event, events: Iterator[yaml.Event], depth: int) -> _Node:
         place = self._format_place(event)
-        anchor: str | None = getattr(event, "anchor", None)
+        anchor = event.anchor if isinstance(event, yaml.NodeEvent) else None
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(anchor or "", place)
-        if tag := getattr(event, "tag", None):
+        if isinstance(event, yaml.ScalarEvent | yaml.CollectionStartEvent) and (tag := event.tag):
             self._refuse(
                 codes.YAML_TAG,
                 f"tag {tag[:40]}: tags are not allowed",

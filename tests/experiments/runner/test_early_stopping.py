@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import pytest
@@ -42,6 +42,9 @@ class Finishing(Validated):
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         more = {"at_the_end": 1.0} if round == self.last_round else {}
         return {**super().score(vector, split, data, round), **more}
+
+    def with_last_round(self, round: int) -> Self:
+        return replace(self, last_round=round)
 
 
 def make_toy(pace: Synchronous | Asynchronous, rounds: int = ROUNDS) -> Toy:

@@ -123,10 +123,12 @@ def _build_transformers(
     with _silence_transformers():
         config = transformers.AutoConfig.for_model(kind, **values)
         config = getattr(config, "vision_config", config)  # CLIP, SigLIP
-        if hasattr(config, "mask_ratio"):  # a masked autoencoder would hide most of the image
+        is_masked_autoencoder = hasattr(config, "mask_ratio")
+        if is_masked_autoencoder:  # it would hide most of the image
             config.mask_ratio = 0.0
         cls: Any = transformers.MODEL_MAPPING.get(type(config), None)
-        if getattr(cls, "main_input_name", "") != "pixel_values":
+        # A few text models have a tuple of classes.
+        if cls is None or isinstance(cls, tuple) or cls.main_input_name != "pixel_values":
             raise _make_error(f"{kind} is no model for images", "choose an image encoder")
         module = _load_transformers_model(cls, config, weights)
     can_resize = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
@@ -137,7 +139,7 @@ def _build_transformers(
 
     def embed(module: nn.Module, images: Tensor) -> Tensor:
         inputs = {"pixel_values": images}
-        if hasattr(config, "mask_ratio"):  # or it shuffles the patches, which changes the last bits
+        if is_masked_autoencoder:  # or it shuffles the patches, which changes the last bits
             count = (images.shape[-1] // config.patch_size) ** 2
             inputs["noise"] = torch.arange(count).to(images).expand(images.shape[0], -1)
         outputs = module(**inputs, return_dict=True, **options)

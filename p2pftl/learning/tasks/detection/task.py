@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import Tensor
@@ -75,6 +75,9 @@ class DetectionTask(LocalTask):
         for rows, found in zip(table, detections, strict=True):
             rows[: len(found.boxes)] = torch.column_stack((found.boxes, found.scores, found.kinds))
         return [table]
+
+    def with_last_round(self, round: int) -> Self:
+        return replace(self, last_round=round)
 
     def _draw_preview(
         self, cohort: BoxCohort, detections: Sequence[Detections], path: Path
