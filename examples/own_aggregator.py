@@ -7,7 +7,7 @@ from typing import Annotated
 import numpy as np
 from annotated_types import Gt
 
-from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
+from p2pftl.policies import Aggregator, SharedModel, WeightedUpdate
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from p2pftl.policies.attacks.interfaces import Attack, AttackerView
+from p2pftl.policies import Attack, AttackerView
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2pftl.core.metrics import metric
+from p2pftl.policies import metric
 
 
 def focal(logits, labels):

@@ -6,7 +6,7 @@ from typing import Annotated
 import numpy as np
 from annotated_types import Gt, Lt
 
-from p2pftl.core.metrics import ImageMetric
+from p2pftl.policies import ImageMetric
 
 
 @dataclass(frozen=True)

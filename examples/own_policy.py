@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge
 
-from p2pftl.twin.interfaces import Partners
+from p2pftl.policies import Partners
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
+from p2pftl.policies import Catalogue, Cohort, DataSource, Sample
 
 
 @dataclass(frozen=True)

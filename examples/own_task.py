@@ -6,9 +6,7 @@ from typing import ClassVar
 import torch
 from torch import nn
 
-from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.learning.tasks.interfaces import Batch
-from p2pftl.learning.tasks.network_task import NetworkTask
+from p2pftl.policies import Batch, Metric, MetricSet, NetworkTask
 
 ERROR = Metric("error", higher_is_better=False)
 

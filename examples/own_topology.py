@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from p2pftl.topology.graph import (
+from p2pftl.policies import (
     Topology,
     TopologyPolicy,
     build_static_topology,

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from p2pftl.core.events import Merged, SinkPolicy
+from p2pftl.policies import Merged, SinkPolicy
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
-"""The exceptions of p2pftl, for code that calls or extends it."""
+"""The exceptions and error codes of p2pftl, for code that calls or extends it."""
 
+from p2pftl.core import codes
 from p2pftl.core.errors import (
     CheckpointError,
     DataError,
@@ -18,4 +19,5 @@ __all__ = [
     "ScenarioError",
     "TopologyError",
     "UsageError",
+    "codes",
 ]

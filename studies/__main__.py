@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pftl.core.errors import P2pftlError
+from p2pftl.errors import P2pftlError
 from studies.measure import copy_scenarios, run_experiment
 from studies.pages import list_pages, write_pages
 from studies.study import NAMES, load_study, write_results

@@ -11,8 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.errors import UsageError, codes
 from p2pftl.experiments.comparison.analysis.run_results import RunResult, collect_run_result
 from p2pftl.experiments.comparison.compare import (
     COMPARISON_FILE,

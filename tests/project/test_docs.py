@@ -23,6 +23,7 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from p2pftl import policies
 from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.core.events import EVENT_TYPES, Event
@@ -374,9 +375,8 @@ def test_extending_lists_every_seam_once_with_its_protocol() -> None:
         row[0].strip("`"): row[1:] for row in rows(section("docs/how-to/extend.md", "Interfaces"))
     }
     assert found.keys() == {f"p2pftl.{seam}" for seam in registry.INTERFACES}
-    for place, methods in found.values():
-        module, _, name = place.strip("`").rpartition(".")
-        protocol = getattr(importlib.import_module(module), name)
+    for name, methods in found.values():
+        protocol = getattr(policies, name.strip("`"))
         for method in re.findall(r"`(\w+)`", methods):
             assert callable(getattr(protocol, method))
 
