@@ -226,11 +226,27 @@ class MetricSet:
 
 
 class ImageMetric(Component, ABC):
-    """Interface of a custom metric.
+    """Base class of additional metrics, which compare predictions with the ground truth.
+
+    Entry-point group: `p2pftl.metric`.
 
     Attributes:
         higher_is_better: False for errors
         for_classifiers: whether it only understands the answers of classifiers
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from p2pftl.policies import ImageMetric
+        >>> @dataclass(frozen=True)
+        ... class BrierScore(ImageMetric):
+        ...     title = "Brier score"
+        ...     higher_is_better = False
+        ...     def compute(self, labels, probabilities):
+        ...         one_hot = np.eye(probabilities.shape[1])[labels]
+        ...         return float(((probabilities - one_hot) ** 2).sum(axis=1).mean())
+        >>> BrierScore().compute(np.array([0, 1]), np.array([[1.0, 0.0], [0.5, 0.5]]))
+        0.25
     """
 
     higher_is_better: ClassVar[bool] = True

@@ -222,9 +222,10 @@ class TrueAnatomy:
 
 
 class DataSource(Component, ABC):
-    """Interface of data sources (entry point `p2pftl.data`).
+    """Base class of data sources, which list samples and read their pixels.
 
-    A data source is a frozen dataclass; its fields are its keys in the scenario.
+    A data source is a frozen dataclass; its fields are its keys in the scenario. Entry-point group:
+    `p2pftl.data`.
 
     Attributes:
         size: side of the square images that read() returns, in pixels
@@ -235,6 +236,24 @@ class DataSource(Component, ABC):
         has_ct_window: True if it keeps CT numbers and has a field `window`, which `model.windows`
             then sets
         at_site: True if the data are those of one live site; see `SiteSource`
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from p2pftl.policies import Catalogue, Cohort, DataSource, Sample
+        >>> @dataclass(frozen=True)
+        ... class Squares(DataSource):
+        ...     size: int = 32
+        ...     def list_samples(self, scanners, seed):
+        ...         samples = tuple(Sample("", k, k % 2, patient=f"p{k}") for k in range(60))
+        ...         return Catalogue(samples, ("black", "white"), synthetic=True, unit="grey")
+        ...     def read(self, samples):
+        ...         labels = np.array([sample.label for sample in samples])
+        ...         pixels = [np.full((self.size, self.size), 255 * k, np.uint8) for k in labels]
+        ...         return Cohort(np.stack(pixels), labels, "grey")
+        >>> samples = Squares().list_samples({}, seed=0).samples
+        >>> Squares().read(samples[:4]).images().shape
+        (4, 1, 32, 32)
     """
 
     has_boxes: ClassVar[bool] = False
@@ -353,10 +372,23 @@ class SiteSource(DataSource):
 
 
 class PatientSplit(Component, ABC):
-    """Interface of splits, which divide patients among twins (entry point `p2pftl.split`).
+    """Base class of splits, which partition the patients among the twins.
+
+    Entry-point group: `p2pftl.split`.
 
     Attributes:
         needs_classes: True if it divides the patients by class
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import PatientSplit
+        >>> @dataclass(frozen=True)
+        ... class RoundRobin(PatientSplit):
+        ...     def assign_patients(self, patients, twins, classes, seed):
+        ...         keys = sorted(patients)
+        ...         return {twin: keys[k :: len(twins)] for k, twin in enumerate(twins)}
+        >>> RoundRobin().assign_patients({"p1": [], "p2": [], "p3": []}, ["a", "b"], 2, seed=0)
+        {'a': ['p1', 'p3'], 'b': ['p2']}
     """
 
     needs_classes: ClassVar[bool] = False

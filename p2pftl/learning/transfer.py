@@ -51,12 +51,26 @@ class TrainingPlan:
 
 
 class Transfer(Component, ABC):
-    """Base class of the transfer policies, which select trained and shared parameters.
+    """Base class of transfer policies, which select the trained and the shared parameters.
 
-    A policy that does not change the loss defines only `plan`.
+    A policy that does not change the loss defines only `plan`. Entry-point group:
+    `p2pftl.transfer`.
 
     Attributes:
         fixed: True if `shared` is the same in every round
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import ParameterLayout, Phase, TrainingPlan, Transfer
+        >>> @dataclass(frozen=True)
+        ... class GradualUnfreezing(Transfer):
+        ...     fixed = False
+        ...     def plan(self, round, layout):
+        ...         names = layout.names_in_groups(max(0, layout.depth - 1 - round))
+        ...         return TrainingPlan((Phase(trained=names),), shared=names)
+        >>> layout = ParameterLayout(("body", "head"), ((4,), (2,)), ("weight",) * 2, groups=(0, 1))
+        >>> [GradualUnfreezing().plan(round, layout).shared for round in (0, 1)]
+        [('head',), ('body', 'head')]
     """
 
     fixed: ClassVar[bool] = True

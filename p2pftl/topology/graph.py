@@ -162,7 +162,23 @@ class Topology:
 
 
 class TopologyPolicy(Component, ABC):
-    """Interface of the policies that build the communication graph."""
+    """Base class of topologies, which build the communication graph.
+
+    Entry-point group: `p2pftl.topology`.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import TopologyPolicy, build_static_topology, resolve_twin_names
+        >>> @dataclass(frozen=True)
+        ... class Chain(TopologyPolicy):
+        ...     twins: int = 3
+        ...     def build(self, seed):
+        ...         names = resolve_twin_names(self.twins, ())
+        ...         edges = [(k, k + 1) for k in range(self.twins - 1)]
+        ...         return build_static_topology("chain", names, edges)
+        >>> Chain().build(seed=0).neighbours("ct-02")
+        ('ct-01', 'ct-03')
+    """
 
     @abstractmethod
     def build(self, seed: int) -> Topology:

@@ -108,11 +108,32 @@ Effect = ParticipantDown | LinkDown | NetworkSplit | LinkSlowdown | ComputeSlowd
 
 
 class Incident(Component, ABC):
-    """Interface of scripted incidents that happen during a run.
+    """Base class of incidents, which inject faults into a simulated run.
+
+    Entry-point group: `p2pftl.incident`.
 
     Attributes:
         kind: its name in events and messages
         is_lasting: True if it has a key `until`, which must be later than its start
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import Incident, ParticipantDown
+        >>> @dataclass(frozen=True)
+        ... class Reboot(Incident):
+        ...     twin: str
+        ...     at: float
+        ...     kind = "reboot"
+        ...     def describe(self):
+        ...         return f"{self.twin} reboots at {self.at:g} s."
+        ...     def time_span(self):
+        ...         return self.at, self.at + 90
+        ...     def participants(self):
+        ...         return (self.twin,)
+        ...     def effects(self):
+        ...         return (ParticipantDown(self.twin, *self.time_span(), "receiver down"),)
+        >>> Reboot("ct-01", at=10).effects()[0].stop
+        100
     """
 
     kind: ClassVar[str]

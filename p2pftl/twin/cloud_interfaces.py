@@ -88,13 +88,29 @@ class CheckingCoordinator(Protocol):
 
 
 class Coordinator(Component, ABC):
-    """Server strategy: aggregates the twins' uploads in the cloud (entry point `p2pftl.cloud`).
+    """Base class of server strategies, which aggregate the twins' uploads in the cloud.
 
+    Entry-point group: `p2pftl.cloud`.
 
     Attributes:
         forms_clusters: True if it keeps several models; the update filter then lets the uploads of
             a minority through
         is_mean: see `Aggregator`
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from p2pftl.policies import Coordinator, CoordinatorReply, Upload
+        >>> @dataclass(frozen=True)
+        ... class UnweightedMean(Coordinator):
+        ...     def aggregate(self, uploads, layout, memory):
+        ...         values = [uploads[name].values for name in sorted(uploads)]
+        ...         mean = np.mean(values, axis=0, dtype=np.float64).astype(np.float32)
+        ...         return CoordinatorReply(dict.fromkeys(uploads, mean), memory)
+        >>> small = Upload(np.float32([1, 2]), ranges=((0, 2),), samples=10)
+        >>> large = Upload(np.float32([3, 4]), ranges=((0, 2),), samples=90)
+        >>> UnweightedMean().aggregate({"a": small, "b": large}, None, {}).models["a"].tolist()
+        [2.0, 3.0]
     """
 
     forms_clusters: ClassVar[bool] = False

@@ -71,7 +71,9 @@ class WeightedUpdate:
 
 
 class Aggregator(Component, ABC):
-    """Merges the updates of the neighbours into a twin's own parameters.
+    """Base class of aggregators, which merge the neighbours' updates into a twin's model.
+
+    Entry-point group: `p2pftl.aggregator`.
 
     Attributes:
         requires_every_update: True if every update must be merged whatever its age, or mass is lost
@@ -84,6 +86,25 @@ class Aggregator(Component, ABC):
             it merge under secure aggregation; each class must say so itself, it is not inherited.
         is_mean: True if `merge` returns a mean in which the own model counts like the others, as
             the drift correction needs; it is not inherited either
+
+    Example:
+        >>> from dataclasses import dataclass, replace
+        >>> import numpy as np
+        >>> from p2pftl.policies import Aggregator, SharedModel, WeightedUpdate
+        >>> @dataclass(frozen=True)
+        ... class ClippedMean(Aggregator):
+        ...     limit: float = 1.0
+        ...     def merge(self, own, updates):
+        ...         total = own.vector.astype(np.float64)
+        ...         for update in sorted(updates, key=lambda each: (each.sender, each.round)):
+        ...             step = update.model.vector - own.vector
+        ...             total += update.weight * step.clip(-self.limit, self.limit)
+        ...         weights = {update.sender: update.weight for update in updates}
+        ...         return replace(own, vector=total.astype(np.float32)), weights
+        >>> own, other = SharedModel(np.float32([0, 0])), SharedModel(np.float32([0.5, 100]))
+        >>> update = WeightedUpdate("b", 0, other, weight=0.5, samples=10, staleness=0.0)
+        >>> ClippedMean().merge(own, [update])[0].vector.tolist()
+        [0.25, 0.5]
     """
 
     requires_every_update: ClassVar[bool] = False
@@ -180,11 +201,29 @@ class DecodedPayload:
 
 
 class Codec(Component, ABC):
-    """Encodes a vector as payload bytes, and decodes it.
+    """Base class of codecs, which encode a parameter vector as bytes and decode it.
 
+    Entry-point group: `p2pftl.codec`.
 
     Attributes:
         exact: True if it is lossless, as secure aggregation requires
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from p2pftl.errors import MessageError, codes
+        >>> from p2pftl.policies import Codec, DecodedPayload
+        >>> @dataclass(frozen=True)
+        ... class Float16(Codec):
+        ...     def encode(self, vector):
+        ...         return vector.astype("<f2").view(np.uint8)
+        ...     def decode(self, payload, size):
+        ...         if len(payload) != 2 * size:
+        ...             raise MessageError(codes.INVALID_PAYLOAD, "wrong payload length")
+        ...         return DecodedPayload(np.frombuffer(payload, "<f2").astype(np.float32))
+        >>> payload = Float16().encode(np.float32([0.5, 1000.1]))
+        >>> len(payload), Float16().decode(payload.data, size=2).values.tolist()
+        (4, [0.5, 1000.0])
     """
 
     exact: ClassVar[bool] = False
@@ -216,7 +255,9 @@ class RawCodec(Codec):
 
 
 class Pace(Component, ABC):
-    """Decides when a round closes and how much a late update counts.
+    """Base class of synchronisation policies, which close rounds and discount stale updates.
+
+    Entry-point group: `p2pftl.pace`.
 
     Attributes:
         lockstep: True if all twins are in the same round and an edge counts only when the messages
@@ -225,6 +266,19 @@ class Pace(Component, ABC):
             merges the messages of partners that closed the round without it; only for lockstep
         witnesses: number of other twins that must confirm a partner's later round before a twin
             skips to it
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import Pace
+        >>> @dataclass(frozen=True)
+        ... class ExponentialDecay(Pace):
+        ...     lockstep = False
+        ...     def closing_time(self, sent_at, all_received):
+        ...         return sent_at  # never wait
+        ...     def discount(self, lag):
+        ...         return 0.5 ** max(lag, 0)
+        >>> [ExponentialDecay().discount(lag) for lag in range(3)]
+        [1.0, 0.5, 0.25]
     """
 
     lockstep: ClassVar[bool]
@@ -251,9 +305,20 @@ class Pace(Component, ABC):
 
 
 class Mixing(Component, ABC):
-    """Gives the weight W_ij of a neighbour's update.
+    """Base class of mixing rules, which give the weight W_ij of a neighbour's update.
 
-    It depends only on what both ends of the edge know: their degrees and device status.
+    It depends only on what both ends of the edge know: their degrees and device status. Entry-point
+    group: `p2pftl.mixing`.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import EdgeEnd, Mixing
+        >>> @dataclass(frozen=True)
+        ... class LazyMetropolis(Mixing):
+        ...     def weight(self, mine, peer):
+        ...         return 0.5 / (1 + max(mine.degree, peer.degree))
+        >>> LazyMetropolis().weight(EdgeEnd(degree=2), EdgeEnd(degree=4))
+        0.1
     """
 
     @abstractmethod
@@ -263,13 +328,26 @@ class Mixing(Component, ABC):
 
 
 class Partners(Component, ABC):
-    """Chooses the neighbours that a twin sends to in a round.
+    """Base class of peer selection policies, which choose the receivers of each round.
+
+    Entry-point group: `p2pftl.partners`.
 
     Attributes:
         directed: True if only the twin that chose an edge sends over it; False if both ends send
             (symmetric mixing)
         chooses_all: True if it always chooses all neighbours
         chooses_none: True if it never chooses any
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from p2pftl.policies import Partners
+        >>> @dataclass(frozen=True)
+        ... class RoundRobin(Partners):
+        ...     directed = False
+        ...     def choose(self, me, neighbours, everyone, round, seed):
+        ...         return (neighbours[round % len(neighbours)],) if neighbours else ()
+        >>> [RoundRobin().choose("a", ["b", "c"], ["a", "b", "c"], round, 0) for round in range(3)]
+        [('b',), ('c',), ('b',)]
     """
 
     directed: ClassVar[bool]
@@ -309,15 +387,32 @@ class ExchangeCost:
 
 
 class ExchangePolicy(Component, ABC):
-    """Carries values beyond a twin's neighbours (entry point `p2pftl.exchange`).
+    """Base class of communication protocols, which can carry values beyond a twin's neighbours.
 
-    It replaces the merge of the neighbours' models by a protocol with messages of its own.
+    It replaces the merge of the neighbours' models by a protocol with messages of its own. Entry-
+    point group: `p2pftl.exchange`.
 
     Attributes:
         filters_updates: False if `update_filter` has no effect on it
         is_exact_mean: True if each round ends with the mean of all twins that are present
         under_attack: note that the plan shows if the scenario has attacks
         disclosure: what its messages reveal, for the consent of a live site's operator
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import networkx as nx
+        >>> from p2pftl.policies import ExchangeCost, ExchangePolicy, PlainExchange
+        >>> @dataclass(frozen=True)
+        ... class OneHop(ExchangePolicy):
+        ...     def list_codecs(self, codec):
+        ...         return {"update": codec}
+        ...     def build(self, twin, round_trip):
+        ...         return PlainExchange(twin)  # or your own subclass of `Exchange`
+        ...     def predict_cost(self, graph, rounds, payload_bytes):
+        ...         messages = 2 * graph.number_of_edges() * rounds
+        ...         return ExchangeCost(messages, 0, hops=rounds, description="plain gossip")
+        >>> OneHop().predict_cost(nx.cycle_graph(4), rounds=10, payload_bytes=1000).full_messages
+        80
     """
 
     filters_updates: ClassVar[bool] = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import doctest
 import re
 import runpy
 import subprocess
@@ -43,6 +44,18 @@ def test_built_in_policies_implement_the_exported_interface(interface: str) -> N
     assert list_policies(interface)
     for name in list_policies(interface):
         check_policy_class(find_policy(interface, name), BASES[interface])
+
+
+@pytest.mark.parametrize("interface", INTERFACES)
+def test_interface_has_an_example_that_runs(interface: str) -> None:
+    base = BASES[interface]
+    text = base.__doc__ or ""
+    test = doctest.DocTestParser().get_doctest(text, {"__name__": __name__}, interface, None, 0)
+    assert any(example.want for example in test.examples)
+    assert set(IMPORT.findall(text)) <= PUBLIC_MODULES
+    assert doctest.DocTestRunner(verbose=False).run(test, clear_globs=False).failed == 0
+    (name,) = re.findall(r"\.\.\. class (\w+)", text)
+    check_policy_class(test.globs[name], base)
 
 
 def test_exports_equal_those_of_the_type_stub() -> None:

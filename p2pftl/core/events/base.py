@@ -25,7 +25,27 @@ class Event:
 
 
 class SinkPolicy(Component, ABC):
-    """Event sink that runs in the driver process (entry point `p2pftl.sink`)."""
+    """Base class of event sinks, which receive the events of a run in the driver process.
+
+    Entry-point group: `p2pftl.sink`.
+
+    Example:
+        >>> from contextlib import contextmanager
+        >>> from dataclasses import dataclass
+        >>> from pathlib import Path
+        >>> from p2pftl.policies import Merged, SinkPolicy
+        >>> @dataclass(frozen=True)
+        ... class PrintMerges(SinkPolicy):
+        ...     @contextmanager
+        ...     def open(self, folder):
+        ...         def write(event):
+        ...             if isinstance(event, Merged):
+        ...                 print(event.twin, "merged", *event.weights)
+        ...         yield write
+        >>> with PrintMerges().open(Path("sinks")) as write:
+        ...     write(Merged(t=1.0, twin="ct-01", round=0, weights={"ct-02": 0.5}, staleness=0.0))
+        ct-01 merged ct-02
+    """
 
     @abstractmethod
     def open(self, folder: Path) -> AbstractContextManager[Callable[[Event], None]]:

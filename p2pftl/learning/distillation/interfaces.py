@@ -45,7 +45,9 @@ class Student:
 
 
 class DistillationPolicy(Component, ABC):
-    """Interface of knowledge distillation between twins (entry point `p2pftl.knowledge`).
+    """Base class of knowledge transfer methods, with which a twin learns from received models.
+
+    Entry-point group: `p2pftl.knowledge`.
 
     Attributes:
         shares_sums: whether it sends sums over images, which add up over twins
@@ -54,6 +56,22 @@ class DistillationPolicy(Component, ABC):
         disclosure: what its messages reveal, for the consent of a live site's operator
         min_patients: fewest training patients of which it sends statistics, None if it sends none.
             Override it with a field: a live site raises it to its own limit.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from p2pftl.policies import DistillationPolicy, NoDistillation, Teacher
+        >>> @dataclass(frozen=True)
+        ... class StartFromLargest(DistillationPolicy):
+        ...     def relative_cost(self, teachers):
+        ...         return 1.0
+        ...     def build_loss(self, student, teachers):
+        ...         largest = max(teachers, key=lambda teacher: teacher.samples)
+        ...         return NoDistillation(start=largest.vector)  # override `loss` to add a term
+        >>> small = Teacher("a", np.float32([1, 1]), weight=0.3, samples=10)
+        >>> large = Teacher("b", np.float32([2, 2]), weight=0.3, samples=90)
+        >>> StartFromLargest().build_loss(None, [small, large]).start.tolist()
+        [2.0, 2.0]
     """
 
     shares_sums: ClassVar[bool] = False

@@ -109,10 +109,10 @@ class TwinSetup:
 
 
 class TaskPolicy(Component, ABC):
-    """Interface of a task in a scenario (entry point `p2pftl.task`).
+    """Base class of learning tasks, which define the network, its loss and its metrics.
 
     A task is a frozen dataclass; its fields are its keys in the scenario. Most tasks train a
-    network on batches, and derive from `NetworkTask`.
+    network on batches, and derive from `NetworkTask`. Entry-point group: `p2pftl.task`.
 
     Attributes:
         unsupported: settings of the scenario that do not work with it, and the reason for each: KEY
@@ -127,6 +127,24 @@ class TaskPolicy(Component, ABC):
         output_names: what a saved network returns, in order; see `is_detector`
         has_own_weights: whether its field `weights` names the initial weights, instead of
             `model.weights`
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import torch
+        >>> from p2pftl.policies import DataShape, Metric, MetricSet, NetworkTask
+        >>> @dataclass(frozen=True)
+        ... class LogisticRegression(NetworkTask):
+        ...     metrics = MetricSet((Metric("accuracy"),))
+        ...     def build_network(self, data):
+        ...         linear = torch.nn.Linear(data.size**2, len(data.classes))
+        ...         return torch.nn.Sequential(torch.nn.Flatten(), linear)
+        ...     def compute_loss(self, outputs, targets):
+        ...         return torch.nn.functional.cross_entropy(outputs, targets)
+        ...     def score(self, network, cohort):
+        ...         predicted = network(torch.from_numpy(cohort.images())).argmax(1).numpy()
+        ...         return {"accuracy": (predicted == cohort.labels).mean()}
+        >>> LogisticRegression().get_layout(DataShape(("normal", "nodule"), size=8)).shapes
+        ((2, 64), (2,))
     """
 
     metrics: ClassVar[MetricSet]

@@ -60,13 +60,28 @@ class AttackerView:
 
 
 class Attack(Component, ABC):
-    """Byzantine attack (entry point `p2pftl.attack`). Each method is honest unless overridden.
+    """Base class of Byzantine attacks. Each method is honest unless overridden.
+
+    Entry-point group: `p2pftl.attack`.
 
     Attributes:
         rushes: whether the attacker holds its messages back until those of its honest neighbours
             are there, for at most half of `pace.deadline`, so that it knows their models of this
             round
         needs_classes: whether it works only on images with a class
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from p2pftl.policies import Attack, AttackerView, make_generator
+        >>> @dataclass(frozen=True)
+        ... class FreeRider(Attack):
+        ...     def forge_model(self, view):
+        ...         return view.start  # withholds what it has learned
+        >>> trained, start = np.float32([1.5]), np.float32([1.0])
+        >>> view = AttackerView(trained, start, {}, np.array([False]), make_generator(0))
+        >>> FreeRider().forge_model(view).tolist()
+        [1.0]
     """
 
     rushes: ClassVar[bool] = False
