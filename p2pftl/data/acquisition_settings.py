@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, Interval, Le
 
@@ -70,7 +70,7 @@ class AcquisitionSettings:
             optional.append(repr(self.curve))
         return self.kernel, *map(float, numbers), *optional
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> dict[str, object]:
         """Return the settings by name, for events and plans."""
         left_out = (*OPTIONAL_SETTINGS, "kernels")
         always = {key: value for key, value in asdict(self).items() if key not in left_out}

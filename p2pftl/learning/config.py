@@ -247,7 +247,7 @@ def _require_for_drift(key: str, is_allowed: Callable[[Any], object], fix: str) 
     return Requires(key, is_allowed, because, f"use {fix}, or training.drift_correction: 0")
 
 
-def _is_mean(policy: Any) -> bool:
+def _is_mean(policy: object) -> bool:
     return bool(vars(type(policy)).get("is_mean"))  # a subclass may do anything
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 import numpy as np
 import numpy.typing as npt
@@ -125,9 +125,9 @@ def score_logits(
     return score
 
 
-def flatten_score(score: Score) -> dict[str, Any]:
+def flatten_score(score: Score) -> dict[str, object]:
     """All metrics of `score` in one mapping, the extra ones beside the others."""
-    flat: dict[str, Any] = {key: value for key, value in score.items() if key != "extra"}
+    flat: dict[str, object] = {key: value for key, value in score.items() if key != "extra"}
     return flat | score.get("extra", {})
 
 

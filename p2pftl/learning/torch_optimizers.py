@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 import torch
@@ -111,7 +110,7 @@ def _is_standard(recipe: TrainingConfig) -> bool:
     return recipe.optimizer in ("sgd", "adam", "adamw") and not recipe.optimizer_args
 
 
-def _check_arguments(cls: type, arguments: Mapping[str, Any], where: str) -> None:
+def _check_arguments(cls: type, arguments: Mapping[str, object], where: str) -> None:
     known = inspect.signature(cls).parameters
     for key, value in arguments.items():
         if key == "params" or key not in known:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -89,7 +89,7 @@ class Objective(Protocol):
         """Return the output of the network, with gradients."""
         ...
 
-    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+    def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         """Return the loss of the task for the network's output, a scalar."""
         ...
 

@@ -229,7 +229,7 @@ def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
     return value, item.default if item.default_factory is MISSING else item.default_factory()
 
 
-def _format_value(value: Any) -> str:
+def _format_value(value: object) -> str:
     """Return a value as in `--set KEY=VALUE`, a policy by its name."""
     if is_dataclass(value):
         return get_policy_name(value.coordinator if isinstance(value, CloudSection) else value)

@@ -18,6 +18,7 @@ from p2pftl.data.split import ScannerSplit
 from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
+from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
@@ -168,7 +169,7 @@ class Federation:
         )
 
     @property
-    def transfer(self) -> Any:
+    def transfer(self) -> Transfer:
         """The policy that selects the trained and the shared elements of a twin's parameters."""
         return extend_transfer(self.scenario.transfer, self.scenario.knowledge)
 

@@ -47,7 +47,7 @@ def load_limits(path: Path) -> SitePolicy:
 
 
 def _read_rules(
-    document: Document, path: KeyPath, value: Any, scanner: str | None
+    document: Document, path: KeyPath, value: object, scanner: str | None
 ) -> Iterator[LimitRule]:
     """Yield the rules of the site or of one scanner, from the general to the particular."""
     keys = (*_VALUES, "protocols") if path else (*_VALUES, "protocols", "scanners")
@@ -65,7 +65,9 @@ def _read_rules(
         yield from _read_rules(document, ("scanners", name), item, str(name))
 
 
-def _read_protocol(document: Document, path: KeyPath, value: Any, scanner: str | None) -> LimitRule:
+def _read_protocol(
+    document: Document, path: KeyPath, value: object, scanner: str | None
+) -> LimitRule:
     section = _check_mapping(document, path, value, (*_SELECTORS, *_VALUES))
     selectors = {key: section[key] for key in _SELECTORS if key in section}
     if not selectors:
@@ -110,7 +112,7 @@ def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> 
 
 
 def _check_mapping(
-    document: Document, path: KeyPath, value: Any, keys: tuple[str, ...] | list[str] = ()
+    document: Document, path: KeyPath, value: object, keys: tuple[str, ...] | list[str] = ()
 ) -> dict[str, Any]:
     """Return `value` if it is a mapping, with none but `keys` if they are given."""
     if not isinstance(value, dict):
@@ -126,5 +128,5 @@ def _check_mapping(
     return value
 
 
-def _is_number(value: Any) -> bool:
+def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, get_args
 
-from pydantic import ValidationError, ValidationInfo
+from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler, ValidationError, ValidationInfo
 from pydantic_core import CoreSchema, core_schema
 
 from p2pftl.core import codes
@@ -58,12 +58,16 @@ class ModelSection(Section):
     are then its arguments.
     """
 
-    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> CoreSchema:
+    def __get_pydantic_core_schema__(
+        self, source: type, handler: GetCoreSchemaHandler
+    ) -> CoreSchema:
         return core_schema.with_info_plain_validator_function(
             partial(_read_model, source), metadata={"section": source}
         )
 
-    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(
+        self, schema: CoreSchema, handler: GetJsonSchemaHandler
+    ) -> dict[str, object]:
         built_in = super().__get_pydantic_json_schema__(schema, handler)
         reference = {"type": "string", "pattern": f"^({_REFERENCE})$"}
         built_in_keys, pretrained_keys, custom_keys = (
@@ -94,7 +98,7 @@ class ModelSection(Section):
         return {"anyOf": [built_in, *sections, named, reference]}
 
 
-def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
+def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object:
     if isinstance(value, str):
         value = {"use": value}
     if not isinstance(value, dict):
@@ -133,7 +137,7 @@ def _read_model(spec_class: type, value: Any, info: ValidationInfo) -> Any:
 
 
 def _read_pretrained(
-    reference: str, settings: dict[str, Any], folder: Path | None, key: str
+    reference: str, settings: dict[str, object], folder: Path | None, key: str
 ) -> PretrainedSpec:
     """Return a model of torchvision or the hub by its name, or a saved one by its path."""
     path = resolve_path(Path(reference), folder)
@@ -208,12 +212,12 @@ def _is_installed(package: str) -> bool:
     return package not in sys.stdlib_module_names and find_spec(package) is not None
 
 
-def describe_named_model(spec: CustomModelSpec | PretrainedSpec) -> dict[str, Any]:
+def describe_named_model(spec: CustomModelSpec | PretrainedSpec) -> dict[str, object]:
     """Return `use` and the arguments of a network as a scenario has them."""
     if isinstance(spec, PretrainedSpec):
         return {"use": spec.backbone}
     use = spec.backbone if spec.file is None else f"{spec.backbone}@sha256:{spec.file.sha256}"
-    arguments: Mapping[str, Any] = json.loads(spec.arguments)
+    arguments: Mapping[str, object] = json.loads(spec.arguments)
     return {"use": use, **arguments}
 
 

@@ -21,7 +21,7 @@ from p2pftl.core.errors import ScenarioError
 _FIX = "put it into a Python file beside the scenario, and name it as FILE:NAME"
 
 
-def write_module(objects: Mapping[str, Any]) -> str:
+def write_module(objects: Mapping[str, object]) -> str:
     """Return the text of a module that has these objects, and all that their source names.
 
     Args:
@@ -46,7 +46,7 @@ class _Module:
 
     def __init__(self) -> None:
         self.statements: list[str] = []
-        self._values: dict[str, Any] = {}
+        self._values: dict[str, object] = {}
 
     def add_definition(self, name: str, value: Any) -> None:
         """Add the source of a class or function."""
@@ -62,7 +62,7 @@ class _Module:
         if self._claim_name(name, value):
             self.statements.append(f"{name} = {own_name}")
 
-    def _add_value(self, name: str, value: Any, home: str) -> None:
+    def _add_value(self, name: str, value: object, home: str) -> None:
         """Add an import, a definition or a literal, whichever gives `name` its value."""
         module, own_name = getattr(value, "__module__", None), getattr(value, "__name__", "")
         if module == home and (inspect.isclass(value) or inspect.isfunction(value)):
@@ -82,7 +82,7 @@ class _Module:
                 codes.USER_CODE_NOT_LOADED, problem, fix=f"make it inside the class, or {_FIX}"
             )
 
-    def _claim_name(self, name: str, value: Any) -> bool:
+    def _claim_name(self, name: str, value: object) -> bool:
         """Return whether the name is new; in one module it can mean only one object."""
         is_new = name not in self._values
         if self._values.setdefault(name, value) is not value:
@@ -93,7 +93,7 @@ class _Module:
         return is_new
 
 
-def _import_submodules(name: str, value: Any, source: str) -> list[str]:
+def _import_submodules(name: str, value: object, source: str) -> list[str]:
     """Return imports for such as `PIL.Image`, which `import PIL` alone does not bring."""
     if not (isinstance(value, ModuleType) and value.__name__ == name):
         return []
@@ -101,7 +101,7 @@ def _import_submodules(name: str, value: Any, source: str) -> list[str]:
     return [f"import {p}" for p in paths if (module := sys.modules.get(p)) and module.__name__ == p]
 
 
-def _is_literal(value: Any) -> bool:
+def _is_literal(value: object) -> bool:
     with suppress(SyntaxError, ValueError):
         return bool(ast.literal_eval(repr(value)) == value)
     return False

@@ -159,7 +159,7 @@ class ParticipantFactory:
             privacy=self._build_privacy_budget(name, task),
         )
 
-    def describe(self, name: str, cohorts: Mapping[str, Any]) -> dict[str, Any]:
+    def describe(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:
         """Return the fields of a twin's event TwinReady; see `describe_twin`."""
         description = describe_twin(
             self.shards[name],
@@ -172,7 +172,7 @@ class ParticipantFactory:
             description["labels"] = cohorts["train"].count_contours()
         return description
 
-    def read_cohorts(self, name: str) -> dict[str, Any]:
+    def read_cohorts(self, name: str) -> dict[str, Cohort]:
         """Return the images of a twin, by split."""
         shard = self.shards[name]
         train = self._permute_labels(name, self.source.read(shard.train))
@@ -233,12 +233,12 @@ class ParticipantFactory:
             return exchange
         return PlainExchange(twin)
 
-    def _build_behaviour(self, twin: Twin, train: Any) -> AttackHooks:
+    def _build_behaviour(self, twin: Twin, train: Cohort) -> AttackHooks:
         if twin.name not in list_attackers(self.scenario.attacks):
             return AttackHooks()
         return Attacker(twin, self.scenario.attacks, train, len(self.class_names))
 
-    def build_task(self, name: str, cohorts: Mapping[str, Any]) -> Task:
+    def build_task(self, name: str, cohorts: Mapping[str, Cohort]) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""
         scenario = self.scenario
         is_exact = scenario.exchange is not None and scenario.exchange.is_exact_mean
@@ -323,7 +323,7 @@ class ParticipantFactory:
             self._cache[key] = make()
         return self._cache[key]
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Return all fields but with an empty cache, which belongs to one process."""
         return {item.name: getattr(self, item.name) for item in fields(self)} | {"_cache": {}}
 

@@ -152,6 +152,6 @@ def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
         )
 
 
-def _change_source(scenario: Scenario, **changes: Any) -> Scenario:
+def _change_source(scenario: Scenario, **changes: object) -> Scenario:
     source = replace(scenario.data.source, **changes)  # type: ignore[type-var]
     return replace(scenario, data=replace(scenario.data, source=source))

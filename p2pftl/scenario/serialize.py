@@ -52,7 +52,7 @@ def dump_method(scenario: Scenario) -> dict[str, Any]:
     return dump_sections(scenario, ("method", *DEFINING_KEYS, "training", "secure_aggregation"))
 
 
-def dump_yaml(plain: Mapping[str, Any]) -> str:
+def dump_yaml(plain: Mapping[str, object]) -> str:
     """Return plain values as YAML that `parse_yaml` reads back to the same values."""
     text: str = yaml.dump(
         plain, Dumper=_ScenarioDumper, sort_keys=False, allow_unicode=True, width=120
@@ -75,7 +75,7 @@ def _dump_fields(value: Any) -> dict[str, Any]:
     }
 
 
-def _convert_value(value: Any, policy: Policy | None) -> Any:
+def _convert_value(value: object, policy: Policy | None) -> object:
     """Return a value as it is written in a scenario.
 
     Args:
@@ -132,7 +132,7 @@ def _require_policy_name(interface: str, policy: object) -> str:
 class _ScenarioDumper(yaml.SafeDumper):
     """Quotes texts that `parse_scalar` would read as something else, and writes no aliases."""
 
-    def ignore_aliases(self, data: Any) -> bool:
+    def ignore_aliases(self, data: object) -> bool:
         return True
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate
 from types import MappingProxyType
-from typing import Any, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
 
 import networkx as nx
 
@@ -151,7 +151,7 @@ class Topology:
     def _twin_indices(self) -> dict[str, int]:
         return {name: index for index, name in enumerate(self.names)}
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Leave out caches, because a topology is sent to every actor."""
         state = {
             key: value

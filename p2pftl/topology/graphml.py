@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import fields
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 from xml.etree.ElementTree import Element, ParseError, fromstring
 from xml.parsers import expat
 
@@ -196,12 +196,12 @@ class _GraphmlScan:
         raise TopologyError(code, problem, where=where, fix=fix)
 
 
-def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
+def _parse_graphml(data: bytes, path: str) -> nx.Graph[str]:
     """Return the graph as networkx reads it; of parallel edges the last one counts."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            drawn: nx.Graph[Any] = next(nx.GraphMLReader()(string=data))
+            drawn: nx.Graph[str] = next(nx.GraphMLReader()(string=data))
             drawn.graph.update(_read_defaults(fromstring(data)))
     except (
         nx.NetworkXError,
@@ -227,7 +227,7 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[Any]:
     return simple
 
 
-def _read_defaults(root: Element) -> dict[str, dict[str, Any]]:
+def _read_defaults(root: Element) -> dict[str, dict[str, object]]:
     """Return `node_default` and `edge_default`; networkx leaves out keys that are for both."""
     keys, values = nx.GraphMLReader().find_graphml_keys(root)  # type: ignore[no-untyped-call]
     given = [key.get("id") for key in root.findall("{*}key") if key.findtext("{*}default")]
@@ -241,7 +241,7 @@ def _read_defaults(root: Element) -> dict[str, dict[str, Any]]:
     }
 
 
-def _map_twin_names(drawn: nx.Graph[Any], scan: _GraphmlScan, path: str) -> dict[str, str]:
+def _map_twin_names(drawn: nx.Graph[str], scan: _GraphmlScan, path: str) -> dict[str, str]:
     """Return node id -> name of the twin."""
     given = {key: data.get("name") for key, data in drawn.nodes(data=True)}
     names = {key: key for key in given}
@@ -254,7 +254,7 @@ def _map_twin_names(drawn: nx.Graph[Any], scan: _GraphmlScan, path: str) -> dict
 
 
 def _read_link_overrides(
-    drawn: nx.Graph[Any], names: Mapping[str, str], scan: _GraphmlScan, path: str
+    drawn: nx.Graph[str], names: Mapping[str, str], scan: _GraphmlScan, path: str
 ) -> tuple[dict[Pair, LinkOverride], tuple[str, ...]]:
     """Return the values of single links by direction, and warnings about misspelt attributes."""
     known = {item.name for item in fields(LinkOverride)} & _RANGES.keys()
@@ -303,7 +303,7 @@ def _check_link_value(key: str, value: object, where: str) -> float:
     return float(value)
 
 
-def _strip_attributes(drawn: nx.Graph[Any]) -> Graph:
+def _strip_attributes(drawn: nx.Graph[str]) -> Graph:
     """Return the graph without attributes, sorted; undirected if every edge has its opposite."""
     edges = sorted(drawn.edges)
     directed = drawn.is_directed() and not all(drawn.has_edge(b, a) for a, b in edges)

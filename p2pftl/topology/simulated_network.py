@@ -236,7 +236,7 @@ class SimulatedNetwork:
     def _downtimes(self) -> dict[str, list[tuple[float, float]]]:
         return {name: _merge_windows(downs) for name, downs in self._effects.down.items()}
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Leave out cached properties, because a world is sent to every actor."""
         return {item.name: self.__dict__[item.name] for item in fields(self)}
 

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import networkx as nx
 from annotated_types import Ge, Interval
@@ -343,7 +343,7 @@ def _draw_epidemic_graph(order: Sequence[str], s: int, seed: int, round: int) ->
 
 
 def _draw_connected(
-    kind: str, order: Sequence[str], draw: Callable[[int], nx.Graph[Any]], seed: int, fix: str
+    kind: str, order: Sequence[str], draw: Callable[[int], nx.Graph[int]], seed: int, fix: str
 ) -> Topology:
     """Draw random graphs until one is connected.
 

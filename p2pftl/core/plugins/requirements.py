@@ -53,7 +53,7 @@ class Requires:
     code: str = codes.CONFLICTING_SETTINGS
     unless: Callable[[Any], object] | None = None
 
-    def is_met(self, scenario: Any) -> bool:
+    def is_met(self, scenario: object) -> bool:
         """Return whether a scenario meets the condition."""
         if self.unless is not None and self.unless(scenario):
             return True
@@ -66,7 +66,7 @@ class Requires:
 
     def describe_fix(self) -> str:
         """Return how to meet the condition."""
-        words: dict[Any, str] = {None: "null", True: "true", False: "false"}
+        words: dict[object, str] = {None: "null", True: "true", False: "false"}
         is_word = self.value is None or isinstance(self.value, bool)
         return self.fix or f"use {self.key}: {words[self.value] if is_word else self.value}"
 

@@ -33,7 +33,7 @@ _LENGTH_BYTES = 4
 _SPARE_FILES = 16
 
 
-def pack_entry(head: Mapping[str, Any], arrays: Mapping[str, Array]) -> list[bytes | memoryview]:
+def pack_entry(head: Mapping[str, object], arrays: Mapping[str, Array]) -> list[bytes | memoryview]:
     """Return the pieces of an entry; the first is what `unpack_head` reads."""
     body: list[bytes | memoryview] = []
     places, size = {}, 0

@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import ModuleType
 from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Interval
@@ -151,7 +152,7 @@ class _Md5Decoder(FileDecoder[str]):
         return Decoded(checksum.hexdigest())
 
 
-def _import_info() -> Any:
+def _import_info() -> ModuleType:
     """Return the module `medmnist.info`; the package imports torch, which takes seconds."""
     require_extra("medmnist", "data: medmnist", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
     with warnings.catch_warnings(action="ignore"):  # if it cannot create its default folder

@@ -223,7 +223,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
         return np.rint(np.clip(resize_to_square(grey, self.size), 0, 255)).astype(np.uint8)
 
     def _check_images(
-        self, name: str, shape: tuple[int, ...], dtype: np.dtype[Any], where: str
+        self, name: str, shape: tuple[int, ...], dtype: np.dtype[np.generic], where: str
     ) -> tuple[int, ...]:
         """Return the shape of one image or volume, without a single channel."""
         one = shape[1:3] if shape[3:] == (1,) else shape[1:]
@@ -259,7 +259,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
 @contextmanager
 def _open_array(
     archive: zipfile.ZipFile, name: str, where: str
-) -> Iterator[tuple[IO[bytes], tuple[int, ...], np.dtype[Any]]]:
+) -> Iterator[tuple[IO[bytes], tuple[int, ...], np.dtype[np.generic]]]:
     """Open an array, check its header, and yield (stream of its bytes, shape, dtype)."""
     member = archive.getinfo(f"{name}.npy")
     if member.file_size > min(MEMBER_CAP, max(2**26, 500 * member.compress_size)):

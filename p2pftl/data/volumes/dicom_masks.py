@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -238,7 +237,7 @@ def _fill_contour(points: Points, k: int) -> Region:
     return Region.from_mask(inside[None], (k, top, left))
 
 
-def _read_frame(dataset: Any, frame: int, wanted: Sequence[int]) -> dict[int, tuple[Mask, int]]:
+def _read_frame(dataset: Dataset, frame: int, wanted: Sequence[int]) -> dict[int, tuple[Mask, int]]:
     """Return for the wanted segments in a frame their mask, and the number of faint pixels."""
     if dataset.SegmentationType == "LABELMAP":
         pixels = dataset.get_stored_frame(frame)
@@ -255,7 +254,9 @@ def _read_frame(dataset: Any, frame: int, wanted: Sequence[int]) -> dict[int, tu
     return {number: (mask, int(np.count_nonzero(pixels) - np.count_nonzero(mask)))}
 
 
-def _place_frame(dataset: Any, frame: int, mask: Mask, geometry: Geometry, where: str) -> Region:
+def _place_frame(
+    dataset: Dataset, frame: int, mask: Mask, geometry: Geometry, where: str
+) -> Region:
     """Return the mask [rows, columns] of a frame on the voxels of the series.
 
     Raises:

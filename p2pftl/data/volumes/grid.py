@@ -7,9 +7,9 @@ import tempfile
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import permutations, product
-from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -208,7 +208,7 @@ def copy_centred(array: Array, target: Array) -> None:
     target[select_middle(target.shape)] = array[select_middle(array.shape)]
 
 
-def allocate(shape: Shape, dtype: Any) -> Array:
+def allocate(shape: Shape, dtype: DTypeLike) -> Array:
     """Return zeros for the work on one volume, memory-mapped if they are many.
 
     Raises:

@@ -84,12 +84,14 @@ class ParameterExtension(DistillationPolicy):
         return None
 
 
-def has_extra_parameters(knowledge: Any) -> TypeGuard[ParameterExtension]:
+def has_extra_parameters(knowledge: DistillationPolicy | None) -> TypeGuard[ParameterExtension]:
     """Return whether a knowledge policy has parameters of its own; `knowledge` may be None."""
     return isinstance(knowledge, ParameterExtension)
 
 
-def extend_layout(layout: ParameterLayout, spec: ModelSpec, knowledge: Any) -> ParameterLayout:
+def extend_layout(
+    layout: ParameterLayout, spec: ModelSpec, knowledge: DistillationPolicy | None
+) -> ParameterLayout:
     """Return the layout of a twin's vector: the model, then the knowledge policy's parameters."""
     if not has_extra_parameters(knowledge):
         return layout
@@ -123,7 +125,7 @@ class ExtendedTransfer(Transfer):
         return self.extension.extend_plan(model_plan, layout, round)
 
 
-def extend_transfer(transfer: Transfer, knowledge: Any) -> Transfer:
+def extend_transfer(transfer: Transfer, knowledge: DistillationPolicy | None) -> Transfer:
     """Return the transfer policy for the model and the knowledge policy's parameters.
 
     It is `transfer` itself if the knowledge policy has none.

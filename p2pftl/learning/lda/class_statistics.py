@@ -188,7 +188,7 @@ def set_head_from_statistics(
     return np.concatenate((model[:start], weight.ravel(), bias))
 
 
-def remember(key: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
+def remember(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
     """Return `compute(*arguments)`, once for each key: all twins hold the same statistics."""
     result: T | None = _results.get((compute, key))
     if result is None:

@@ -306,7 +306,7 @@ def _keep_in_32_bits(head: nn.Module, device: torch.device) -> None:
     """
     forward = head.forward
 
-    def forward_in_32_bits(*inputs: Any, **options: Any) -> Any:
+    def forward_in_32_bits(*inputs: object, **options: object) -> object:
         inputs = tuple(part.float() if isinstance(part, Tensor) else part for part in inputs)
         with torch.autocast(device.type, enabled=False):
             return forward(*inputs, **options)

@@ -28,7 +28,7 @@ LORA_SCALE = "lora_scale"
 _READ_ERRORS = (OSError, SafetensorError, TypeError, ValueError, RecursionError)
 
 
-def encode_card(card: Mapping[str, Any], tensors: Mapping[str, Vector]) -> dict[str, str]:
+def encode_card(card: Mapping[str, object], tensors: Mapping[str, Vector]) -> dict[str, str]:
     """Return the metadata of a safetensors file that holds `tensors`."""
     return {CARD_KEY: json.dumps({**card, "digest": hash_tensors(tensors)})}
 

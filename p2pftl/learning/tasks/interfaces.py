@@ -343,7 +343,7 @@ class NetworkPolicy(Protocol):
         """Return the loss of a batch, a scalar."""
         ...
 
-    def make_example_targets(self, outputs: Tensor) -> Any:
+    def make_example_targets(self, outputs: Tensor) -> object:
         """Return targets that go with outputs, to try a loss of the user's own; None if unknown."""
         return None
 

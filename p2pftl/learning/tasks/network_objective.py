@@ -92,7 +92,7 @@ class NetworkObjective(Objective):
             self.network.fix_statistics()  # a single value has no variance
             return self.network.forward_from(batch.inputs, batch.depth)
 
-    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+    def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         loss = self.recipe.loss
         if loss == "balanced":
             log_priors = compute_log_priors(self.cohort.labels, outputs.shape[1])

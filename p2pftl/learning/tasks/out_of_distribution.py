@@ -37,7 +37,7 @@ Integers = npt.NDArray[np.int64]
 
 def record_reference(
     min_patients: int, round: int, task: Task, vector: Vector, data: CurrentData
-) -> dict[str, Any] | None:
+) -> dict[str, object] | None:
     """Return `fit_reference` of a twin's training images. Runs in the process of the twin.
 
     Args:
@@ -98,7 +98,7 @@ def _crop_to_body(volume: Volume, floor: float) -> Volume:
     return volume[tuple(box)]
 
 
-def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, Any] | None:
+def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, object] | None:
     """Return `mean` and `std` of each feature, and the `limit` of a familiar image's distance.
 
     The limit is found by cross-validation by patient: images of one patient are alike.

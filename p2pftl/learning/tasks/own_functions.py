@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 import torch
@@ -58,7 +57,7 @@ def try_functions(recipe: TrainingConfig, network: object, data: DataShape) -> N
                 )
 
 
-def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, Any]:
+def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, object]:
     """Return images, outputs and targets; the targets are None if the task does not know them."""
     if isinstance(network, NetworkTask):
         images = torch.rand_like(network.make_example(data))

@@ -120,7 +120,7 @@ def format_key_path(path: KeyPath) -> str:
     return ".".join(str(part) for part in path)
 
 
-def format_value(value: Any) -> str:
+def format_value(value: object) -> str:
     """Return a short text for a value, at most 60 characters."""
     if isinstance(value, Mapping):
         return "a mapping"
@@ -150,7 +150,7 @@ def _explain_detail(detail: Mapping[str, Any], value: Any) -> tuple[str, str, st
     return _explain_type(kind, value)
 
 
-def _explain_choice(expected: str, value: Any) -> tuple[str, str, str]:
+def _explain_choice(expected: str, value: object) -> tuple[str, str, str]:
     allowed = [part.strip("'") for part in expected.replace(" or ", ", ").split(", ")]
     requirement = f"be {allowed[0]}" if len(allowed) == 1 else "be one of " + ", ".join(allowed)
     if isinstance(value, bool | int | float):
@@ -162,7 +162,7 @@ def _explain_choice(expected: str, value: Any) -> tuple[str, str, str]:
     return codes.UNKNOWN_POLICY, requirement, hint if hint.startswith("did") else ""
 
 
-def _explain_type(kind: str, value: Any) -> tuple[str, str, str]:
+def _explain_type(kind: str, value: object) -> tuple[str, str, str]:
     wanted = (
         kind.removesuffix("_type")
         .removesuffix("_parsing")
@@ -190,7 +190,7 @@ def _is_numeric(text: str) -> bool:
     return True
 
 
-def _locate_value(loc: Sequence[str | int], value: Any) -> KeyPath:
+def _locate_value(loc: Sequence[str | int], value: object) -> KeyPath:
     """Return the part of pydantic's location that exists in the file.
 
     The rest names the types that pydantic tried.

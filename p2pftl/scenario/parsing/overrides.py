@@ -104,7 +104,7 @@ def drop_cloud_incidents(document: Document) -> Document:
     return set_value(document, ("incidents",), remaining, place)
 
 
-def _concerns_cloud(incident: Any) -> bool:
+def _concerns_cloud(incident: object) -> bool:
     if not isinstance(incident, dict):
         return False
     link = incident.get("link")
@@ -112,7 +112,7 @@ def _concerns_cloud(incident: Any) -> bool:
 
 
 def _merge_value(
-    target: Document, source: Document, at: KeyPath, path: KeyPath, value: Any
+    target: Document, source: Document, at: KeyPath, path: KeyPath, value: object
 ) -> Document:
     """Merge `value`, which is at path `at` of `source`, into `target` at `path`."""
     if not isinstance(value, dict) or (path and "use" in value):
@@ -125,7 +125,7 @@ def _merge_value(
     return target
 
 
-def _extract_document(document: Document, at: KeyPath, value: Any) -> Document:
+def _extract_document(document: Document, at: KeyPath, value: object) -> Document:
     """Return the part `value` at path `at` as a document of its own."""
     return Document(value, _shift_paths(document.places, at), _shift_paths(document.keys, at))
 
@@ -170,7 +170,7 @@ def remove_value(document: Document, path: KeyPath) -> Document:
     return Document(remove(document.value, path), places, keys)
 
 
-def _set_nested(value: Any, path: KeyPath, new: Any, parents: KeyPath, place: str) -> Any:
+def _set_nested(value: object, path: KeyPath, new: object, parents: KeyPath, place: str) -> object:
     """Return a copy of `value`, which is at path `parents`, with `new` at `path` below it."""
     if not path:
         return new
@@ -199,7 +199,7 @@ def _set_nested(value: Any, path: KeyPath, new: Any, parents: KeyPath, place: st
     return {**entries, key: _set_nested(entries.get(key), rest, new, (*parents, key), place)}
 
 
-def _number_list_keys(value: Any, path: KeyPath) -> KeyPath:
+def _number_list_keys(value: object, path: KeyPath) -> KeyPath:
     """Convert the parts of `path` that are indices of lists from text to numbers."""
     numbered: list[str | int] = []
     for part in path:

@@ -18,10 +18,23 @@ from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NotRequired, cast, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NotRequired,
+    TypeVar,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 from pydantic import (
     Field,
+    GetCoreSchemaHandler,
+    GetJsonSchemaHandler,
+    JsonValue,
     PydanticUserError,
     TypeAdapter,
     ValidationError,
@@ -43,6 +56,8 @@ from p2pftl.core.plugins.policy_files import (
 )
 from p2pftl.core.plugins.registry import FunctionOrName, NestedPolicy, find_policy, list_policies
 from p2pftl.core.utils.optional import suggest_install
+
+T = TypeVar("T")
 
 PATH_KEYS = frozenset(
     {"path", "manifest", "boxes", "annotations", "folder", "file", "config_file", "scenario"}
@@ -91,7 +106,7 @@ def build_form(cls: type, **options: Any) -> TypeAdapter[dict[str, Any]]:
 @cache
 def _list_key_types(
     cls: type, use: str = "", key: str = "use", holder: type | None = None, slot: str = ""
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the annotation of each key of a dataclass.
 
     Args:
@@ -100,7 +115,7 @@ def _list_key_types(
             mapping, None without one
         slot: field of `holder` that contains the policy
     """
-    fields: dict[str, Any] = {}
+    fields: dict[str, object] = {}
     if use:
         fields[key] = Annotated[Literal[use], Field(description=_summarize_docstring(cls))]
     for owner in (holder, cls):
@@ -113,7 +128,7 @@ def _list_key_types(
     return fields
 
 
-def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **options: Any) -> Any:
+def fill_form(cls: type, value: Mapping[str, object], folder: Path | None, **options: Any) -> Any:
     """Check a mapping against the form of a dataclass and return an instance of the dataclass.
 
     Args:
@@ -132,14 +147,14 @@ def fill_form(cls: type, value: Mapping[str, Any], folder: Path | None, **option
         json.dumps(value), strict=True, context={"folder": folder}
     )
     if slot := options.get("slot", ""):
-        policy = make_instance(cls, _select_fields(cls, given), folder)
+        policy: object = make_instance(cls, _select_fields(cls, given), folder)
         return make_instance(
             options["holder"], {**_select_fields(options["holder"], given), slot: policy}, folder
         )
     return make_instance(cls, _select_fields(cls, given), folder)
 
 
-def make_instance(cls: type, given: Mapping[str, Any], folder: Path | None) -> Any:
+def make_instance(cls: type[T], given: Mapping[str, object], folder: Path | None) -> T:
     """Create an instance of `cls` from checked values, with absolute paths."""
     values = {name: _resolve_value(name, value, folder) for name, value in given.items()}
     try:
@@ -191,14 +206,18 @@ class Policy:
         """Convert the annotation of a policy within a policy."""
         return Policy(nested.interface, slot=nested.slot, excluded=nested.excluded)
 
-    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> CoreSchema:
+    def __get_pydantic_core_schema__(
+        self, source: type, handler: GetCoreSchemaHandler
+    ) -> CoreSchema:
         holder = {"holder": source, "slot": self.slot} if self.slot else {}
         base = get_type_hints(source)[self.slot] if self.slot else source
         return core_schema.with_info_plain_validator_function(
             partial(self._read_policy, holder, base), metadata={"holder": holder}
         )
 
-    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(
+        self, schema: CoreSchema, handler: GetJsonSchemaHandler
+    ) -> dict[str, object]:
         holder = _get_schema_metadata(schema)["holder"]
         forms = {
             name: build_form(find_policy(self.interface, name), use=name, key=self.key, **holder)
@@ -225,8 +244,8 @@ class Policy:
         return {"oneOf": choices}
 
     def _read_policy(
-        self, holder: dict[str, Any], base: type, value: Any, info: ValidationInfo
-    ) -> Any:
+        self, holder: dict[str, object], base: type, value: object, info: ValidationInfo
+    ) -> object:
         known = self._list_allowed() or ["my_file:MyClass"]
         if isinstance(value, str):
             value = {self.key: value}
@@ -275,14 +294,18 @@ class FunctionField:
 
     names: tuple[str, ...] = ()
 
-    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> CoreSchema:
+    def __get_pydantic_core_schema__(
+        self, source: type, handler: GetCoreSchemaHandler
+    ) -> CoreSchema:
         return core_schema.with_info_plain_validator_function(self._read_function)
 
-    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(
+        self, schema: CoreSchema, handler: GetJsonSchemaHandler
+    ) -> dict[str, object]:
         names = [{"enum": [*self.names]}] if self.names else [{"type": "null"}]
         return {"anyOf": [*names, {"type": "string", "pattern": f"^{REFERENCE_PATTERN}$"}]}
 
-    def _read_function(self, value: Any, info: ValidationInfo) -> Any:
+    def _read_function(self, value: object, info: ValidationInfo) -> object:
         if value in self.names or (value is None and not self.names):
             return value
         if not isinstance(value, str) or ":" not in value:
@@ -300,19 +323,20 @@ class FunctionField:
 class Section:
     """Annotation of a field that contains a dataclass, written as a mapping."""
 
-    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> CoreSchema:
+    def __get_pydantic_core_schema__(
+        self, source: type, handler: GetCoreSchemaHandler
+    ) -> CoreSchema:
         return core_schema.with_info_plain_validator_function(
             partial(fill_section, source), metadata={"section": source}
         )
 
-    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: Any) -> dict[str, Any]:
-        described: dict[str, Any] = handler(
-            build_form(_get_schema_metadata(schema)["section"]).core_schema
-        )
-        return described
+    def __get_pydantic_json_schema__(
+        self, schema: CoreSchema, handler: GetJsonSchemaHandler
+    ) -> dict[str, object]:
+        return handler(build_form(_get_schema_metadata(schema)["section"]).core_schema)
 
 
-def fill_section(cls: type, value: Any, info: ValidationInfo) -> Any:
+def fill_section(cls: type, value: object, info: ValidationInfo) -> Any:
     """Return an instance of `cls` for the mapping `value`; for errors see `fill_form`."""
     if not isinstance(value, dict):
         raise make_validation_error(
@@ -370,7 +394,7 @@ def is_path_text(key: str, text: str) -> bool:
     return key in PATH_KEYS or text.endswith(".safetensors")
 
 
-def _resolve_value(name: str, value: Any, folder: Path | None) -> Any:
+def _resolve_value(name: str, value: object, folder: Path | None) -> object:
     if not (isinstance(value, Path) or (isinstance(value, str) and is_path_text(name, value))):
         return value
     path = resolve_path(Path(value), folder)
@@ -425,7 +449,7 @@ def _load_policy_class(reference: str, folder: Path, base: type, key: str) -> ty
     return cls
 
 
-def _select_fields(cls: type, given: Mapping[str, Any]) -> dict[str, Any]:
+def _select_fields(cls: type, given: Mapping[str, object]) -> dict[str, object]:
     return {
         item.name: given[item.name]
         for item in dataclasses.fields(cls)
@@ -433,24 +457,24 @@ def _select_fields(cls: type, given: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _build_field(owner: type, item: dataclasses.Field[Any]) -> Any:
+def _build_field(owner: type, item: dataclasses.Field[object]) -> object:
     """Return the annotation of a key. Its default is only shown; the dataclass applies it."""
     factory = item.default_factory
     default = factory.name if isinstance(factory, DefaultPolicy) else item.default
 
-    def show_default(schema: dict[str, Any]) -> None:
+    def show_default(schema: dict[str, JsonValue]) -> None:
         if default is not dataclasses.MISSING:
             schema["default"] = to_jsonable_python(default)
 
     field = Field(
         description=_describe_fields(owner).get(item.name), json_schema_extra=show_default
     )
-    hint: Any = Annotated[_read_type_hints(owner)[item.name], field]
+    hint: object = Annotated[_read_type_hints(owner)[item.name], field]
     return hint if default is factory is dataclasses.MISSING else NotRequired[hint]
 
 
 @cache
-def _read_type_hints(cls: type) -> dict[str, Any]:
+def _read_type_hints(cls: type) -> dict[str, object]:
     return {
         name: _wrap_hint(hint) for name, hint in get_type_hints(cls, include_extras=True).items()
     }
@@ -473,7 +497,7 @@ def _wrap_hint(hint: Any) -> Any:
     return hint
 
 
-def _wrap_annotation(annotation: Any) -> Any:
+def _wrap_annotation(annotation: object) -> object:
     if isinstance(annotation, NestedPolicy):
         return Policy.from_nested(annotation)
     return FunctionField(annotation.names) if isinstance(annotation, FunctionOrName) else annotation

@@ -381,7 +381,7 @@ class _DocumentBuilder:
             )
         return [entry for part in parts for entry in part.content]
 
-    def _build_value(self, node: _Node, path: KeyPath, into: Document) -> Any:
+    def _build_value(self, node: _Node, path: KeyPath, into: Document) -> object:
         if len(path) > MAX_DEPTH:
             self._refuse(
                 codes.NESTED_TOO_DEEPLY,

@@ -150,14 +150,16 @@ def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
         return None, None
 
 
-def _find_number(value: Any, index: int) -> int | None:
+def _find_number(value: object, index: int) -> int | None:
     """Return the side of an image as configurations give it: a number, a list or a mapping."""
     parts = [*value.values()] if isinstance(value, Mapping) else value
     side = parts[index] if isinstance(parts, list) and parts else parts
     return side if isinstance(side, int) else None
 
 
-def _fill_input(spec: PretrainedSpec, size: int | None, mean: Any, std: Any) -> PretrainedSpec:
+def _fill_input(
+    spec: PretrainedSpec, size: int | None, mean: object, std: object
+) -> PretrainedSpec:
     """Return `spec` with the input that the configuration gives, where it sets none itself."""
     numbers = {
         key: tuple(map(float, value))

@@ -175,7 +175,7 @@ def _load_transformers_model(cls: Any, config: Any, weights: Weights) -> nn.Modu
     return module  # type: ignore[no-any-return]
 
 
-def _names_other_model(values: Mapping[str, Any]) -> bool:
+def _names_other_model(values: Mapping[str, object]) -> bool:
     """Return whether a configuration, or one inside it, stands for a model of another library."""
     return (
         str(values.get("model_type")).startswith("timm")
@@ -184,7 +184,7 @@ def _names_other_model(values: Mapping[str, Any]) -> bool:
     )
 
 
-def _drop_loader_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_loader_settings(values: Mapping[str, object]) -> dict[str, object]:
     """Return a configuration without the keys that name code or kernels to download."""
     return {
         key: _drop_loader_settings(value) if isinstance(value, dict) else value

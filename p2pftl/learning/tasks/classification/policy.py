@@ -85,7 +85,9 @@ class Classification(NetworkTask):
         logits = compute_answers(network, cohort)
         return flatten_score(score_logits(logits, cohort, with_predictions=False))
 
-    def list_answers(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> tuple[Any, Any]:
+    def list_answers(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort
+    ) -> tuple[object, object]:
         """Return the true classes [N], and the probabilities [N, classes]."""
         from p2pftl.learning.tasks.image_network import compute_answers
 
@@ -93,7 +95,7 @@ class Classification(NetworkTask):
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[Any]]:
+    ) -> Mapping[str, Sequence[object]]:
         """Return the predicted class, the probability of each, and that with a site's prior."""
         from p2pftl.learning.tasks.image_network import compute_answers
 

@@ -79,7 +79,7 @@ class Detection(DetectorSpec, TaskPolicy):
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[Any]]:
+    ) -> Mapping[str, Sequence[object]]:
         """Return the boxes that a run would score."""
         from p2pftl.learning.tasks.detection.cascade import MIN_SCORE
         from p2pftl.learning.tasks.image_network import compute_answers

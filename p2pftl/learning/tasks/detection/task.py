@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -46,7 +46,9 @@ class DetectionTask(LocalTask):
     ) -> DetectionObjective:
         return DetectionObjective(self.model, cohort, recipe, key)
 
-    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+    def score(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> Mapping[str, object]:
         """Return the metrics of `compute_detection_metrics`; empty if the split has no images."""
         cohort = self.cohort(split, data)
         if not len(cohort):
@@ -138,7 +140,7 @@ class DetectionObjective(Objective):
         """Return the losses of the detector's stages, [losses]."""
         return torch.stack([*self.model.losses(batch.inputs, batch.targets).values()])
 
-    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+    def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         return outputs.sum()
 
 

@@ -59,7 +59,9 @@ class MaskedImageTask(LocalTask):
         """
         return MaskedImageObjective(self.model, cohort, recipe, key, self.masking)
 
-    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+    def score(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> Mapping[str, object]:
         """Return how well `vector` restores masked pixels; empty if the split has no images.
 
         The masks are the same in every round.

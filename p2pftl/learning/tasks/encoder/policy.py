@@ -77,7 +77,7 @@ class EncoderTask(EncoderSpec, TaskPolicy):
 
     def predict(
         self, network: Callable[[Tensor], Any], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[Any]]:
+    ) -> Mapping[str, Sequence[object]]:
         """Return the features, and before them the columns of a classifier if there is a head."""
         import torch
 

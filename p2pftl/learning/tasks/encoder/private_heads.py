@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
 
 from torch import Tensor
 
@@ -70,7 +69,9 @@ class PrivateHeadTask(ClassificationTask):
     def use_model(self) -> AbstractContextManager[None]:
         return self._universal.limit_outputs(self.classes)
 
-    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+    def score(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> Mapping[str, object]:
         """Return the metrics for the twin's own classes, and those of `EncoderProbe`."""
         if self.receive_only:
             return self._encoder_probe(vector, split)

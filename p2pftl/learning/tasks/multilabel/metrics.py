@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -15,7 +14,7 @@ Labels = npt.NDArray[np.bool_]
 
 def compute_label_metrics(
     logits: npt.NDArray[np.float32], targets: npt.NDArray[np.float64], names: Sequence[str]
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the metrics of each label, and their means over the labels.
 
     Args:
@@ -26,7 +25,7 @@ def compute_label_metrics(
         - auroc, average_precision, f1: mean over the labels where they are defined
         - auroc_by_label, ...: label -> value, None where the known labels are all alike
     """
-    scores: dict[str, Any] = {}
+    scores: dict[str, object] = {}
     for key, compute in METRICS.items():
         values: dict[str, float | None] = {}
         for name, answers, truth in zip(names, logits.T, targets.T, strict=True):

@@ -68,7 +68,7 @@ class Multilabel(TargetTask):
         )
         return (losses * known).sum() / known.sum().clamp(min=1)
 
-    def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
+    def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, object]:
         from p2pftl.learning.tasks.image_network import compute_answers
         from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
 
@@ -77,7 +77,7 @@ class Multilabel(TargetTask):
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[Any]]:
+    ) -> Mapping[str, Sequence[object]]:
         """Return the probability of each label."""
         _, shares = self.list_answers(network, cohort)
         return {f"p({name})": shares[:, k].tolist() for k, name in enumerate(card["classes"])}

@@ -111,7 +111,7 @@ class Regression(TargetTask):
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[Any]]:
+    ) -> Mapping[str, Sequence[object]]:
         """Return the estimate, in the unit of the training values."""
         from p2pftl.learning.tasks.image_network import compute_answers
 

@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce
 from operator import or_
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -27,7 +26,7 @@ Points = npt.NDArray[np.float64]
 
 def compute_segmentation_metrics(
     cohort: VolumeCohort, answers: Iterable[StructureMask]
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the metrics of the answers for some volumes.
 
     A structure counts in the volumes where it was contoured. Where neither the mask nor the answer
@@ -58,7 +57,7 @@ def compute_segmentation_metrics(
     sensitivity = np.nansum(found, 0, keepdims=True) / np.where(totals, totals, np.nan)
     by_patient = {"dice": dice, "hd95": distance}
     others = {"lesion_sensitivity": sensitivity, "false_positives": false}
-    scores: dict[str, Any] = {}
+    scores: dict[str, object] = {}
     for key, values in (by_patient | others).items():
         columns = dict(zip(cohort.structures, values.T, strict=True))
         means = {name: _mean_defined(column) for name, column in columns.items()}

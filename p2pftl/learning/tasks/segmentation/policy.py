@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.data.volumes.cohort import VolumeCohort
+    from p2pftl.learning.tasks.segmentation.patches import PatchTargets
 
 SEGMENTATION_METRICS = MetricSet(
     (
@@ -181,12 +182,12 @@ class Segmentation(NetworkTask):
             self.context,
         )
 
-    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+    def compute_loss(self, outputs: Tensor, targets: PatchTargets) -> Tensor:
         from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
 
         return compute_partial_loss(outputs, targets, self.balance)
 
-    def make_example_targets(self, outputs: Tensor) -> Any:
+    def make_example_targets(self, outputs: Tensor) -> PatchTargets:
         import torch
 
         from p2pftl.learning.tasks.segmentation.patches import PatchTargets
@@ -194,14 +195,16 @@ class Segmentation(NetworkTask):
         contoured = torch.ones(outputs.shape[0], outputs.shape[1] - 1, dtype=torch.bool)
         return PatchTargets(outputs.argmax(1), contoured)
 
-    def score(self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort) -> Mapping[str, Any]:
+    def score(
+        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
+    ) -> Mapping[str, object]:
         from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 
         return compute_segmentation_metrics(cohort, self._segment(network, cohort))
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
-    ) -> tuple[Any, Any]:
+    ) -> tuple[object, object]:
         """Return the true label maps and those of the network, [D, H, W] of the original voxels."""
         answers = list(self._segment(network, cohort))
         return (
@@ -211,7 +214,7 @@ class Segmentation(NetworkTask):
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[Any]]:
+    ) -> Mapping[str, Sequence[object]]:
         return {"mask": list(self._segment(network, cohort))}
 
     def draw_results(
