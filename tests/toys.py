@@ -316,10 +316,10 @@ class Toy:
     def get_speed(self, name: str) -> float:
         return self.speeds.get(name, 1.0)
 
-    def build_exchange(self, twin: Twin) -> Exchange:
+    def build_exchange(self, twin: Twin) -> Exchange[Any]:
         round_trip = partial(self.world.bound_round_trip, twin.name)
         if self.settings.exchange:
-            exchange: Exchange = self.settings.exchange.build(twin, round_trip)
+            exchange: Exchange[Any] = self.settings.exchange.build(twin, round_trip)
             return exchange
         if not self.settings.secure_aggregation:
             return PlainExchange(twin)

@@ -222,14 +222,14 @@ class ParticipantFactory:
         planned = self.privacy[name]
         return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash)
 
-    def _build_exchange(self, twin: Twin) -> Exchange:
+    def _build_exchange(self, twin: Twin) -> Exchange[Any]:
         def bound_round_trip(peer: str) -> float:
             return self.round_trip or self.world.bound_round_trip(twin.name, peer)
 
         if self.settings.secure_aggregation:
             return SecureExchange(twin, bound_round_trip)
         if self.settings.exchange:
-            exchange: Exchange = self.settings.exchange.build(twin, bound_round_trip)
+            exchange: Exchange[Any] = self.settings.exchange.build(twin, bound_round_trip)
             return exchange
         return PlainExchange(twin)
 

@@ -16,8 +16,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
-from p2pftl.simulation.event_queue import Envelope
-from p2pftl.twin.checkpoint import CHECKPOINT_TYPES
+from p2pftl.simulation.participant_state import SavedParticipant, SchedulerState
 from p2pftl.twin.io import Output, Peer
 from p2pftl.twin.twin import Twin
 
@@ -110,18 +109,37 @@ class CheckpointStore:
         return self.privacy_folder / f"{peer.name}.steps"
 
 
+@dataclass(frozen=True, kw_only=True)
+class RunProgress:
+    """How far a run had come at a checkpoint, and how it was to end.
+
+    Attributes:
+        event_count: number of recorded events
+        events_size: bytes that they take in the event file
+        events_checksum: checksum of these bytes
+        end: planned rounds, and the settings of early stopping if there are any
+        twin_ended: whether a twin has completed its last round, or the run stops early
+    """
+
+    event_count: int = 0
+    events_size: int = 0
+    events_checksum: int = 0
+    end: tuple[int, Mapping[str, object] | None] = (0, None)
+    twin_ended: bool = False
+
+
 @dataclass(frozen=True)
 class Checkpoint:
     """The state of a whole run at one virtual time.
 
     Attributes:
         files: name of the file with the state of each participant
-        contents: what the run itself saved
     """
 
     folder: Path
     files: Mapping[str, str]
-    contents: Mapping[str, Any]
+    scheduler: SchedulerState
+    progress: RunProgress = RunProgress()
 
     @property
     def paths(self) -> dict[str, Path]:
@@ -165,7 +183,7 @@ class CheckpointHistory:
         Raises:
             CheckpointError: E509, if it cannot be written
         """
-        content = {"files": checkpoint.files, "contents": checkpoint.contents}
+        content = checkpoint.files, checkpoint.scheduler, checkpoint.progress
         write_state_file(checkpoint.folder / CONTENTS_FILE, pack_state(content))
         with translate_disk_errors("a checkpoint"):
             # Older checkpoints may go only once this one would survive a power failure.
@@ -186,22 +204,23 @@ class CheckpointHistory:
 
     def load_newest(
         self,
-        is_intact: Callable[[Mapping[str, Any]], bool] = lambda contents: True,
-        is_wanted: Callable[[Mapping[str, Any]], bool] = lambda contents: True,
+        is_intact: Callable[[RunProgress], bool] = lambda progress: True,
+        is_wanted: Callable[[RunProgress], bool] = lambda progress: True,
     ) -> Checkpoint | None:
         """Return the newest checkpoint that is complete and undamaged, None if there is none.
 
         Args:
-            is_intact: returns whether what `Checkpoint.contents` refers to is undamaged
-            is_wanted: returns whether a checkpoint with these contents can be used
+            is_intact: returns whether the events that a checkpoint refers to are undamaged
+            is_wanted: returns whether a checkpoint with this progress can be used
 
         Raises:
             CheckpointError: E505 if another version of p2pftl wrote it
         """
+        types = RunProgress, SavedParticipant, SchedulerState, *EVENT_TYPES.values()
         for folder in reversed(self._list_folders()):
             try:
-                saved = read_state_file(folder / CONTENTS_FILE)
-                for file in set(saved["files"].values()):
+                saved = Checkpoint(folder, *read_state_file(folder / CONTENTS_FILE, types))
+                for file in set(saved.files.values()):
                     check_state_file(memoryview(_read_file(folder / file, "checkpoint")))
             except CheckpointError as error:
                 if error.code == codes.INCOMPATIBLE_VERSION:
@@ -210,10 +229,10 @@ class CheckpointHistory:
                 if error.code != codes.RUN_NOT_FOUND or (folder / CONTENTS_FILE).exists():
                     self.damaged.append(folder.name)
                 continue
-            if not is_wanted(saved["contents"]):
+            if not is_wanted(saved.progress):
                 continue
-            if is_intact(saved["contents"]):
-                return Checkpoint(folder, saved["files"], saved["contents"])
+            if is_intact(saved.progress):
+                return saved
             self.damaged.append(folder.name)
         return None
 
@@ -231,15 +250,16 @@ def write_state_file(file: Path, pieces: Sequence[bytes | memoryview]) -> None:
         write_atomically(file, pieces, mode=PRIVATE, durable=True)
 
 
-def read_state_file(file: Path) -> Any:
-    """Return the content of a file that `write_state_file` wrote.
+def read_state_file(
+    file: Path, types: Iterable[type] = (), keys: Iterable[str] | None = None
+) -> Any:
+    """Return the content of a file that `write_state_file` wrote; see `unpack_state`.
 
     Raises:
         CheckpointError: E501 if it cannot be read, E502 if it is damaged, E505 if it has another
             schema
     """
-    types = (*CHECKPOINT_TYPES, Envelope, *EVENT_TYPES.values())
-    return unpack_state(_read_file(file, "checkpoint"), types)
+    return unpack_state(_read_file(file, "checkpoint"), types, keys)
 
 
 @contextmanager

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -112,6 +111,23 @@ class StepResult:
     done: bool
 
 
+QueueContent = Envelope | int | None
+"""The envelope of a MESSAGE, the round of a DEADLINE, and None for the other kinds."""
+
+
+@dataclass(frozen=True)
+class EventQueueState:
+    """Saved state of an `EventQueue`.
+
+    Attributes:
+        entries: time, kind, source, order and content of each event, in the order of the heap
+        added: number of events that were ever added
+    """
+
+    entries: list[tuple[float, int, str, int, QueueContent]]
+    added: int
+
+
 @dataclass
 class EventQueue:
     """A priority queue of events, sorted by time, kind, source and order.
@@ -126,7 +142,7 @@ class EventQueue:
         self,
         t: float,
         kind: QueueEventKind,
-        content: Any = None,
+        content: QueueContent = None,
         *,
         source: str = "",
         order: int | None = None,
@@ -158,7 +174,7 @@ class EventQueue:
         """Return the virtual time of the first event, inf if there is none."""
         return self.entries[0].key[0] if self.entries else math.inf
 
-    def pop(self) -> tuple[float, QueueEventKind, Any]:
+    def pop(self) -> tuple[float, QueueEventKind, QueueContent]:
         """Remove the first event and return its time, kind and content."""
         entry = heapq.heappop(self.entries)
         return entry.key[0], entry.key[1], entry.content
@@ -169,32 +185,32 @@ class EventQueue:
             (entry.key[0] for entry in self.entries if entry.key[1] is kind), default=math.inf
         )
 
-    def save_state(self) -> dict[str, Any]:
-        """Return the events as plain values and messages, for `restore_state`."""
+    def save_state(self) -> EventQueueState:
+        """Return what `restore_state` needs."""
         entries = [
             (t, int(kind), source, order, _drop_cached_hash(entry.content))
             for entry in self.entries
             for t, kind, source, order in [entry.key]
         ]
-        return {"entries": entries, "added": self.added}
+        return EventQueueState(entries, self.added)
 
-    def restore_state(self, saved: Mapping[str, Any]) -> None:
+    def restore_state(self, saved: EventQueueState) -> None:
         """Replace all events by saved ones."""
-        self.added = saved["added"]
+        self.added = saved.added
         self.entries = [
             _QueueEntry((t, QueueEventKind(kind), source, order), content)
-            for t, kind, source, order, content in saved["entries"]
+            for t, kind, source, order, content in saved.entries
         ]
 
 
-def _drop_cached_hash(content: Any) -> Any:
+def _drop_cached_hash(content: QueueContent) -> QueueContent:
     return replace(content, cached_hash=None) if isinstance(content, Envelope) else content
 
 
 @dataclass(frozen=True)
 class _QueueEntry:
     key: tuple[float, QueueEventKind, str, int]
-    content: Any
+    content: QueueContent
 
     def __lt__(self, other: _QueueEntry) -> bool:
         return self.key < other.key

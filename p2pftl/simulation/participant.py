@@ -5,23 +5,32 @@ from __future__ import annotations
 import math
 import weakref
 from collections import deque
-from collections.abc import Mapping
-from typing import Any
+from dataclasses import dataclass
 
 from p2pftl.core import events
 from p2pftl.simulation.event_queue import (
     CachedPayloadHash,
     Envelope,
     EventQueue,
+    EventQueueState,
     QueueEventKind,
     StepResult,
 )
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin import io
+from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
 from p2pftl.twin.transport.messages import ROUND_KINDS, Message
 from p2pftl.twin.twin import Twin
 
 MIN_TRAINING_TIME = 1e-6
+
+
+@dataclass(frozen=True)
+class ParticipantCheckpoint:
+    """Complete state of a peer, with the timers and messages that wait for it."""
+
+    peer: PeerCheckpoint
+    event_queue: EventQueueState
 
 
 class SimulatedParticipant:
@@ -51,6 +60,13 @@ class SimulatedParticipant:
             return None
         return self.event_queue.next_time_of(QueueEventKind.TRAINED)
 
+    @property
+    def state_types(self) -> tuple[type, ...]:
+        """The dataclasses in its checkpoint."""
+        twin = self.twin
+        parts = (*twin.exchange.state_types, *twin.attack_hooks.state_types) if twin else ()
+        return ParticipantCheckpoint, EventQueueState, Envelope, *CHECKPOINT_TYPES, *parts
+
     def begin(self, at: float = 0.0) -> StepResult:
         """Start the peer at virtual time `at`."""
         self._feed(at, io.Start())
@@ -68,7 +84,7 @@ class SimulatedParticipant:
         completed = self.peer.completed
         while self.event_queue.next_time() < until and self.peer.completed == completed:
             t, kind, content = self.event_queue.pop()
-            if kind is QueueEventKind.MESSAGE:
+            if isinstance(content, Envelope):
                 self._feed(t, _open_envelope(content))
             elif self.twin and self.twin.retired:
                 continue
@@ -80,6 +96,7 @@ class SimulatedParticipant:
                 ended, self._computed = self.compute_training(), None
                 self._feed(t, ended)
             elif kind is QueueEventKind.DEADLINE:
+                assert content is not None
                 self._feed(t, io.Deadline(content))
             else:
                 self._feed(t, io.RoundDue())
@@ -96,18 +113,18 @@ class SimulatedParticipant:
         self._computed = self._computed or io.TrainingEnded(self.twin.train())
         return self._computed
 
-    def save_checkpoint(self) -> dict[str, Any]:
+    def save_checkpoint(self) -> ParticipantCheckpoint:
         """Return the complete state, for `load_checkpoint`."""
-        return self.peer.save_checkpoint() | {"event_queue": self.event_queue.save_state()}
+        return ParticipantCheckpoint(self.peer.save_checkpoint(), self.event_queue.save_state())
 
-    def load_checkpoint(self, saved: Mapping[str, Any]) -> StepResult:
+    def load_checkpoint(self, saved: ParticipantCheckpoint) -> StepResult:
         """Continue where `save_checkpoint` was called, and return a step without events.
 
         Raises:
             CheckpointError: E502 if the state belongs to another model or device
         """
-        self.peer.load_checkpoint(saved)
-        self.event_queue.restore_state(saved["event_queue"])
+        self.peer.load_checkpoint(saved.peer)
+        self.event_queue.restore_state(saved.event_queue)
         return self._build_step_result(round_done=False)
 
     def _feed(self, t: float, first: io.Input) -> None:

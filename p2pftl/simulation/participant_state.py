@@ -1,10 +1,11 @@
-"""What the scheduler knows about one participant."""
+"""What the scheduler knows about each participant, and what it saves in a checkpoint."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
 
+from p2pftl.core.events import Event
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.topology.incidents import Crash
 
@@ -76,6 +77,43 @@ class ParticipantState:
     @property
     def _next_arrival(self) -> float:
         return self.pending_arrivals[0] if self.pending_arrivals else math.inf
+
+
+@dataclass(frozen=True, kw_only=True)
+class SavedParticipant:
+    """Saved attributes of a `ParticipantState`.
+
+    Attributes:
+        crashed: number of scripted crashes that have happened
+    """
+
+    crashed: int
+    incarnation: int
+    revivals: int
+    event_count: int
+    last_event_at: float
+    lost: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchedulerState:
+    """Saved state of a paused `Scheduler`; all times are virtual seconds.
+
+    Attributes:
+        held: the participants' events that are not released yet, each with its count
+        released_until: time before which all events are released
+        interval_end: end of the current interval of `pause_every`, 0 without intervals
+        rounds: what `end_after` was called with, None if it was not
+    """
+
+    participants: dict[str, SavedParticipant]
+    held: list[tuple[int, Event]]
+    released_until: float
+    degraded: list[str]
+    finished_at: float
+    latest_event_at: float
+    interval_end: float
+    rounds: int | None
 
 
 def make_last_step(name: str) -> StepResult:

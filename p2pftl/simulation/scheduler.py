@@ -13,9 +13,8 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Crashed, Event, TwinDone, TwinLost
@@ -28,7 +27,12 @@ from p2pftl.simulation.interfaces import (
     ParticipantsDied,
 )
 from p2pftl.simulation.lookahead import IndexedHeap, SafeTimes, compute_reachability
-from p2pftl.simulation.participant_state import ParticipantState, make_last_step
+from p2pftl.simulation.participant_state import (
+    ParticipantState,
+    SavedParticipant,
+    SchedulerState,
+    make_last_step,
+)
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.simulated_network import SimulatedNetwork
 
@@ -67,7 +71,7 @@ class Scheduler:
         max_held: int = MAX_HELD_EVENTS,
         pause_requested: Callable[[], bool] = lambda: False,
         pause_every: float = math.inf,
-        saved: Mapping[str, Any] | None = None,
+        saved: SchedulerState | None = None,
     ) -> None:
         self.world = world
         self.executor = executor
@@ -87,7 +91,7 @@ class Scheduler:
         self._held = HeldEvents(max_held)
         if saved is not None:
             self._restore_state(saved)
-            scripted = [event for event in scripted if event.t >= saved["released_until"]]
+            scripted = [event for event in scripted if event.t >= saved.released_until]
         self.names = tuple(self.participants)
         self._positions = {name: position for position, name in enumerate(self.names)}
         self._reachability = compute_reachability(world, self.names)
@@ -107,8 +111,8 @@ class Scheduler:
             self._held.add(event, SCRIPTED)
         for step in first_steps:
             self._collect(self.participants[step.name], step)
-        if saved is not None and saved["rounds"] is not None:
-            self.end_after(saved["rounds"])
+        if saved is not None and saved.rounds is not None:
+            self.end_after(saved.rounds)
 
     def __iter__(self) -> Iterator[Event]:
         if self.interval_ended:
@@ -155,44 +159,44 @@ class Scheduler:
         twins = [name for name, state in self.participants.items() if not state.lost]
         self.executor.end_after([name for name in twins if name != CLOUD], rounds)
 
-    def save_state(self) -> dict[str, Any]:
+    def save_state(self) -> SchedulerState:
         """Return what another scheduler needs to continue a paused run."""
         participants = {
-            name: {
-                "crashed": len(self.world.crashes(name)) - len(state.crashes),
-                "incarnation": state.incarnation,
-                "revivals": state.revivals,
-                "event_count": state.event_count,
-                "last_event_at": state.last_event_at,
-                "lost": state.lost,
-            }
+            name: SavedParticipant(
+                crashed=len(self.world.crashes(name)) - len(state.crashes),
+                incarnation=state.incarnation,
+                revivals=state.revivals,
+                event_count=state.event_count,
+                last_event_at=state.last_event_at,
+                lost=state.lost,
+            )
             for name, state in self.participants.items()
         }
-        return {
-            "participants": participants,
-            "held": self._held.list_unscripted(),
-            "released_until": self._find_release_time(),
-            "degraded": self.degraded,
-            "finished_at": self.finished_at,
-            "latest_event_at": self.latest_event_at,
-            "interval_end": self._interval_end if self.pause_every < math.inf else 0.0,
-            "rounds": self._rounds,
-        }
+        return SchedulerState(
+            participants=participants,
+            held=self._held.list_unscripted(),
+            released_until=self._find_release_time(),
+            degraded=self.degraded,
+            finished_at=self.finished_at,
+            latest_event_at=self.latest_event_at,
+            interval_end=self._interval_end if self.pause_every < math.inf else 0.0,
+            rounds=self._rounds,
+        )
 
-    def _restore_state(self, saved: Mapping[str, Any]) -> None:
+    def _restore_state(self, saved: SchedulerState) -> None:
         living, self.participants = self.participants, {}
-        for name, known in saved["participants"].items():
+        for name, known in saved.participants.items():
             state = living.get(name) or ParticipantState(make_last_step(name))
-            state.crashes = list(self.world.crashes(name))[known["crashed"] :]
-            state.incarnation, state.revivals = known["incarnation"], known["revivals"]
-            state.event_count, state.lost = known["event_count"], known["lost"]
-            state.last_event_at = known["last_event_at"]
+            state.crashes = list(self.world.crashes(name))[known.crashed :]
+            state.incarnation, state.revivals = known.incarnation, known.revivals
+            state.event_count, state.lost = known.event_count, known.lost
+            state.last_event_at = known.last_event_at
             self.participants[name] = state
-        for count, event in saved["held"]:
+        for count, event in saved.held:
             self._held.add(event, count)
-        self.degraded = list(saved["degraded"])
-        self.finished_at, self.latest_event_at = saved["finished_at"], saved["latest_event_at"]
-        self._interval_end = saved["interval_end"]
+        self.degraded = list(saved.degraded)
+        self.finished_at, self.latest_event_at = saved.finished_at, saved.latest_event_at
+        self._interval_end = saved.interval_end
 
     def _is_paused(self) -> bool:
         """Lead all participants to one virtual time, and return whether they have reached it.

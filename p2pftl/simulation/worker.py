@@ -18,7 +18,7 @@ from p2pftl.core.utils.state_codec import pack_state
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.simulation.checkpoint_store import CheckpointStore, read_state_file, write_state_file
 from p2pftl.simulation.event_queue import Envelope, StepResult
-from p2pftl.simulation.participant import SimulatedParticipant
+from p2pftl.simulation.participant import ParticipantCheckpoint, SimulatedParticipant
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.io import Peer
 from p2pftl.twin.security.keys import KeyStore, PrivateKeys
@@ -71,6 +71,20 @@ class ModelQuery(Generic[T]):
 
 AdvanceOrder = tuple[str, float]
 """Name of a participant, and the virtual time up to which it may advance."""
+
+
+@dataclass(frozen=True)
+class MemberCheckpoint:
+    """What a worker saves about one of its participants.
+
+    Attributes:
+        revival: the state from which it is revived, None if no crash is scripted
+        unsaved: number of rounds completed since that state was saved
+    """
+
+    member: ParticipantCheckpoint
+    revival: bytes | None
+    unsaved: int
 
 
 class Worker:
@@ -133,11 +147,11 @@ class Worker:
             CheckpointError: E509, if the file cannot be written
         """
         content = {
-            name: {
-                "member": member.save_checkpoint(),
-                "revival": self.store.load(name) if member.world.crashes(name) else None,
-                "unsaved": self._unsaved.get(name, 0),
-            }
+            name: MemberCheckpoint(
+                member=member.save_checkpoint(),
+                revival=self.store.load(name) if member.world.crashes(name) else None,
+                unsaved=self._unsaved.get(name, 0),
+            )
             for name, member in self.members.items()
         }
         write_state_file(file, pack_state(content))
@@ -156,17 +170,19 @@ class Worker:
         names = list(names)
         steps = {}
         for file in dict.fromkeys(files[name] for name in names):
-            content = read_state_file(file)
-            for name in names:
-                if files[name] == file:
-                    steps[name] = self._load_member(name, content.pop(name))
+            members = {name: self._build(name) for name in names if files[name] == file}
+            self.members.update(members)
+            types = [kind for member in members.values() for kind in member.state_types]
+            content = read_state_file(file, [MemberCheckpoint, *types], keys=members)
+            for name in members:
+                steps[name] = self._load_member(name, content.pop(name))
         return [steps[name] for name in names]
 
-    def _load_member(self, name: str, saved: Mapping[str, Any]) -> StepResult:
-        member = self.members[name] = self._build(name)
-        step = member.load_checkpoint(saved["member"])
-        self.store.save(name, saved["revival"] or member.peer.snapshot())
-        self._unsaved[name] = saved["unsaved"]
+    def _load_member(self, name: str, saved: MemberCheckpoint) -> StepResult:
+        member = self.members[name]
+        step = member.load_checkpoint(saved.member)
+        self.store.save(name, saved.revival or member.peer.snapshot())
+        self._unsaved[name] = saved.unsaved
         self._note_started_training(name)
         return step
 

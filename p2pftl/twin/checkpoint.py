@@ -9,7 +9,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import numpy as np
 
@@ -36,9 +35,7 @@ from p2pftl.twin.interfaces import (
     WeightedUpdate,
 )
 from p2pftl.twin.messaging import RoundState, StartedTraining
-from p2pftl.twin.secure_aggregation.pairwise import View, ViewMember
-from p2pftl.twin.secure_state import Offer, PendingSum
-from p2pftl.twin.transport.mailbox import ReceivedUpdate, SeenMessages
+from p2pftl.twin.transport.mailbox import MailboxState, ReceivedUpdate, SeenMessages
 from p2pftl.twin.transport.messages import MessageHeader
 
 EMPTY_VECTOR: Vector = np.empty(0, np.float32)
@@ -117,6 +114,23 @@ class BestModel:
 
 
 @dataclass(frozen=True)
+class LinkState:
+    """Saved state of a simulated scanner link, which is restored by repeating the simulation.
+
+    Attributes:
+        t: virtual time up to which it has simulated, s; -inf before the start
+        last_status: lifecycle, quality and QA status reported last, None before the first report
+        log_hash: hash of the last entry of the device's log, "" without a device
+        arrived: number of studies that have arrived
+    """
+
+    t: float
+    last_status: tuple[str, float, str] | None
+    log_hash: str
+    arrived: int
+
+
+@dataclass(frozen=True)
 class TwinState:
     """State from which a twin resumes after a crash.
 
@@ -148,7 +162,7 @@ class TwinState:
     aggregator_state: AggregatorState
     memory: OptimizerState | None
     incarnations: Mapping[str, int]
-    device_link: Mapping[str, Any] | None = None
+    device_link: object = None
     best_model: BestModel | None = None
     private_steps: int = 0
     drift: Drift | None = None
@@ -179,7 +193,7 @@ class TwinState:
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
-        state: TwinState = unpack_state(data, [cls, BestModel, Drift, Trained])
+        state: TwinState = unpack_state(data, [cls, BestModel, Drift, LinkState, Trained])
         return state
 
 
@@ -210,6 +224,60 @@ class CloudState:
         return state
 
 
+@dataclass(frozen=True, kw_only=True)
+class TwinCheckpoint:
+    """Complete state of a twin: its `TwinState`, and what a crash would lose.
+
+    Attributes:
+        shared_model: its vector is empty if it equals the shared elements of the model
+        started_training: without its data
+        seq: number of messages sent in this incarnation
+        last_merged: round in which each peer's update was merged last
+        exchange: see `Exchange.save_state`
+        attack_hooks: see `AttackHooks.save_state`
+    """
+
+    state: TwinState
+    shared_model: SharedModel
+    started_training: StartedTraining | None
+    current_round: RoundState | None
+    recent_teachers: list[WeightedUpdate]
+    retired: bool
+    seq: int
+    last_merged: dict[str, int]
+    mailbox: MailboxState
+    round_proofs: list[bytes]
+    exchange: object
+    attack_hooks: object
+
+
+@dataclass(frozen=True, kw_only=True)
+class CloudCheckpoint:
+    """Complete state of the cloud.
+
+    Attributes:
+        seq: number of messages sent in this incarnation
+        uploads: those that are not answered yet, by twin
+        latest_rounds: round of each twin's newest upload
+        model: the latest answer for each element, NaN if there was none
+        merged_round: round of the uploads of the last answer, -1 before the first
+    """
+
+    incarnation: int
+    completed: int
+    seq: int
+    uploads: dict[str, ReceivedUpdate]
+    latest_rounds: dict[str, int]
+    memory: CoordinatorMemory
+    model: Vector
+    merged_round: int
+    mailbox: MailboxState
+    round_proofs: list[bytes]
+
+
+PeerCheckpoint = TwinCheckpoint | CloudCheckpoint
+
+
 def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
     # As floats, -0.0 would equal 0.0, and a resumed run could get another digest.
     return bool(np.array_equal(a.view(np.uint32), b.view(np.uint32)))
@@ -217,22 +285,22 @@ def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
 
 CHECKPOINT_TYPES = (
     BestModel,
+    CloudCheckpoint,
     CurrentData,
     DecodedPayload,
     DeviceStatus,
     Drift,
+    LinkState,
+    MailboxState,
     MessageHeader,
-    Offer,
-    PendingSum,
     ReceivedUpdate,
     RoundState,
     SeenMessages,
     SharedModel,
     StartedTraining,
     Trained,
+    TwinCheckpoint,
     TwinState,
-    View,
-    ViewMember,
     WeightedUpdate,
 )
-"""The dataclasses in `Peer.save_checkpoint`."""
+"""The dataclasses in a `PeerCheckpoint`, without the `state_types` of a twin's parts."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 from statistics import median_low
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -17,7 +16,7 @@ from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, s
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.checkpoint import CloudState
+from p2pftl.twin.checkpoint import CloudCheckpoint, CloudState, PeerCheckpoint
 from p2pftl.twin.cloud_interfaces import (
     CheckingCoordinator,
     Coordinator,
@@ -34,10 +33,6 @@ from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader, hash_payload
-
-CHECKPOINT_FIELDS = (
-    "uploads", "latest_rounds", "memory", "model", "merged_round", "incarnation", "completed", "seq"
-)  # fmt: skip
 
 
 class Cloud:
@@ -82,7 +77,7 @@ class Cloud:
         self.memory: CoordinatorMemory = {}
         # The last answer, with earlier ones where it leaves elements out (NaN: in none), and the
         # round of its uploads; lost with the process.
-        self.model = np.full(layout.size, np.nan, np.float32)
+        self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
         self.incarnation = 1
         self.completed = 0
@@ -122,18 +117,27 @@ class Cloud:
         self.memory = state.memory
         self.incarnation = incarnation
 
-    def save_checkpoint(self) -> dict[str, Any]:
-        state = {name: getattr(self, name) for name in CHECKPOINT_FIELDS}
-        return state | {
-            "mailbox": self.mailbox.save_state(),
-            "round_proofs": self.endpoint.signer.proofs.save_state(),
-        }
+    def save_checkpoint(self) -> CloudCheckpoint:
+        return CloudCheckpoint(
+            incarnation=self.incarnation,
+            completed=self.completed,
+            seq=self.seq,
+            uploads=self.uploads,
+            latest_rounds=self.latest_rounds,
+            memory=self.memory,
+            model=self.model,
+            merged_round=self.merged_round,
+            mailbox=self.mailbox.save_state(),
+            round_proofs=self.endpoint.signer.proofs.save_state(),
+        )
 
-    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
-        for name in CHECKPOINT_FIELDS:
-            setattr(self, name, saved[name])
-        self.mailbox.restore_state(saved["mailbox"])
-        self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
+    def load_checkpoint(self, saved: PeerCheckpoint) -> None:
+        assert isinstance(saved, CloudCheckpoint)
+        self.incarnation, self.completed, self.seq = saved.incarnation, saved.completed, saved.seq
+        self.uploads, self.latest_rounds = saved.uploads, saved.latest_rounds
+        self.memory, self.model, self.merged_round = saved.memory, saved.model, saved.merged_round
+        self.mailbox.restore_state(saved.mailbox)
+        self.endpoint.signer.proofs.restore_state(saved.round_proofs)
 
     def _receive(self, t: float, received: io.Received) -> None:
         event, update = self.endpoint.receive(

@@ -7,12 +7,12 @@ simulator and the live node are the two drivers. All times are seconds on the pe
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 from p2pftl.core.events import Event
 from p2pftl.learning.interfaces import LocalTrainingResult, TrainingDiverged
+from p2pftl.twin.checkpoint import PeerCheckpoint
 from p2pftl.twin.transport.messages import Message, MessageHeader
 
 TrainingOutcome = LocalTrainingResult | TrainingDiverged | None
@@ -159,11 +159,11 @@ class Peer(Protocol):
         """
         ...
 
-    def save_checkpoint(self) -> dict[str, Any]:
+    def save_checkpoint(self) -> PeerCheckpoint:
         """Return the complete state, mailbox included; no receipt may be outstanding."""
         ...
 
-    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
+    def load_checkpoint(self, saved: PeerCheckpoint) -> None:
         """Continue exactly where `save_checkpoint` was called, without `Start`.
 
         Raises:

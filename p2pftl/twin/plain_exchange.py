@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Any
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, gather_ranges
@@ -22,17 +21,17 @@ from p2pftl.twin.twin import NO_PAYLOAD, Twin
 from p2pftl.twin.twin_parts import Exchange
 
 
-class PlainExchange(Exchange):
+class PlainExchange(Exchange[None]):
     """Exchange in which each partner, and the cloud, sees the twin's values."""
 
     def __init__(self, twin: Twin) -> None:
         self.twin = twin
         self._has_shared = False  # and waits for the receipts
 
-    def save_state(self) -> Any:
+    def save_state(self) -> None:
         return None
 
-    def load_state(self, saved: Any) -> None:
+    def load_state(self, saved: None) -> None:
         pass
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:

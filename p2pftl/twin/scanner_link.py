@@ -30,6 +30,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.scanner.qa.health import build_shared_status
 from p2pftl.scanner.qa.lifecycle import is_quarantined
 from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus
 
 if TYPE_CHECKING:  # they bring torch
@@ -62,7 +63,7 @@ class SimulatedScannerLink:
         self.quarantine = quarantine
         self.t = -math.inf
         self.logged_entries = 0  # entries of the device's log that are reported already
-        self.last_status: tuple[Any, ...] = ()  # lifecycle, quality and QA status reported last
+        self.last_status: tuple[str, float, str] | None = None  # see `LinkState`
         # Reported quarantine windows in virtual seconds, by their start in the device's log:
         self.quarantine_windows: dict[float, Mapping[str, Any]] = {}
         self._current_data = CurrentData()
@@ -115,33 +116,33 @@ class SimulatedScannerLink:
             self._current_data = CurrentData(version, cohorts)
         return self._current_data
 
-    def save_state(self) -> dict[str, Any]:
-        """Return the state as plain values, for `restore_state`."""
-        return {
-            "t": self.t,
-            "told": self.last_status,
-            "head": self.device.log.head_hash if self.device else "",
-            "arrived": self.archive.arrival_count if self.archive else 0,
-        }
+    def save_state(self) -> LinkState:
+        """Return what `restore_state` needs."""
+        return LinkState(
+            t=self.t,
+            last_status=self.last_status,
+            log_hash=self.device.log.head_hash if self.device else "",
+            arrived=self.archive.arrival_count if self.archive else 0,
+        )
 
-    def restore_state(self, saved_state: Mapping[str, Any]) -> None:
+    def restore_state(self, saved_state: LinkState) -> None:
         """Repeat the simulation up to the time of a saved state, and load that state.
 
         Raises:
             CheckpointError: E502 if the repeated simulation gives another result
         """
-        self._simulate_until(saved_state["t"])
+        self._simulate_until(saved_state.t)
         head = self.device.log.head_hash if self.device else ""
         arrived = self.archive.arrival_count if self.archive else 0
-        had_started = saved_state["t"] > -math.inf
-        if had_started and (head, arrived) != (saved_state["head"], saved_state["arrived"]):
+        had_started = saved_state.t > -math.inf
+        if had_started and (head, arrived) != (saved_state.log_hash, saved_state.arrived):
             raise CheckpointError(
                 codes.DAMAGED_STATE,
                 f"the simulated device of {self.name} does not match its saved state",
                 fix="run the scenario again",
             )
         self.logged_entries = len(self.device.log) if self.device and had_started else 0
-        self.last_status = tuple(saved_state["told"])
+        self.last_status = saved_state.last_status
 
     # ------------------------------------------------------------------ days and arriving studies
 

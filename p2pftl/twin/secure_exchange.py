@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
-from typing import Any, ClassVar
+from dataclasses import dataclass, replace
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -65,7 +65,16 @@ TRIES_PER_DEADLINE = 4
 VIEW_TRIES = 2 * TRIES_PER_DEADLINE  # padded values are twice as large as plain ones
 
 
-class SecureExchange(Exchange):
+@dataclass(frozen=True)
+class SecureExchangeState:
+    """Saved attributes of a `SecureExchange`."""
+
+    offers: list[Offer]
+    pending_sum: PendingSum | None
+    repeated_rounds: int
+
+
+class SecureExchange(Exchange[SecureExchangeState]):
     """Exchange by secure aggregation. Needs a linear aggregator and synchronous rounds.
 
     Args:
@@ -74,6 +83,7 @@ class SecureExchange(Exchange):
     """
 
     replies_at_once: ClassVar[bool] = True
+    state_types = (SecureExchangeState, Offer, PendingSum, View, ViewMember)
 
     def __init__(self, twin: Twin, round_trip: Callable[[str], float]) -> None:
         assert twin.settings.secure_aggregation is not None
@@ -93,11 +103,12 @@ class SecureExchange(Exchange):
         # It may compute the same values again, and has forgotten which views it answered.
         self.repeated_rounds = self.twin.settings.saved_every
 
-    def save_state(self) -> Any:
-        return self.offers, self.pending_sum, self.repeated_rounds
+    def save_state(self) -> SecureExchangeState:
+        return SecureExchangeState(self.offers, self.pending_sum, self.repeated_rounds)
 
-    def load_state(self, saved: Any) -> None:
-        self.offers, self.pending_sum, self.repeated_rounds = saved
+    def load_state(self, saved: SecureExchangeState) -> None:
+        self.offers, self.pending_sum = saved.offers, saved.pending_sum
+        self.repeated_rounds = saved.repeated_rounds
 
     def check(self, update: ReceivedUpdate) -> None:
         header, size = update.header, len(update.payload.raw)

@@ -32,6 +32,8 @@ from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
     BestModel,
     ModelDelta,
+    PeerCheckpoint,
+    TwinCheckpoint,
     TwinState,
     identify_initial_model,
 )
@@ -62,15 +64,6 @@ from p2pftl.twin.twin_parts import AttackHooks, Exchange, ScannerLink
 
 NO_PAYLOAD: Bytes = np.empty(0, np.uint8)
 
-LOST_IN_CRASH = (
-    "seq",
-    "last_merged",
-    "current_round",
-    "recent_teachers",
-    "retired",
-)
-"""Attributes that a checkpoint contains, but not the state from which a twin is revived."""
-
 
 class Twin:
     """Train a model on the data of one scanner and exchange it with other twins.
@@ -91,9 +84,9 @@ class Twin:
         topology: Topology,
         keys: ParticipantKeys,
         *,
-        exchange: Callable[[Twin], Exchange],
+        exchange: Callable[[Twin], Exchange[Any]],
         attack_hooks: Callable[[Twin], AttackHooks] | None = None,
-        device_link: ScannerLink | None = None,
+        device_link: ScannerLink[Any] | None = None,
         description: Mapping[str, Any] | None = None,
         privacy: PrivacyBudget | None = None,
     ) -> None:
@@ -588,7 +581,7 @@ class Twin:
         self._restore_state(TwinState.from_bytes(saved), incarnation)
         self.exchange.note_crash()
 
-    def save_checkpoint(self) -> dict[str, Any]:
+    def save_checkpoint(self) -> TwinCheckpoint:
         """Return the complete state, for `load_checkpoint`.
 
         Local training that has started is computed again: its result is a function of this state.
@@ -597,36 +590,41 @@ class Twin:
         own = gather_ranges(self.vector, self.shared_ranges)
         # Compared as bits, since 0.0 equals -0.0 and NaN nothing; equal values are saved once.
         derived = np.array_equal(shared.vector.view(np.uint32), own.view(np.uint32))
-        return {
-            "state": self._build_state(),
-            "shared_model": replace(shared, vector=EMPTY_VECTOR) if derived else shared,
-            "started_training": started and replace(started, data=CurrentData()),
-            "mailbox": self.mailbox.save_state(),
-            "round_proofs": self.endpoint.signer.proofs.save_state(),
-            "exchange": self.exchange.save_state(),
-            "behaviour": self.attack_hooks.save_state(),
-            **{name: getattr(self, name) for name in LOST_IN_CRASH},
-        }
+        return TwinCheckpoint(
+            state=self._build_state(),
+            shared_model=replace(shared, vector=EMPTY_VECTOR) if derived else shared,
+            started_training=started and replace(started, data=CurrentData()),
+            current_round=self.current_round,
+            recent_teachers=self.recent_teachers,
+            retired=self.retired,
+            seq=self.seq,
+            last_merged=self.last_merged,
+            mailbox=self.mailbox.save_state(),
+            round_proofs=self.endpoint.signer.proofs.save_state(),
+            exchange=self.exchange.save_state(),
+            attack_hooks=self.attack_hooks.save_state(),
+        )
 
-    def load_checkpoint(self, saved: Mapping[str, Any]) -> None:
+    def load_checkpoint(self, saved: PeerCheckpoint) -> None:
         """Continue exactly where `save_checkpoint` was called.
 
         Raises:
             CheckpointError: E502 if the state belongs to another initial model or device
         """
-        state, shared = saved["state"], saved["shared_model"]
+        assert isinstance(saved, TwinCheckpoint)
+        state, shared = saved.state, saved.shared_model
         self._restore_state(state, state.incarnation)
         if shared.vector.size or not self.shared_model.vector.size:
             self.shared_model = shared
         else:
             self.shared_model = replace(shared, vector=self.shared_model.vector)
-        for name in LOST_IN_CRASH:
-            setattr(self, name, saved[name])
-        self.exchange.load_state(saved["exchange"])
-        self.attack_hooks.load_state(saved["behaviour"])
-        self.mailbox.restore_state(saved["mailbox"])
-        self.endpoint.signer.proofs.restore_state(saved["round_proofs"])
-        started = saved["started_training"]
+        self.current_round, self.recent_teachers = saved.current_round, saved.recent_teachers
+        self.retired, self.seq, self.last_merged = saved.retired, saved.seq, saved.last_merged
+        self.exchange.load_state(saved.exchange)
+        self.attack_hooks.load_state(saved.attack_hooks)
+        self.mailbox.restore_state(saved.mailbox)
+        self.endpoint.signer.proofs.restore_state(saved.round_proofs)
+        started = saved.started_training
         self.started_training = started and replace(started, data=self.get_data())
 
     def _restore_state(self, state: TwinState, incarnation: int) -> None:

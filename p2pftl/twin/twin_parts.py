@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from typing import Any, ClassVar, Protocol
+from typing import ClassVar, Generic, Protocol, TypeVar
 
 from p2pftl.core.events import Event
 from p2pftl.core.params import Vector
@@ -14,15 +13,23 @@ from p2pftl.twin.io import Receipt
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
 
+State = TypeVar("State")
 
-class Exchange(ABC):
+
+class Exchange(ABC, Generic[State]):
     """How a twin's values reach its partners, and how theirs are aggregated.
+
+    `State` is what it saves in a checkpoint: numbers, texts, bytes, None, numpy arrays, tuples,
+    lists, sets, dictionaries and dataclasses, in any combination.
 
     Attributes:
         replies_at_once: whether a received message can cause a reply, even after the last round
+        state_types: its own dataclasses in `State`. They are stored by class name, so give them
+            names that p2pftl does not use.
     """
 
     replies_at_once: ClassVar[bool] = False
+    state_types: ClassVar[tuple[type, ...]] = ()
 
     @abstractmethod
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
@@ -33,11 +40,11 @@ class Exchange(ABC):
         """Begin to merge the updates that have arrived; end with `Twin.finish_round`."""
 
     @abstractmethod
-    def save_state(self) -> Any:
+    def save_state(self) -> State:
         """Return what `load_state` needs to continue a run from a checkpoint."""
 
     @abstractmethod
-    def load_state(self, saved: Any) -> None:
+    def load_state(self, saved: State) -> None:
         """Continue with a saved state."""
 
     @property
@@ -70,7 +77,7 @@ class Exchange(ABC):
         return
 
 
-class ScannerLink(Protocol):
+class ScannerLink(Protocol[State]):
     """The scanner of a twin, simulated or real, and the studies that it has made so far."""
 
     @property
@@ -87,15 +94,21 @@ class ScannerLink(Protocol):
     def current_data(self) -> CurrentData:
         """Return the present studies; the same object as before if nothing changed."""
 
-    def save_state(self) -> dict[str, Any]:
-        """Return the state as plain values, for `restore_state`."""
+    def save_state(self) -> State:
+        """Return what `restore_state` needs: plain values, or a `LinkState`."""
 
-    def restore_state(self, saved_state: Mapping[str, Any]) -> None:
+    def restore_state(self, saved_state: State) -> None:
         """Continue with a saved state."""
 
 
 class AttackHooks:
-    """Hooks on a twin's data and messages. These are the honest ones; an attacker has others."""
+    """Hooks on a twin's data and messages. These are the honest ones; an attacker has others.
+
+    Attributes:
+        state_types: see `Exchange`
+    """
+
+    state_types: ClassVar[tuple[type, ...]] = ()
 
     def start_round(self, now: float) -> None:
         """Take note that a round starts, before its data are chosen."""
@@ -122,9 +135,9 @@ class AttackHooks:
     def start_merge(self) -> None:
         """Take note that the waiting updates are about to leave the mailbox."""
 
-    def save_state(self) -> Any:
+    def save_state(self) -> object:
         """Return what `load_state` needs to continue a run from a checkpoint."""
         return None
 
-    def load_state(self, saved: Any) -> None:
+    def load_state(self, saved: object) -> None:
         """Continue with a saved state."""

@@ -136,7 +136,7 @@ class Simulation:
             incident_events(toy.world.timeline()),
             max_held=self._max_held_events,
             pause_every=toy.settings.evaluate / 2 if self.scenario.stop else math.inf,
-            saved=checkpoint.contents if checkpoint else None,
+            saved=checkpoint.scheduler if checkpoint else None,
         )
         if self.scenario.stop:
             self._early_stopping = EarlyStopping(self.scenario.stop, toy.settings)

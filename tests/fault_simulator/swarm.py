@@ -13,7 +13,7 @@ import numpy as np
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
-from p2pftl.simulation.event_queue import Envelope, QueueEventKind, StepResult
+from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.interfaces import (
     ExecutorReport,
     MessageDelivered,
@@ -196,7 +196,7 @@ class SimulatedProcesses:
             entry.content
             for name, process in self._homes.items()
             for entry in process.worker.members[name].event_queue.entries
-            if entry.key[1] is QueueEventKind.MESSAGE
+            if isinstance(entry.content, Envelope)
         ]
 
     # ------------------------------------------------------------------ what a process does

@@ -12,7 +12,7 @@ import pytest
 
 from p2pftl.policies.aggregators import PushSum, WeightedMean
 from p2pftl.policies.exchanges import tree_parts as tree
-from p2pftl.simulation.event_queue import EventQueue
+from p2pftl.simulation.event_queue import EventQueue, EventQueueState
 from p2pftl.simulation.lookahead import SafeTimes
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.interfaces import SharedModel
@@ -66,8 +66,8 @@ def _merge_half(merge: Callable[..., Any]) -> Callable[..., Any]:
     return merge_half
 
 
-def _forget_messages(self: EventQueue, saved: Any) -> None:
-    self.added, self.entries = saved["added"], []
+def _forget_messages(self: EventQueue, saved: EventQueueState) -> None:
+    self.added, self.entries = saved.added, []
 
 
 BREAKAGES = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -10,15 +11,19 @@ import numpy as np
 import pytest
 
 from p2pftl.core.events import Event
+from p2pftl.core.params import Vector
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.simulation.worker import Worker
+from p2pftl.twin.plain_exchange import PlainExchange
+from p2pftl.twin.twin import Twin
 from tests.policies.own_policies import OneWay
 from tests.runs import keep_fast
-from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm
+from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm, toy
 from tests.twin.test_scanner_link import UPGRADED, felt, ward
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
@@ -46,7 +51,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
             first,
             scripted,
             pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
-            saved=checkpoint.contents if checkpoint else None,
+            saved=checkpoint.scheduler if checkpoint else None,
         )
         events += scheduler
         if not scheduler.paused:
@@ -67,6 +72,52 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
     assert restarted.events == undisturbed.events
     assert restarted.digest == undisturbed.digest
     assert restarted.degraded == undisturbed.degraded
+
+
+@dataclass(frozen=True)
+class LastShared:
+    vector: Vector | None = None
+
+
+class DelayingExchange(PlainExchange):
+    """Sends the values of the round before."""
+
+    state_types = (LastShared,)
+    last = LastShared()
+
+    def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
+        super().share(now, receivers, vector if self.last.vector is None else self.last.vector)
+        self.last = LastShared(vector)
+
+    def save_state(self) -> Any:
+        return self.last
+
+    def load_state(self, saved: Any) -> None:
+        self.last = saved
+
+
+def test_own_exchange_resumes_with_its_own_dataclass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Toy, "build_exchange", lambda _, twin: DelayingExchange(twin))
+    run = toy(rounds=3, rate=0.2)
+    assert play_with_restarts(run, tmp_path, 5).digest == play(run, tmp_path / "whole").digest
+
+
+def test_worker_loads_its_members_without_the_state_types_of_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build_exchange(_: Toy, twin: Twin) -> PlainExchange:
+        return DelayingExchange(twin) if twin.name == "ct-01" else PlainExchange(twin)
+
+    monkeypatch.setattr(Toy, "build_exchange", build_exchange)
+    run, store, file = toy(), CheckpointStore(tmp_path), tmp_path / "worker-1.state"
+    first = Worker(run, store)
+    first.begin(["ct-01", "ct-02"])
+    saved = first.advance("ct-02", 0.001)
+    first.save_checkpoint(file)
+    [loaded] = Worker(run, store).load_checkpoint(["ct-02"], {"ct-02": file})
+    assert loaded.next_event_at == saved.next_event_at > 0
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ import pytest
 from p2pftl.core import events as facts
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
+from p2pftl.core.utils.state_codec import join_pieces, pack_state, unpack_state
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Cohort, Shard
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
@@ -30,6 +31,7 @@ from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete, Ring
+from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.twin.scanner_link import SimulatedScannerLink
 from p2pftl.twin.settings import CloudSettings
@@ -454,7 +456,7 @@ def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: 
     whole, times = made("ct-02"), [0.4 * k for k in range(40)]
     for t in (t for t in times if t <= at):
         whole.advance(t)
-    saved = msgpack.unpackb(msgpack.packb(whole.save_state()))
+    saved = unpack_state(join_pieces(pack_state(whole.save_state())), [LinkState])
     revived = made("ct-02")
     revived.restore_state(saved)
     for t in times:

@@ -54,11 +54,14 @@ def pack_state(value: Any) -> list[bytes | memoryview]:
     return [STATE_PREFIX.pack(STATE_MAGIC, crc, STATE_SCHEMA, size), head, *arrays.pieces]
 
 
-def unpack_state(data: bytes | memoryview, types: Iterable[type] = ()) -> Any:
+def unpack_state(
+    data: bytes | memoryview, types: Iterable[type] = (), keys: Iterable[str] | None = None
+) -> Any:
     """Return the value that `pack_state` serialized.
 
     Args:
         types: dataclasses that it may contain
+        keys: for a mapping of dataclasses, the entries to read; `types` need not cover the others
 
     Raises:
         CheckpointError: E502 if it is damaged, E505 if it has another schema
@@ -69,7 +72,11 @@ def unpack_state(data: bytes | memoryview, types: Iterable[type] = ()) -> Any:
     body = data[STATE_PREFIX.size :]
     known = {cls.__name__: cls for cls in types}
     try:
-        return _unpack(body[:size], _ArrayReader(body[size:]), known)
+        head = body[:size]
+        if keys is not None:
+            entries = msgpack.unpackb(head)  # leaves each dataclass packed
+            head = msgpack.packb({key: entries[key] for key in keys})
+        return _unpack(head, _ArrayReader(body[size:]), known)
     except (KeyError, TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise CheckpointError(
             codes.INCOMPATIBLE_VERSION,

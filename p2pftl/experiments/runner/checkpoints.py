@@ -22,7 +22,7 @@ from p2pftl.reporting.results.event_log import EventRecorder
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import StopSection
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory
+from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, RunProgress
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.scheduler import Scheduler
 
@@ -103,17 +103,15 @@ class RunSaver:
         try:
             recorder.flush_to_disk()
             folder = self._history.create_folder()
-            contents = {
-                "conductor": scheduler.save_state(),
-                "events": {
-                    "count": recorder.event_count,
-                    "size": recorder.size,
-                    "checksum": recorder.checksum,
-                },
-                "end": _describe_end(self.rounds, self.stop),
-                "twin_ended": self._twin_ended,
-            }
-            checkpoint = Checkpoint(folder, executor.save_checkpoint(folder), contents)
+            progress = RunProgress(
+                event_count=recorder.event_count,
+                events_size=recorder.size,
+                events_checksum=recorder.checksum,
+                end=_describe_end(self.rounds, self.stop),
+                twin_ended=self._twin_ended,
+            )
+            scheduled = scheduler.save_state()
+            checkpoint = Checkpoint(folder, executor.save_checkpoint(folder), scheduled, progress)
             self._history.commit(checkpoint, keep=[self.extendable] if self.extendable else [])
             if not self._twin_ended:
                 self.extendable = folder
@@ -154,7 +152,7 @@ class ResumePoint:
 
     def read_events(self) -> Iterator[tuple[float, Event]]:
         """Yield (wall seconds, event) until the checkpoint."""
-        count = self.checkpoint.contents["events"]["count"]
+        count = self.checkpoint.progress.event_count
         for _, item in zip(range(count), event_log.read_events(self.events_file), strict=False):
             yield item
 
@@ -168,12 +166,11 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
     file = folder / event_log.EVENTS_FILE
     end = _describe_end(scenario.rounds, scenario.stop)
 
-    def is_usable(contents: Mapping[str, Any]) -> bool:
-        known = contents["events"]
-        return event_log.has_recorded(file, known["size"], known["checksum"])
+    def is_usable(progress: RunProgress) -> bool:
+        return event_log.has_recorded(file, progress.events_size, progress.events_checksum)
 
-    def can_continue(contents: Mapping[str, Any]) -> bool:
-        return contents["end"] == end or not contents["twin_ended"]
+    def can_continue(progress: RunProgress) -> bool:
+        return progress.end == end or not progress.twin_ended
 
     history = CheckpointHistory(folder / STATE_FOLDER)
     checkpoint = history.load_newest(is_usable, can_continue)
@@ -181,17 +178,15 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
         return None
     notes = [f"{name} is damaged, the one before is used" for name in history.damaged]
     before_last_round: Checkpoint | None = checkpoint
-    if checkpoint.contents["twin_ended"]:
-        before_last_round = history.load_newest(
-            is_usable, lambda contents: not contents["twin_ended"]
-        )
+    if checkpoint.progress.twin_ended:
+        before_last_round = history.load_newest(is_usable, lambda progress: not progress.twin_ended)
     extendable = before_last_round.folder if before_last_round else None
     return ResumePoint(checkpoint, file, extendable, notes)
 
 
-def _describe_end(rounds: int, stop: StopSection | None) -> list[Any]:
+def _describe_end(rounds: int, stop: StopSection | None) -> tuple[int, dict[str, object] | None]:
     """Return what decides when a run ends, as plain values."""
-    return [rounds, stop and asdict(stop)]
+    return rounds, asdict(stop) if stop else None
 
 
 def is_complete(folder: Path, scenario: Scenario) -> bool:

@@ -196,7 +196,7 @@ class RunPass:
             pause_every=predict_evaluation_interval(plan, plan.layout)
             if plan.scenario.stop
             else math.inf,
-            saved=checkpoint.contents["conductor"] if checkpoint else None,
+            saved=checkpoint.scheduler if checkpoint else None,
         )
 
     def _conduct(

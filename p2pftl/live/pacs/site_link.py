@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any, Protocol, TypedDict
 
 from p2pftl.core import events
 from p2pftl.data.cohort import Catalogue, Shard
@@ -14,6 +14,20 @@ from p2pftl.live.pacs.training_data import LabelledSeries, record_parts, select_
 from p2pftl.twin.interfaces import DeviceStatus
 
 _DIGEST_BYTES = 8
+
+
+class SiteLinkState(TypedDict):
+    """Saved state of the link to a real scanner. Digests are joined, in hexadecimal.
+
+    Attributes:
+        shared: digests of the series that the other twins have learnt from
+        later: digests of the series that joined in a later round of the cycle
+        withheld: whether the twin has withheld an update in this cycle
+    """
+
+    shared: str
+    later: str
+    withheld: bool
 
 
 @dataclass(frozen=True)
@@ -141,11 +155,11 @@ class SiteLink:
     def current_data(self) -> CurrentData:
         return self._data
 
-    def save_state(self) -> dict[str, Any]:
+    def save_state(self) -> SiteLinkState:
         shared, later = map(_pack_digests, (self._shared, self._used - self._shared))
         return {"shared": shared, "later": later, "withheld": self._has_withheld}
 
-    def restore_state(self, saved_state: Mapping[str, Any]) -> None:
+    def restore_state(self, saved_state: SiteLinkState) -> None:
         self._shared = _unpack_digests(saved_state["shared"])
         self._used = self._shared | _unpack_digests(saved_state["later"])
         self._has_withheld, self._version = saved_state["withheld"], None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -23,10 +23,24 @@ from p2pftl.twin.transport.messages import MessageHeader
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks
 
-ATTACKER_FIELDS = ("round_started_at", "start", "overheard", "training_ended_at")
 CHECKS_PER_DEADLINE = 64
 """How often a rushing attacker looks whether the messages of its neighbours are there."""
 LARGEST_VALUE = float(np.finfo(np.float32).max)
+
+
+@dataclass(frozen=True)
+class AttackerState:
+    """Saved state of an `Attacker`; times are virtual seconds.
+
+    Attributes:
+        start: the shared elements before local training, [P]
+        overheard: the last update of each honest neighbour
+    """
+
+    round_started_at: float
+    training_ended_at: float
+    start: Vector
+    overheard: dict[str, ReceivedUpdate]
 
 
 class Attacker(AttackHooks):
@@ -35,6 +49,8 @@ class Attacker(AttackHooks):
     Args:
         attacks: all attacks of the run; those that name this twin are made in their order
     """
+
+    state_types = (AttackerState,)
 
     def __init__(
         self, twin: Twin, attacks: Sequence[ScriptedAttack], train: Any, classes: int
@@ -47,12 +63,16 @@ class Attacker(AttackHooks):
         # One object for as long as it stays the same, because features are cached by identity.
         self._poisoned: tuple[object, Any] = (None, None)
 
-    def save_state(self) -> Any:
-        return {name: getattr(self, name) for name in ATTACKER_FIELDS}
+    def save_state(self) -> AttackerState:
+        return AttackerState(
+            self.round_started_at, self.training_ended_at, self.start, self.overheard
+        )
 
-    def load_state(self, saved: Any) -> None:
-        for name in ATTACKER_FIELDS:
-            setattr(self, name, saved[name])
+    def load_state(self, saved: object) -> None:
+        assert isinstance(saved, AttackerState)
+        self.round_started_at = saved.round_started_at
+        self.training_ended_at = saved.training_ended_at
+        self.start, self.overheard = saved.start, saved.overheard
 
     def start_round(self, now: float) -> None:
         self.round_started_at, self.training_ended_at = now, math.inf

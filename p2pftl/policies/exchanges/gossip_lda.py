@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
+from typing import TYPE_CHECKING, ClassVar, Literal, cast
 
 import numpy as np
 
@@ -135,10 +135,25 @@ class Records(ExchangePolicy):
         return ExchangeCost(records, small, hops, description, (advice,) * (twins > MANY_TWINS))
 
 
-class RecordExchange(Exchange):
+@dataclass(frozen=True)
+class RecordExchangeState:
+    """Saved attributes of a `RecordExchange`, with the `records` of its store."""
+
+    records: dict[Key, StatisticsRecord]
+    asked: dict[Key, dict[str, tuple[Stamp, float]]]
+    overdue: set[Key]
+    served: dict[tuple[str, Key], tuple[int, Stamp, float]]
+    answered: dict[str, tuple[int, int]]
+    has_news: bool
+    is_waiting: bool
+    is_extended: bool
+
+
+class RecordExchange(Exchange[RecordExchangeState]):
     """Anti-entropy between neighbours. A twin that crashes asks for all records again."""
 
     replies_at_once: ClassVar[bool] = True
+    state_types = (RecordExchangeState, StatisticsRecord)
 
     def __init__(
         self, twin: Twin, round_trip: Callable[[str], float], *, drops_suspects: bool
@@ -163,16 +178,22 @@ class RecordExchange(Exchange):
     def is_aggregating(self) -> bool:
         return self.is_waiting
 
-    def save_state(self) -> Any:
-        asked, served = list(self.asked.items()), list(self.served.items())
-        flags = self.has_news, self.is_waiting, self.is_extended
-        return self.store.save_state(), asked, served, self.overdue, self.answered, flags
+    def save_state(self) -> RecordExchangeState:
+        return RecordExchangeState(
+            records=self.store.records,
+            asked=self.asked,
+            overdue=self.overdue,
+            served=self.served,
+            answered=self.answered,
+            has_news=self.has_news,
+            is_waiting=self.is_waiting,
+            is_extended=self.is_extended,
+        )
 
-    def load_state(self, saved: Any) -> None:
-        records, asked, served, self.overdue, self.answered, flags = saved
-        self.store.load_state(records)
-        self.asked, self.served = dict(asked), dict(served)
-        self.has_news, self.is_waiting, self.is_extended = flags
+    def load_state(self, saved: RecordExchangeState) -> None:
+        self.store.records, self.asked, self.overdue = saved.records, saved.asked, saved.overdue
+        self.served, self.answered, self.has_news = saved.served, saved.answered, saved.has_news
+        self.is_waiting, self.is_extended = saved.is_waiting, saved.is_extended
 
     # ------------------------------------------------------------------ anti-entropy
 

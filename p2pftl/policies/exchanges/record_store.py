@@ -14,7 +14,6 @@ import hashlib
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
@@ -179,11 +178,3 @@ class RecordStore:
 
     def _iterate_keys(self) -> Iterator[Key]:
         return ((origin, part) for origin in self._origins for part in range(self.conflict + 1))
-
-    def save_state(self) -> list[tuple[Any, ...]]:
-        """Return what `load_state` needs."""
-        return [tuple(vars(record).values()) for record in self.records.values()]
-
-    def load_state(self, saved: Sequence[tuple[Any, ...]]) -> None:
-        """Continue with saved records."""
-        self.records = {fields[0]: StatisticsRecord(*fields) for fields in saved}

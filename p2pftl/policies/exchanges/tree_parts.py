@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -35,7 +34,8 @@ NO_WAVE: Wave = (0, NO_ROOT)
 _PREFIX = struct.Struct(">BiBH")  # attempt, root, flags, bytes of the members
 
 
-class Part(NamedTuple):
+@dataclass(frozen=True)
+class Part:
     """The mean over some twins.
 
     Attributes:
@@ -45,7 +45,7 @@ class Part(NamedTuple):
 
     members: bytes = b""
     samples: int = 0
-    values: Vector = np.empty(0, np.float32)
+    values: Vector = field(default_factory=lambda: np.empty(0, np.float32))
 
     @property
     def mask(self) -> int:
@@ -53,7 +53,8 @@ class Part(NamedTuple):
         return int.from_bytes(self.members, "little")
 
 
-class Note(NamedTuple):
+@dataclass(frozen=True)
+class Note:
     """What a message says besides its values.
 
     Attributes:

@@ -70,7 +70,18 @@ class Sweep:
     sums: dict[str, tuple[Wave, Part]] = field(default_factory=dict)
 
 
-class TreeExchange(Exchange):
+@dataclass(frozen=True)
+class TreeExchangeState:
+    """Saved attributes of a `TreeExchange`."""
+
+    sweep: Sweep | None
+    notes: dict[str, Note]
+    ends: dict[str, Note]
+    result: tuple[int, Wave, Part]
+    served: set[tuple[str, int]]
+
+
+class TreeExchange(Exchange[TreeExchangeState]):
     """Exchange that ends each round with the mean over all twins that can be reached.
 
     Attributes:
@@ -81,6 +92,7 @@ class TreeExchange(Exchange):
     """
 
     replies_at_once: ClassVar[bool] = True
+    state_types = (TreeExchangeState, Sweep, Note, Part)
 
     def __init__(self, twin: Twin) -> None:
         self.twin = twin
@@ -103,17 +115,12 @@ class TreeExchange(Exchange):
     def is_aggregating(self) -> bool:
         return self.sweep is not None
 
-    def save_state(self) -> Any:
-        return self.sweep and vars(self.sweep), self.notes, self.ends, self.result, self.served
+    def save_state(self) -> TreeExchangeState:
+        return TreeExchangeState(self.sweep, self.notes, self.ends, self.result, self.served)
 
-    def load_state(self, saved: Any) -> None:
-        sweep, notes, ends, (number, wave, mean), self.served = saved
-        self.notes = {name: Note(*note) for name, note in notes.items()}
-        self.ends = {name: Note(*note) for name, note in ends.items()}
-        self.result = number, wave, Part(*mean)
-        if sweep:
-            sums = {name: (wave, Part(*part)) for name, (wave, part) in sweep["sums"].items()}
-            self.sweep = Sweep(**sweep | {"own": Part(*sweep["own"]), "sums": sums})
+    def load_state(self, saved: TreeExchangeState) -> None:
+        self.sweep, self.notes, self.ends = saved.sweep, saved.notes, saved.ends
+        self.result, self.served = saved.result, saved.served
 
     # ------------------------------------------------------------------ inputs
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import numpy as np
 
@@ -66,6 +65,15 @@ class SeenMessages:
             oldest = sorted(self.numbers)[: DUPLICATE_WINDOW // 2]
             self.numbers.difference_update(oldest)
             self.floor = oldest[-1]
+
+
+@dataclass(frozen=True)
+class MailboxState:
+    """Saved attributes of a `Mailbox`."""
+
+    incarnations: dict[str, int]
+    seen: dict[str, SeenMessages]
+    waiting: list[ReceivedUpdate]
 
 
 @dataclass
@@ -164,14 +172,14 @@ class Mailbox:
         self.waiting = [update for update in self.waiting if not wanted(update)]
         return taken
 
-    def save_state(self) -> dict[str, Any]:
+    def save_state(self) -> MailboxState:
         """Return what `restore_state` needs."""
-        return {"incarnations": self.incarnations, "seen": self.seen, "waiting": self.waiting}
+        return MailboxState(self.incarnations, self.seen, self.waiting)
 
-    def restore_state(self, saved: Mapping[str, Any]) -> None:
+    def restore_state(self, saved: MailboxState) -> None:
         """Continue with a saved content."""
-        self.incarnations, self.seen = saved["incarnations"], saved["seen"]
-        self.waiting = saved["waiting"]
+        self.incarnations, self.seen = saved.incarnations, saved.seen
+        self.waiting = saved.waiting
 
 
 def keep_latest_updates(updates: Iterable[ReceivedUpdate]) -> list[ReceivedUpdate]:

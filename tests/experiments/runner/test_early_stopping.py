@@ -95,7 +95,7 @@ def play_with_stop(
                 scripted,
                 pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
                 pause_every=0.5 * run.settings.evaluate,  # the time of local training
-                saved=checkpoint.contents if checkpoint else None,
+                saved=checkpoint.scheduler if checkpoint else None,
             )
             stopping = EarlyStopping(STOP, run.settings)
             for event in events:

@@ -22,8 +22,14 @@ from p2pftl.experiments.runner.run_folder import STATE_FOLDER
 from p2pftl.experiments.runner.signals import TIME_LIMIT_EXIT_CODE
 from p2pftl.reporting.results.event_log import EventRecorder
 from p2pftl.scenario.plan import Plan
-from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, write_state_file
+from p2pftl.simulation.checkpoint_store import (
+    Checkpoint,
+    CheckpointHistory,
+    RunProgress,
+    write_state_file,
+)
 from p2pftl.simulation.local import LocalExecutor
+from p2pftl.simulation.participant_state import SchedulerState
 from tests.runs import (
     COMMAND,
     STORM,
@@ -286,12 +292,20 @@ def test_equal_views_of_one_array_are_saved_once_and_other_views_as_they_are() -
         np.testing.assert_array_equal(after, before, strict=True)
 
 
-def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path) -> None:
+def test_history_names_a_damaged_checkpoint_and_uses_the_one_before(tmp_path: Path) -> None:
+    scheduler = SchedulerState(
+        participants={}, held=[], released_until=0.0, degraded=[], finished_at=0.0,
+        latest_event_at=0.0, interval_end=0.0, rounds=None,
+    )  # fmt: skip
     history = CheckpointHistory(tmp_path)
     for number in (1, 2):
         folder = history.create_folder()
         write_state_file(folder / "worker-1.state", pack_state({"ct-01": number}))
-        history.commit(Checkpoint(folder, {"ct-01": "worker-1.state"}, {"number": number}))
+        history.commit(
+            Checkpoint(
+                folder, {"ct-01": "worker-1.state"}, scheduler, RunProgress(event_count=number)
+            )
+        )
     file = tmp_path / "checkpoint-000002" / "worker-1.state"
     content = bytearray(file.read_bytes())
     content[-1] ^= 1
@@ -299,7 +313,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path: Path
     newest = CheckpointHistory(tmp_path)
     found = newest.load_newest()
     assert found is not None
-    assert found.contents == {"number": 1}
+    assert (found.scheduler, found.progress) == (scheduler, RunProgress(event_count=1))
     assert newest.damaged == ["checkpoint-000002"]
 
 
