@@ -27,6 +27,7 @@ class RoundState:
     Attributes:
         degree: number of peers that the twin sends to
         sent_at: end of the local training, when the messages to the partners are sent
+        sent: whether the round's updates and upload have their receipts; see `Twin.phase`
         expected_senders: peers whose messages the twin waits for
         arrival_times: when each receiver has the twin's own message, by its receipt
         closes: deadline for messages of peers

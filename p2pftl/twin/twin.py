@@ -1,7 +1,15 @@
 """The digital twin of one scanner, as a state machine without I/O; see `p2pftl.twin.io`.
 
-One round: start -> train -> send to partners (in some rounds also to the cloud) -> wait as the pace
-requires -> merge -> next round.
+A round goes through the phases of `RoundPhase` in their order, and skips those in which there is
+nothing to wait for. One input leaves `Twin.phase` as it is, or causes one of these transitions:
+
+    IDLE      RoundDue                            ->  TRAINING, RETIRED
+    TRAINING  TrainingEnded                       ->  SENDING, WAITING, MERGING, IDLE
+    SENDING   Receipt                             ->  WAITING, MERGING, IDLE
+    WAITING   Received, Deadline, MembersChanged  ->  MERGING, IDLE
+    MERGING   Received, Deadline, MembersChanged  ->  IDLE
+
+`Stop` leads from every phase to RETIRED, which is final.
 """
 
 from __future__ import annotations
@@ -10,6 +18,7 @@ import hashlib
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from enum import IntEnum, auto
 from functools import cached_property
 from typing import Any
 
@@ -65,6 +74,26 @@ from p2pftl.twin.twin_parts import AttackHooks, Exchange, ScannerLink
 NO_PAYLOAD: Bytes = np.empty(0, np.uint8)
 
 
+class RoundPhase(IntEnum):
+    """What a twin is waiting for.
+
+    Attributes:
+        IDLE: the start of its next round
+        TRAINING: the end of its local training
+        SENDING: the receipts of its updates to the partners, then that of its upload to the cloud
+        WAITING: the partners' updates and the cloud's answer, until their deadlines
+        MERGING: the end of an aggregation with messages of its own, such as a sweep of a tree
+        RETIRED: nothing; it has ended, but its exchange may still reply
+    """
+
+    IDLE = auto()
+    TRAINING = auto()
+    SENDING = auto()
+    WAITING = auto()
+    MERGING = auto()
+    RETIRED = auto()
+
+
 class Twin:
     """Train a model on the data of one scanner and exchange it with other twins.
 
@@ -116,11 +145,22 @@ class Twin:
     # ------------------------------------------------------------------ for the driver
 
     @property
+    def phase(self) -> RoundPhase:
+        """The phase of its round after the last input."""
+        if self.retired:
+            return RoundPhase.RETIRED
+        if self.current_round is None:
+            return RoundPhase.IDLE
+        if not self.current_round.sent:
+            return RoundPhase.SENDING if self._unconfirmed else RoundPhase.TRAINING
+        return RoundPhase.MERGING if self.exchange.is_aggregating else RoundPhase.WAITING
+
+    @property
     def sends_no_more(self) -> bool:
         """Whether the messages of its last round are sent; its exchange may still reply."""
-        current = self.current_round
-        in_last_merge = current and current.sent and current.number + 1 >= self.settings.rounds
-        return self.retired or bool(in_last_merge)
+        if (phase := self.phase) is RoundPhase.RETIRED:
+            return True
+        return phase >= RoundPhase.WAITING and self.get_round().number + 1 >= self.settings.rounds
 
     def handle(self, now: float, event: io.Input) -> list[io.Output]:
         """Process one input, and return what the driver has to do, in order."""
@@ -129,7 +169,7 @@ class Twin:
                 self._receive(now, event)
             case io.Receipt():
                 self._confirm(now, event)
-            case _ if self.retired:
+            case _ if self.phase is RoundPhase.RETIRED:
                 pass
             case io.Start():
                 self._announce(now)
@@ -235,7 +275,7 @@ class Twin:
         receiver = self._unconfirmed.pop(receipt.number, None)
         if receiver is None:
             self.exchange.confirm(receipt)
-        elif self.retired:
+        elif self.phase is RoundPhase.RETIRED:
             return
         elif receiver == CLOUD:
             self._finish_upload(t, is_delivered=receipt.delivered_at is not None)
@@ -371,13 +411,12 @@ class Twin:
             message_arrived: a message arrived at `t`. If `t` is a deadline, more messages may
                 arrive in the same instant, so the deadline has not passed yet.
         """
-        current = self.current_round
-        if current is None or not current.sent:
+        phase = self.phase
+        if phase is RoundPhase.MERGING and not message_arrived:
+            self.exchange.wake(t)
+        if phase is not RoundPhase.WAITING:
             return
-        if self.exchange.is_aggregating:
-            if not message_arrived:
-                self.exchange.wake(t)
-            return
+        current = self.get_round()
         passed = math.nextafter(t, -math.inf) if message_arrived else t
         gossip_done = passed >= current.closes or current.expected_senders <= find_settled_peers(
             self.mailbox.waiting, current.number
