@@ -162,6 +162,22 @@ class Twin:
             return True
         return phase >= RoundPhase.WAITING and self.get_round().number + 1 >= self.settings.rounds
 
+    @property
+    def vector(self) -> Vector:
+        """All current parameters, read-only."""
+        return self.model.vector
+
+    @property
+    def best_vector(self) -> Vector | None:
+        """All parameters of the model that was the best on the twin's validation studies.
+
+        None if no model was scored on them.
+        """
+        best = self.best_model
+        if best is None:
+            return None
+        return ModelDelta(self.model.initial, best.ranges, best.values).vector
+
     def handle(self, now: float, event: io.Input) -> list[io.Output]:
         """Process one input, and return what the driver has to do, in order."""
         match event:
@@ -213,6 +229,12 @@ class Twin:
         except TrainingDiverged as error:
             return error
         return check_shifted(result, data)
+
+    def end_after(self, rounds: int) -> None:
+        """Change the number of rounds; the twin must have completed fewer."""
+        self.settings = replace(self.settings, rounds=rounds)
+        if isinstance(self.task, LastRoundTask):
+            self.task = self.task.with_last_round(rounds - 1)
 
     # ------------------------------------------------------------------ a round
 
@@ -435,6 +457,14 @@ class Twin:
                 self._update_best_model(event, images)
             self.emit(event)
 
+    def _update_best_model(self, event: events.Scored, images: int) -> None:
+        metric, model = self.settings.metrics.leading, self.model
+        value: Any = event.metrics.get(metric.key)
+        peak = self.best_model.peak if self.best_model else None
+        if self.settings.keep_best and metric.replaces_best(value, peak, images):
+            peak = float(value) if metric.is_better(value, peak) else peak
+            self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
+
     def _is_in_step(self) -> bool:
         """Whether the last round merged all partners, except those that claim a later round."""
         last, waiting = self.completed - 1, self.mailbox.waiting
@@ -483,6 +513,56 @@ class Twin:
     def emit(self, output: io.Output) -> None:
         """Add an output to those of the current input."""
         self._outputs.append(output)
+
+    def get_round(self) -> RoundState:
+        """Return the round under way; there must be one."""
+        assert self.current_round is not None
+        return self.current_round
+
+    def get_data(self) -> CurrentData:
+        """Return the studies that the twin has now."""
+        data = self.device_link.current_data() if self.device_link else CurrentData()
+        return self.attack_hooks.select_data(data)
+
+    def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+        """Return receivers, senders and whether edges are directed, see `find_round_partners`.
+
+        A vacant seat is no sender. As a receiver it counts like a twin that is away.
+        """
+        receivers, senders, directed = find_round_partners(
+            self.topology, self.settings, self.name, round
+        )
+        return receivers, tuple(filter(self.keys.knows, senders)), directed
+
+    def find_round_limit(self, number: int, *, in_step: bool) -> int:
+        """Return the latest round that the twin may join from round `number`."""
+        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
+        limit = find_round_limit(proofs, twins, number, in_step=in_step)
+        return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run
+
+    def set_shared_model(self, merged: SharedModel) -> None:
+        """Replace the shared elements of the model by the result of a merge."""
+        vector = clip_variances(merged.vector, self.task.layout, self.shared_ranges)
+        self.shared_model = replace(merged, vector=vector)
+        self.model = self.model.replace_ranges(self.shared_ranges, vector)
+
+    def change_shared_ranges(self, ranges: Ranges) -> None:
+        """Share the elements `ranges` of the model from now on."""
+        if ranges == self.shared_ranges:
+            return
+        self.shared_model = replace(
+            self.shared_model,
+            vector=gather_ranges(self.vector, ranges),
+            state=align_aggregator_state(
+                self.settings.aggregator,
+                self.shared_model.state,
+                self.shared_ranges,
+                ranges,
+                self.vector,
+            ),
+        )
+        self.shared_ranges = ranges
+        self.drift = self.drift and self.drift.realign(ranges, self.task.layout.size)
 
     def build_header(
         self, kind: str, t: float, payload: Bytes, age: float, mass: float
@@ -557,54 +637,11 @@ class Twin:
         pause = self.settings.round_seconds if done < self.settings.rounds else 0.0
         self.emit(io.SetTimer(max(t, current.started_at + pause), io.RoundDue()))
 
-    # ------------------------------------------------------------------ model and saved state
-
-    @property
-    def vector(self) -> Vector:
-        """All current parameters, read-only."""
-        return self.model.vector
-
-    @property
-    def best_vector(self) -> Vector | None:
-        """All parameters of the model that was the best on the twin's validation studies.
-
-        None if no model was scored on them.
-        """
-        best = self.best_model
-        if best is None:
-            return None
-        return ModelDelta(self.model.initial, best.ranges, best.values).vector
-
-    def end_after(self, rounds: int) -> None:
-        """Change the number of rounds; the twin must have completed fewer."""
-        self.settings = replace(self.settings, rounds=rounds)
-        if isinstance(self.task, LastRoundTask):
-            self.task = self.task.with_last_round(rounds - 1)
+    # ------------------------------------------------------------------ saved state
 
     def snapshot(self) -> memoryview:
         """Return the saved state: parameters, optimiser state, round and knowledge about peers."""
         return self._build_state().to_bytes()
-
-    def _build_state(self) -> TwinState:
-        model, shared = self.model, self.shared_model
-        return TwinState(
-            incarnation=self.incarnation,
-            completed=self.completed,
-            initial_model_id=self._initial_model_id,
-            size=len(model.initial),
-            ranges=model.ranges,
-            values=model.values,
-            shared_ranges=self.shared_ranges,
-            age=shared.age,
-            mass=shared.mass,
-            aggregator_state=shared.state,
-            memory=self.optimizer_state,
-            incarnations=self.mailbox.incarnations,
-            device_link=self.device_link.save_state() if self.device_link else None,
-            best_model=self.best_model,
-            private_steps=self.privacy.steps if self.privacy else 0,
-            drift=self.drift,
-        )
 
     def restore(self, saved: bytes | memoryview, incarnation: int) -> None:
         """Continue from a saved state.
@@ -666,6 +703,27 @@ class Twin:
         started = saved.started_training
         self.started_training = started and replace(started, data=self.get_data())
 
+    def _build_state(self) -> TwinState:
+        model, shared = self.model, self.shared_model
+        return TwinState(
+            incarnation=self.incarnation,
+            completed=self.completed,
+            initial_model_id=self._initial_model_id,
+            size=len(model.initial),
+            ranges=model.ranges,
+            values=model.values,
+            shared_ranges=self.shared_ranges,
+            age=shared.age,
+            mass=shared.mass,
+            aggregator_state=shared.state,
+            memory=self.optimizer_state,
+            incarnations=self.mailbox.incarnations,
+            device_link=self.device_link.save_state() if self.device_link else None,
+            best_model=self.best_model,
+            private_steps=self.privacy.steps if self.privacy else 0,
+            drift=self.drift,
+        )
+
     def _restore_state(self, state: TwinState, incarnation: int) -> None:
         if state.initial_model_id != self._initial_model_id:
             raise CheckpointError(
@@ -691,64 +749,6 @@ class Twin:
         if self.device_link and state.device_link:
             self.device_link.restore_state(state.device_link)
 
-    def _update_best_model(self, event: events.Scored, images: int) -> None:
-        metric, model = self.settings.metrics.leading, self.model
-        value: Any = event.metrics.get(metric.key)
-        peak = self.best_model.peak if self.best_model else None
-        if self.settings.keep_best and metric.replaces_best(value, peak, images):
-            peak = float(value) if metric.is_better(value, peak) else peak
-            self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
-
-    def change_shared_ranges(self, ranges: Ranges) -> None:
-        """Share the elements `ranges` of the model from now on."""
-        if ranges == self.shared_ranges:
-            return
-        self.shared_model = replace(
-            self.shared_model,
-            vector=gather_ranges(self.vector, ranges),
-            state=align_aggregator_state(
-                self.settings.aggregator,
-                self.shared_model.state,
-                self.shared_ranges,
-                ranges,
-                self.vector,
-            ),
-        )
-        self.shared_ranges = ranges
-        self.drift = self.drift and self.drift.realign(ranges, self.task.layout.size)
-
     @cached_property
     def _initial_model_id(self) -> str:
         return identify_initial_model(self.model.initial, self.task.layout)
-
-    def get_round(self) -> RoundState:
-        """Return the round under way; there must be one."""
-        assert self.current_round is not None
-        return self.current_round
-
-    def get_data(self) -> CurrentData:
-        """Return the studies that the twin has now."""
-        data = self.device_link.current_data() if self.device_link else CurrentData()
-        return self.attack_hooks.select_data(data)
-
-    def set_shared_model(self, merged: SharedModel) -> None:
-        """Replace the shared elements of the model by the result of a merge."""
-        vector = clip_variances(merged.vector, self.task.layout, self.shared_ranges)
-        self.shared_model = replace(merged, vector=vector)
-        self.model = self.model.replace_ranges(self.shared_ranges, vector)
-
-    def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-        """Return receivers, senders and whether edges are directed, see `find_round_partners`.
-
-        A vacant seat is no sender. As a receiver it counts like a twin that is away.
-        """
-        receivers, senders, directed = find_round_partners(
-            self.topology, self.settings, self.name, round
-        )
-        return receivers, tuple(filter(self.keys.knows, senders)), directed
-
-    def find_round_limit(self, number: int, *, in_step: bool) -> int:
-        """Return the latest round that the twin may join from round `number`."""
-        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
-        limit = find_round_limit(proofs, twins, number, in_step=in_step)
-        return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run

@@ -173,7 +173,6 @@ class RunState:
         self.early_stop: events.StoppedEarly | None = None
         self.rows: dict[str, ParticipantStatus] = {}
         self.attackers: Mapping[str, Sequence[str]] = {}  # scripted ones, with their attacks
-        self.robustness: Mapping[str, Sequence[str]] = {}  # the fact of the plan
         self.accepted_nobody: Counter[str] = Counter()  # rounds, by twin
         self.cloud: ParticipantStatus | None = None
         self.now = 0.0
@@ -198,6 +197,18 @@ class RunState:
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[TickerNote] = deque(maxlen=64)
         self.note_count = 0
+
+    def feed(self, event: Event) -> None:
+        """Update the state with the next event."""
+        if event.t > self.now:
+            self.now = event.t
+        handler = _STATE_EVENT_HANDLERS.get(type(event))
+        if handler is not None:
+            handler(self, event)
+
+    # ------------------------------------------------------------------ event handlers
+
+    # ------------------------------------------------------------------ queries
 
     @property
     def headline_metric(self) -> Metric:
@@ -311,7 +322,7 @@ class RunState:
 
     def list_warnings(self) -> list[str]:
         """Return the warnings about attacks, robust rules, and a short run that learnt nothing."""
-        warnings = list(self.robustness.get("warnings", ()))
+        warnings = list(self.facts.robustness.get("warnings", ()))
         problem, degrades = self.judge_validation()
         if problem and not degrades:
             warnings.append(f"{problem}; the run may be too short")
@@ -368,16 +379,6 @@ class RunState:
                 return twins
         return (event.twin,) if event.twin else ()
 
-    def feed(self, event: Event) -> None:
-        """Update the state with the next event."""
-        if event.t > self.now:
-            self.now = event.t
-        handler = _STATE_EVENT_HANDLERS.get(type(event))
-        if handler is not None:
-            handler(self, event)
-
-    # one handler per type of event
-
     def _on_run_planned(self, event: events.RunPlanned) -> None:
         self.plan, self.metrics = event, MetricSet.from_list(event.metrics)
         facts = self.facts = PlanFacts.read(event.facts)
@@ -389,8 +390,8 @@ class RunState:
             for row in self.rows.values() if self.site else ():
                 row.is_remote = row.name not in live["twins"]
                 row.site = "" if row.is_remote else self.site
-        self.attackers, self.robustness = facts.attacks, facts.robustness
-        for warning in self.robustness.get("warnings", ()):
+        self.attackers = facts.attacks
+        for warning in facts.robustness.get("warnings", ()):
             self._add_note(event.t, "warn", warning)
         if facts.cloud:
             self.get_participant(CLOUD)
@@ -466,7 +467,7 @@ class RunState:
         row.activity = "merged"
         row.partners = tuple(sorted(name for name in event.weights if name != event.twin))
         row.staleness = event.staleness
-        has_rule = self.robustness.get("tolerates") and event.twin not in self.attackers
+        has_rule = self.facts.robustness.get("tolerates") and event.twin not in self.attackers
         if has_rule and event.weights and not any(event.weights.values()):
             self.accepted_nobody[event.twin] += 1
             if self.accepted_nobody[event.twin] == 1:
@@ -596,7 +597,7 @@ class RunState:
             row.is_remote = event.site != self.site
         if not row.is_remote:  # its own events tell the rest
             return
-        if event.state == VACANT:  # its next hosted does not inherit scores or a finished run
+        if event.state == VACANT:  # its next twin does not inherit scores or a finished run
             row.metrics, row.headline_scores, row.tested_after, row.done = {}, {}, None, False
             event = events.TwinReported(t=event.t, site="", state=VACANT)
         row.round, row.partners, row.sent = event.round, event.partners, event.bytes_sent
