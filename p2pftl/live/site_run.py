@@ -17,6 +17,9 @@ import psutil
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
+from p2pftl.core.events.facts import (
+    LiveFacts,
+)
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
@@ -452,7 +455,7 @@ class _SiteRun:
                 t=0.0, name=terms.name, seed=0, rounds=terms.outline.rounds, classes=(),
                 synthetic=False, facts={"twins": twins},
             )  # fmt: skip
-        live = {
+        live: LiveFacts = {
             "site": config.name,
             "twins": list(config.twins),
             "fingerprint": format_fingerprint(terms.fingerprint),

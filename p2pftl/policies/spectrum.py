@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import networkx as nx
 import numpy as np
@@ -17,6 +17,9 @@ from scipy.sparse import csgraph
 from scipy.sparse import linalg as sla
 
 from p2pftl.core import codes
+from p2pftl.core.events.facts import (
+    TopologyFacts,
+)
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, Mixing
 
 if TYPE_CHECKING:
@@ -75,7 +78,7 @@ def spectral_gap(weights: MixingMatrix | sp.csr_array) -> float:
     return _sparse_gap(sp.csr_array(weights))
 
 
-def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> dict[str, Any]:
+def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> TopologyFacts:
     """Return properties of the graph that are known before training.
 
     Args:
@@ -108,11 +111,13 @@ def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> dict[str, Any]:
         "connected": connected,
         "diameter": _compute_diameter(union) if connected else None,
         "diameter_exact": union.number_of_nodes() <= MAX_EXACT_DIAMETER_TWINS,
-        "degree": {"min": min(degrees), "mean": sum(degrees) / len(degrees), "max": max(degrees)},
         "spectral_gap": gap,
         "gap_of": "W" if rounds == 1 else f"the mean of W over {rounds} rounds",
         "contraction": (1 - gap) ** 2 if rounds == 1 and _is_symmetric(mean) else None,
         "notes": notes,
+        "degree_min": min(degrees),
+        "degree_mean": sum(degrees) / len(degrees),
+        "degree_max": max(degrees),
     }
 
 
@@ -130,7 +135,7 @@ def _dense_gap(weights: MixingMatrix) -> float:
 def _sparse_gap(weights: sp.csr_array) -> float:
     n = weights.shape[0]
     start = np.random.Generator(np.random.Philox(key=n)).standard_normal(n)
-    common: dict[str, Any] = {
+    common = {
         "which": "LM",
         "v0": start,
         "ncv": min(n, 120),
@@ -151,7 +156,7 @@ def _sparse_gap(weights: sp.csr_array) -> float:
     return max(0.0, float(1.0 - moduli[0]))
 
 
-def _is_symmetric(weights: Any) -> bool:
+def _is_symmetric(weights: sp.csr_array) -> bool:
     return bool(abs(weights - weights.T).max() < 1e-12)
 
 

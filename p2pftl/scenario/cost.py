@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from p2pftl.core.events.facts import (
+    Cost,
+)
 from p2pftl.core.params import ParameterLayout, count_elements
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import (
@@ -21,7 +22,7 @@ from p2pftl.twin.transport.messages import SECURE_KINDS, MessageHeader, pack_mes
 SAMPLED_ROUNDS = 16
 
 
-def predict_cost(federation: Federation, layout: ParameterLayout) -> dict[str, Any]:
+def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     """Predict traffic and duration of the run, without incidents, losses and jitter."""
     rounds, cloud = federation.scenario.rounds, federation.settings.cloud
     exchanges = rounds - federation.scenario.fine_tune
@@ -72,7 +73,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> dict[str, A
 
 def _predict_exchange_cost(
     federation: Federation, layout: ParameterLayout, exchange: ExchangePolicy, header_size: int
-) -> dict[str, Any]:
+) -> Cost:
     rounds = federation.scenario.rounds
     values = np.zeros(count_shared(federation, layout, rounds - 1), np.float32)
     payload = federation.settings.codec.encode(values).nbytes

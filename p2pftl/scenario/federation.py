@@ -9,6 +9,9 @@ from typing import Any, Self
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.core.events.facts import (
+    SourceFacts,
+)
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
@@ -53,7 +56,7 @@ class Federation:
     acquired_shards: Mapping[str, Shard]
     acquired_by: Mapping[str, AcquisitionSettings]
     left_out_shards: Mapping[str, Shard] = field(default_factory=dict)
-    source_facts: Mapping[str, Any] = field(default_factory=dict)
+    source_facts: SourceFacts = field(default_factory=SourceFacts)
 
     def check_operating_point(self) -> Self:
         """Return itself; raise E118 or E128 if `evaluate` does not fit the classes."""

@@ -10,6 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.core import codes
+from p2pftl.core.events.facts import (
+    CloudFacts,
+    Cost,
+    DataFacts,
+    ModelFacts,
+    StoredFacts,
+    TopologyFacts,
+)
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.policy_files import find_policy_files
 from p2pftl.core.plugins.registry import get_policy_name
@@ -66,7 +74,7 @@ class Plan(Federation):
         return plan_privacy(self.scenario, self.layout, shards, self.world)
 
     @cached_property
-    def cost(self) -> dict[str, Any]:
+    def cost(self) -> Cost:
         """Predicted traffic and duration of the run."""
         return predict_cost(self, self.layout)
 
@@ -122,7 +130,7 @@ class Plan(Federation):
         layout = self.layout if scenario.knowledge else strip_extra_layout(self.layout)
         return replace(self, scenario=scenario, layout=layout)
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> StoredFacts:
         """Return the facts about the run that `p2pftl plan` prints and the report shows."""
         scenario = self.scenario
         twins = {name: self._describe_twin(name) for name in self.topology.names}
@@ -132,6 +140,7 @@ class Plan(Federation):
             and not self.catalogue.classes_by_twin
             and not scenario.at_site  # it knows only its own
         )
+        source: StoredFacts = {"source": self.source_facts} if self.source_facts else {}
         return {
             "twins": twins,
             "edges": self._list_edges(),
@@ -151,7 +160,7 @@ class Plan(Federation):
             },
             "data": self._describe_data(),
             "exchange": scenario.exchanges,
-            **({"source": dict(self.source_facts)} if self.source_facts else {}),
+            **source,
             **describe_attacks(scenario),
             **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
             **describe_secure_aggregation(self.settings, self.topology, self.shards),
@@ -160,10 +169,10 @@ class Plan(Federation):
 
     # ------------------------------------------------------------------ parts of the facts
 
-    def _describe_model(self) -> dict[str, Any]:
+    def _describe_model(self) -> ModelFacts:
         scenario = self.scenario
         layout = strip_extra_layout(self.layout)
-        facts = {
+        facts: ModelFacts = {
             "backbone": scenario.network,
             "parameters": layout.size + layout.frozen,
             "shared": count_shared(self, self.layout, 0),
@@ -176,21 +185,23 @@ class Plan(Federation):
             facts["behind"] = extra_parameters
         return facts
 
-    def _describe_data(self) -> dict[str, Any]:
+    def _describe_data(self) -> DataFacts:
         data, samples = self.scenario.data, self.catalogue.samples
         has_common_test = not (self.catalogue.classes_by_twin or self.scenario.at_site)
-        return {
+        facts: DataFacts = {
             "use": get_policy_name(data.source),
             "split": get_policy_name(data.split),
             "synthetic": self.catalogue.synthetic,
             "classes": list(self.catalogue.classes),
             "images": len(samples),
             "patients": len({sample.patient for sample in samples}),
-            **({} if self.catalogue.group == "patient" else {"group": self.catalogue.group}),
-            "test": len(self.test_samples),
-            **({"tests": self._count_test_patients()} if has_common_test else {}),
-            **self._describe_test_images(),
         }
+        if self.catalogue.group != "patient":
+            facts["group"] = self.catalogue.group
+        facts["test"] = len(self.test_samples)
+        if has_common_test:
+            facts["tests"] = self._count_test_patients()
+        return facts | self._describe_test_images()
 
     def _count_test_patients(self) -> dict[str, dict[str, int]]:
         """Return the number of test patients of each twin's own site, and of each left-out site."""
@@ -223,7 +234,7 @@ class Plan(Federation):
             "device": self.devices.get(name),
         }
 
-    def _describe_domain(self, name: str) -> dict[str, Any]:
+    def _describe_domain(self, name: str) -> dict[str, object]:
         """Return domain and class names of a twin if each twin has a domain of its own."""
         source = self.scenario.data.source
         if not isinstance(source, Domains) or self.scenario.pooled:
@@ -234,7 +245,7 @@ class Plan(Federation):
             "left_out": name in self.held_out_twins,
         }
 
-    def _describe_test_images(self) -> dict[str, list[int]]:
+    def _describe_test_images(self) -> DataFacts:
         """Return class, patient and site of each common test image.
 
         Patients are numbered from 0 in the order of the images, so nothing identifies them; sites
@@ -255,7 +266,7 @@ class Plan(Federation):
             "test_sites": [sites[sample.patient] for sample in test],
         }
 
-    def _describe_cloud(self) -> dict[str, Any] | None:
+    def _describe_cloud(self) -> CloudFacts | None:
         cloud = self.scenario.cloud
         if cloud is None:
             return None
@@ -265,20 +276,16 @@ class Plan(Federation):
             "wait": cloud.wait,
         }
 
-    def _describe_topology(self) -> dict[str, Any]:
+    def _describe_topology(self) -> TopologyFacts:
         topology = self.topology
         rounds = 1 if topology.static else min(topology.period or SAMPLED_ROUNDS, SAMPLED_ROUNDS)
         # Imported here because it imports scipy, which would delay the start of Ray.
         from p2pftl.policies.spectrum import summarize_graph
 
         facts = summarize_graph([topology.graph(k) for k in range(rounds)], self.scenario.mixing)
-        degree = facts.pop("degree")
         return {
             "kind": topology.kind,
             **facts,
-            "degree_min": degree["min"],
-            "degree_mean": degree["mean"],
-            "degree_max": degree["max"],
             "mixing": get_policy_name(self.scenario.mixing),
             "static": topology.static,
             "directed": topology.directed,
@@ -294,13 +301,13 @@ class Plan(Federation):
     def _note_late_incidents(self) -> list[str]:
         """Return a note for each incident or attack after the predicted end of the run."""
         end = self.cost["virtual_seconds"]
-        attacks = [{"kind": "attack", "at": attack.at} for attack in self.scenario.attacks]
+        starts = [(incident["kind"], incident["at"]) for incident in self.world.timeline()]
+        starts += [("attack", attack.at) for attack in self.scenario.attacks]
         return [
-            f"{codes.AFTER_END_OF_RUN} {incident['kind']} at {incident['at']:g} s may never happen:"
-            " the run is"
+            f"{codes.AFTER_END_OF_RUN} {kind} at {at:g} s may never happen: the run is"
             f" predicted to end at {end:.0f} s"
-            for incident in (*self.world.timeline(), *attacks)
-            if incident["at"] > end
+            for kind, at in starts
+            if at > end
         ]
 
     def _note_short_wait(self) -> list[str]:
@@ -316,8 +323,8 @@ class Plan(Federation):
     def _note_invisible_faults(self) -> list[str]:
         return list_invisible_faults(self.scenario, self.world, self.catalogue)
 
-    def _list_edges(self) -> list[list[Any]]:
-        return [[a, b, self._describe_link(a, b)] for a, b in sorted(self.topology.graph(0).edges)]
+    def _list_edges(self) -> list[tuple[str, str, dict[str, float]]]:
+        return [(a, b, self._describe_link(a, b)) for a, b in sorted(self.topology.graph(0).edges)]
 
     def _describe_link(self, a: str, b: str) -> dict[str, float]:
         link = self.world.link(a, b)

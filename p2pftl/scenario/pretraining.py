@@ -10,6 +10,9 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import suggest_name
+from p2pftl.core.events.facts import (
+    ModelFacts,
+)
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.cache_folder import get_cache_folder
@@ -112,7 +115,7 @@ def measure_backbone(model: ModelSpec) -> int:
     return file.stat().st_size if file.suffix == ".safetensors" and file.is_file() else 0
 
 
-def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> dict[str, Any]:
+def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> ModelFacts:
     """Return the facts `weights`, where the initial weights come from, and any `notes` on them."""
     model, weights = scenario.model, scenario.weights and Path(scenario.weights).name
     if isinstance(model, CustomModelSpec) and scenario.source is None:
@@ -120,7 +123,7 @@ def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> dict[st
     if isinstance(model, PretrainedSpec) and model.revision:
         weights = weights or f"of revision {model.revision[:7]}"
     notes = list(_list_notes(scenario, layout))
-    return {"weights": weights, **({"notes": notes} if notes else {})}
+    return {"weights": weights, "notes": notes} if notes else {"weights": weights}
 
 
 def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.core.events.facts import (
+    StoredFacts,
+    TwinPrivacyFacts,
+)
 from p2pftl.core.params import ParameterLayout
 from p2pftl.data.cohort import Shard
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
@@ -93,7 +96,7 @@ def _choose_mechanism(
     return GaussianMechanism(privacy, units, rate, noise)
 
 
-def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> dict[str, Any]:
+def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> StoredFacts:
     """Return the entry for the facts of the plan; empty without the section `privacy`.
 
     Args:
@@ -101,10 +104,8 @@ def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> dict[str
     """
     if not planned:
         return {}
-    settings = asdict(next(iter(planned.values())).mechanism.privacy)
-    del settings["noise"]
-    settings["unit"] = group if settings["unit"] == "patient" else settings["unit"]
-    twins = {
+    privacy = next(iter(planned.values())).mechanism.privacy
+    twins: dict[str, TwinPrivacyFacts] = {
         name: {
             "units": len(twin.mechanism.units),
             "sampling_rate": twin.mechanism.sampling_rate,
@@ -114,4 +115,13 @@ def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> dict[str
         }
         for name, twin in planned.items()
     }
-    return {"dp_sgd": {"budget": settings.pop("epsilon"), **settings, "twins": twins}}
+    return {
+        "dp_sgd": {
+            "budget": privacy.epsilon,
+            "delta": privacy.delta,
+            "clip": privacy.clip,
+            "unit": group if privacy.unit == "patient" else privacy.unit,
+            "randomness": privacy.randomness,
+            "twins": twins,
+        }
+    }

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, replace
-from typing import Any
+from dataclasses import replace
 
 from p2pftl.core import codes
+from p2pftl.core.events.facts import (
+    SecureAggregationFacts,
+    StoredFacts,
+)
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.cohort import Shard
 from p2pftl.scenario.schema import Scenario
@@ -48,7 +51,7 @@ def iterate_senders(
 
 def describe_secure_aggregation(
     settings: ProtocolSettings, topology: Topology, shards: Mapping[str, Shard]
-) -> dict[str, Any]:
+) -> StoredFacts:
     """Return the plan's facts on `secure_aggregation`, empty if off; see `audit_exchange`."""
     if settings.secure_aggregation is None:
         return {}
@@ -58,7 +61,7 @@ def describe_secure_aggregation(
 
 def audit_exchange(
     settings: ProtocolSettings, topology: Topology, samples: Mapping[str, int]
-) -> dict[str, Any]:
+) -> SecureAggregationFacts:
     """Audit the exchange of a run without faults, plain or secure as `settings` say.
 
     Args:
@@ -80,10 +83,13 @@ def audit_exchange(
         )
     audit = audit_rank(topology.names, rounds, sums_only=settings.secure_aggregation is not None)
     sums = sum(map(len, rounds)) / (len(rounds) * len(topology.names))
-    return asdict(audit) | {
+    return {
+        "rounds": audit.rounds,
+        "observers": audit.observers,
+        "exposed": audit.exposed,
         "twins": len(topology.names),
         "planned_rounds": settings.rounds - settings.fine_tune,
-        "k": settings.secure_aggregation and settings.secure_aggregation.k,
+        "k": settings.secure_aggregation.k if settings.secure_aggregation else None,
         "without_sum": [n for n in topology.names if not any(n in weights for weights in rounds)],
         "aborted": round(1 - sums, 4),
     }

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence, Set
-from typing import Any
 
 import networkx as nx
 import numpy as np
 
 from p2pftl.core import codes
+from p2pftl.core.events.facts import (
+    StoredFacts,
+)
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.terminal_text import format_count, join_names
@@ -46,7 +48,7 @@ def find_rule_conflicts(scenario: Scenario, topology: Topology) -> Iterator[Conf
 
 def describe_robustness(
     scenario: Scenario, topology: Topology, labels: Labels | None = None
-) -> dict[str, Any]:
+) -> StoredFacts:
     """Return the fact `robustness` of a plan, none without attacks and robust rules.
 
     It has the sentences `tolerates`, on the tolerated attackers, and `warnings`.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from p2pftl.core.events import Event, IncidentBegan, IncidentEnded
+from p2pftl.core.events.facts import (
+    IncidentFacts,
+)
 
 MAX_HELD_EVENTS = 100_000
 """Number of held events (about 50 MB) above which participants far ahead wait for the others."""
@@ -68,15 +71,14 @@ class HeldEvents:
         return self._time_limit
 
 
-def incident_events(timeline: Sequence[Mapping[str, object]]) -> list[Event]:
+def incident_events(timeline: Sequence[IncidentFacts]) -> list[Event]:
     """Return the events of a world's timeline: one where an incident begins, one where it ends."""
     events: list[Event] = []
     for entry in timeline:
         twins, until = entry["twins"], entry["until"]
-        assert isinstance(twins, list | tuple)
-        first = str(twins[0]) if twins else ""
-        kind, text = str(entry["kind"]), str(entry["text"])
-        events.append(IncidentBegan(t=float(str(entry["at"])), twin=first, kind=kind, text=text))
-        if until is not None and math.isfinite(float(str(until))):
-            events.append(IncidentEnded(t=float(str(until)), twin=first, kind=kind, text=text))
+        first = twins[0] if twins else ""
+        kind, text = entry["kind"], entry["text"]
+        events.append(IncidentBegan(t=float(entry["at"]), twin=first, kind=kind, text=text))
+        if until is not None and math.isfinite(until):
+            events.append(IncidentEnded(t=float(until), twin=first, kind=kind, text=text))
     return events

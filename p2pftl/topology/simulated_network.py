@@ -10,6 +10,9 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any
 
+from p2pftl.core.events.facts import (
+    IncidentFacts,
+)
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.topology.graph import CLOUD, Pair, Topology
 from p2pftl.topology.incidents import (
@@ -170,12 +173,9 @@ class SimulatedNetwork:
         crashes = [i for i in self.incidents if isinstance(i, Crash) and i.twin == name]
         return tuple(sorted(crashes, key=lambda crash: crash.at))
 
-    def timeline(self) -> list[dict[str, Any]]:
-        """Return all incidents by time, for plan and report.
-
-        Each has the keys kind, twins, at, until (None: for ever) and text.
-        """
-        rows = []
+    def timeline(self) -> list[IncidentFacts]:
+        """Return all incidents by time, for plan and report."""
+        rows: list[IncidentFacts] = []
         for incident in self.incidents:
             start, stop = incident.time_span()
             rows.append(

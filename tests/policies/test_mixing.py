@@ -214,7 +214,7 @@ def test_facts_of_one_graph() -> None:
     found = summarize_graph([ring(6)], Metropolis())
     assert found["twins"] == found["edges"] == 6
     assert (found["diameter"], found["diameter_exact"], found["connected"]) == (3, True, True)
-    assert found["degree"] == {"min": 2, "mean": 2.0, "max": 2}
+    assert found["degree_min"] == found["degree_mean"] == found["degree_max"] == 2
     assert found["contraction"] == pytest.approx((1 - found["spectral_gap"]) ** 2)
     assert found["notes"] == []
 

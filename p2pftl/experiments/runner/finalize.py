@@ -118,11 +118,8 @@ def _format_closing_lines(
         )
     early_stop = outcome.summary.last_state.describe_early_stop()
     warnings = outcome.summary.last_state.list_warnings()
-    if plan := outcome.summary.last_state.plan:
-        warnings += [
-            *plan.facts.get("model", {}).get("notes", ()),
-            *list_noise_warnings(plan.facts),
-        ]
+    facts = outcome.summary.last_state.facts
+    warnings += [*facts.model.get("notes", ()), *list_noise_warnings(facts)]
     notes = (
         *document["data_notes"],
         early_stop,

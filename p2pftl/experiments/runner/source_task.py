@@ -15,6 +15,9 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError, suggest_name
+from p2pftl.core.events.facts import (
+    SourceFacts,
+)
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.cohort import Sample
@@ -64,7 +67,7 @@ class SourceStage:
         """The plan of the source task. Imports torch."""
         return add_network(self.federation)
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> SourceFacts:
         """Return the facts of the source task that the plan shows, with its predicted cost."""
         data, cost = self.federation.catalogue, self.plan.cost
         return {
@@ -106,7 +109,7 @@ class SourceStage:
         with file.open("rb") as content:
             weights_digest = hashlib.file_digest(content, "sha256").hexdigest()[:32]
         metric = source_summary["metric"]
-        result = {
+        result: SourceFacts = {
             "digest": source_summary["digest"],
             "content": weights_digest,
             "metric": metric,

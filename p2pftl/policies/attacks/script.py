@@ -7,6 +7,9 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.events.facts import (
+    StoredFacts,
+)
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.sources.domains import Domains
@@ -54,7 +57,7 @@ def check_backdoor_target(scenario: Any, classes: Sequence[str]) -> None:
             raise ScenarioError(codes.ATTACK_NEEDS_CLASSES, problem, fix=f"allowed: {allowed}")
 
 
-def describe_attacks(scenario: Any) -> dict[str, Any]:
+def describe_attacks(scenario: Any) -> StoredFacts:
     """Return the facts of a plan about attacks, none if there are no attacks.
 
     `attacks` has the names of each attacker's attacks, `attack_script` a sentence for each attack.

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
+from p2pftl.core.events.facts import (
+    SourceFacts,
+)
 from p2pftl.core.metrics import Metric
 from p2pftl.learning.tasks.interfaces import join_names
 from p2pftl.reporting.results.formatting import (
@@ -56,7 +58,7 @@ def describe_attacks(state: RunState) -> str:
     return f"As scripted, {script}. {outcome}. Means and curves are those of the honest twins."
 
 
-def describe_source_task(facts: Mapping[str, Any]) -> str:
+def describe_source_task(facts: SourceFacts) -> str:
     """Describe the source task and what the twins took from it."""
     kind = "synthetic images" if facts["synthetic"] else "images"
     part = "body and head of" if facts["head"] else "the body of"
@@ -274,7 +276,8 @@ def _describe_cloud_groups(groups: Sequence[Sequence[str]]) -> str:
 
 
 def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> str:
-    wait = float((history.last_state.facts.cloud or {}).get("wait") or 0.0)
+    cloud = history.last_state.facts.cloud
+    wait = cloud.get("wait", 0.0) if cloud else 0.0
     missed = [name for t, name in history.cloud_misses if start <= t <= until + wait]
     next_merge = next((t for t in history.round_ends.get(CLOUD, []) if t >= until), None)
     if missed:

@@ -6,6 +6,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from p2pftl.core.events.facts import (
+    DataFacts,
+)
 from p2pftl.core.utils.terminal_text import format_count as format_count
 
 NO_VALUE = "-"
@@ -88,7 +91,7 @@ def format_scanner(configuration: object) -> str:
     return " ".join(words)
 
 
-def format_setting(value: Any) -> str:
+def format_setting(value: object) -> str:
     """Format a value of the plan's facts: a policy with its settings, a number or a text."""
     if isinstance(value, Mapping):
         settings = ", ".join(
@@ -105,12 +108,12 @@ def format_setting(value: Any) -> str:
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
-def get_group(data: Mapping[str, Any]) -> str:
+def get_group(data: DataFacts) -> str:
     """Return what the facts on the data count as "patients": "patient", "block" or "image"."""
     return str(data.get("group", "patient"))
 
 
-def format_test_sets(data: Mapping[str, Any]) -> str:
+def format_test_sets(data: DataFacts) -> str:
     """Describe who the models are tested on; "" if every twin has a domain of its own."""
     if "tests" not in data:
         return ""

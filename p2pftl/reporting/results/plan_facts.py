@@ -9,6 +9,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, TypeVar
 
+from p2pftl.core.events.facts import (
+    CloudFacts,
+    Cost,
+    DataFacts,
+    IncidentFacts,
+    LiveFacts,
+    ModelFacts,
+    PrivacyFacts,
+    SecureAggregationFacts,
+    SourceFacts,
+    TopologyFacts,
+)
+
 Plain = Mapping[str, Any]
 _Facts = TypeVar("_Facts", "TwinFacts", "PlanFacts")
 
@@ -41,7 +54,7 @@ class TwinFacts:
 
 @dataclass(frozen=True)
 class PlanFacts:
-    """The facts of `Plan.facts`; a section that the run does not have is empty.
+    """The facts of `Plan.facts`; a section that the run does not have is empty or None.
 
     Attributes:
         edges: (twin, twin, link)
@@ -51,29 +64,27 @@ class PlanFacts:
         exchange: False in the local-only baseline
         attacks: scripted attacker -> names of its attacks
         robustness: the sentences `tolerates` and `warnings`
-        live: `site`, `twins`, `fingerprint` and `new_studies` at a site; empty in a rehearsal; None
-            if simulated
+        live: None if the run is simulated
     """
 
     twins: Mapping[str, TwinFacts] = field(default_factory=dict)
-    edges: Sequence[Sequence[Any]] = ()
+    edges: Sequence[tuple[str, str, Mapping[str, float]]] = ()
     positions: Mapping[str, Sequence[float]] = field(default_factory=dict)
-    topology: Plain = field(default_factory=dict)
-    cloud: Plain | None = None
-    incidents: Sequence[Plain] = ()
-    predicted: Plain = field(default_factory=dict)
-    model: Plain = field(default_factory=dict)
-    policies: Plain = field(default_factory=dict)
-    data: Plain = field(default_factory=dict)
+    topology: TopologyFacts = field(default_factory=TopologyFacts)
+    cloud: CloudFacts | None = None
+    incidents: Sequence[IncidentFacts] = ()
+    predicted: Cost | None = None
+    model: ModelFacts = field(default_factory=ModelFacts)
+    policies: Mapping[str, str] = field(default_factory=dict)
+    data: DataFacts = field(default_factory=DataFacts)
     exchange: bool = True
-    source: Plain = field(default_factory=dict)
+    source: SourceFacts = field(default_factory=SourceFacts)
     attacks: Mapping[str, Sequence[str]] = field(default_factory=dict)
     attack_script: Sequence[str] = ()
     robustness: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    secure_aggregation: Plain = field(default_factory=dict)
-    dp_sgd: Plain = field(default_factory=dict)
-    privacy: Any = None
-    live: Plain | None = None
+    secure_aggregation: SecureAggregationFacts | None = None
+    dp_sgd: PrivacyFacts | None = None
+    live: LiveFacts | None = None
 
     @classmethod
     def read(cls, facts: Plain) -> PlanFacts:
@@ -88,7 +99,7 @@ class PlanFacts:
     @property
     def group(self) -> str:
         """What a split keeps together: "patient", "block" or "image"."""
-        return str(self.data.get("group", "patient"))
+        return self.data.get("group", "patient")
 
     @property
     def has_partners(self) -> bool:

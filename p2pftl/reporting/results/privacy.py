@@ -7,8 +7,14 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from p2pftl.core import codes
+from p2pftl.core.events.facts import (
+    PrivacyFacts,
+    PrivacySettings,
+    TwinPrivacyFacts,
+)
 from p2pftl.core.utils.terminal_text import rename_patients
 from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.run_state import RunState
 
 AUDIT_FILE = "audit.json"
@@ -23,12 +29,25 @@ NOT_COVERED = (
 )
 
 
-def summarize_privacy(state: RunState) -> dict[str, Any] | None:
+class TwinPrivacySpent(TwinPrivacyFacts):
+    """What a twin has spent, and whether it stopped training for lack of budget."""
+
+    exhausted: bool
+
+
+class PrivacySummary(PrivacySettings):
+    """The entry `privacy` of summary.json; `epsilon` is the most that a twin has spent."""
+
+    twins: Mapping[str, TwinPrivacySpent]
+    epsilon: float
+
+
+def summarize_privacy(state: RunState) -> PrivacySummary | None:
     """Return the entry `privacy` of summary.json; None without DP-SGD."""
-    facts = state.plan.facts.get("dp_sgd") if state.plan else None
+    facts = state.facts.dp_sgd
     if facts is None:
         return None
-    twins = {}
+    twins: dict[str, TwinPrivacySpent] = {}
     for name, planned in facts["twins"].items():
         spent = state.privacy_spent.get(name)
         twins[name] = {
@@ -40,25 +59,28 @@ def summarize_privacy(state: RunState) -> dict[str, Any] | None:
     return {**facts, "twins": twins, "epsilon": max(twin["epsilon"] for twin in twins.values())}
 
 
-def describe_guarantee(state: RunState) -> dict[str, Any]:
+def describe_guarantee(state: RunState) -> dict[str, object]:
     """Return the entry `privacy` of a model's card; empty without DP-SGD.
 
     A model has learnt from the patients of other twins too, so the largest epsilon counts. It is at
     least the planned one, because a model that is saved during a run may be ahead of the events.
     """
     spent = summarize_privacy(state)
-    if spent is None or state.plan is None:
+    if spent is None or state.facts.dp_sgd is None:
         return {}
-    planned = state.plan.facts["dp_sgd"]["twins"]
+    planned = state.facts.dp_sgd["twins"]
     guarantee = {
         "epsilon": max(spent["epsilon"], *(twin["epsilon"] for twin in planned.values())),
-        **{key: spent[key] for key in ("delta", "unit", "clip", "randomness")},
+        "delta": spent["delta"],
+        "unit": spent["unit"],
+        "clip": spent["clip"],
+        "randomness": spent["randomness"],
         "noise": {name: twin["noise"] for name, twin in planned.items()},
     }
     return {"privacy": guarantee}
 
 
-def describe_planned_privacy(facts: Mapping[str, Any]) -> str:
+def describe_planned_privacy(facts: PrivacyFacts) -> str:
     """Describe the fact `dp_sgd` of a plan, in a few lines."""
     twins, unit = facts["twins"].values(), facts["unit"]
     per_step = _format_range(twin["units"] * twin["sampling_rate"] for twin in twins)
@@ -73,18 +95,18 @@ def describe_planned_privacy(facts: Mapping[str, Any]) -> str:
     ))  # fmt: skip
 
 
-def list_noise_warnings(facts: Mapping[str, Any]) -> list[str]:
+def list_noise_warnings(facts: PlanFacts) -> list[str]:
     """Return a warning if, by the facts of a plan, the noise of DP-SGD outweighs the patients.
 
     The mean of clipped gradients is at most `clip` long, and only if all patients agree. It is
     compared with the length of the noise in the shared parameters, in the best weighted mean of all
     steps of all twins.
     """
-    if "dp_sgd" not in facts or facts.get("live"):  # a site knows only its own patients
+    if facts.dp_sgd is None or facts.live:  # a site knows only its own patients
         return []
-    twins, unit = facts["dp_sgd"]["twins"].values(), facts["dp_sgd"]["unit"]
+    twins, unit = facts.dp_sgd["twins"].values(), facts.dp_sgd["unit"]
     precision = sum(t["steps"] * (t["units"] * t["sampling_rate"] / t["noise"]) ** 2 for t in twins)
-    ratio = math.sqrt(facts["model"]["shared"] / precision)
+    ratio = math.sqrt(facts.model["shared"] / precision)
     if ratio <= 1:
         return []
     units = format_count(sum(twin["units"] for twin in twins), unit)
@@ -96,7 +118,7 @@ def list_noise_warnings(facts: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def describe_spent_privacy(privacy: Mapping[str, Any]) -> str:
+def describe_spent_privacy(privacy: PrivacySummary) -> str:
     """Describe the entry `privacy` of a summary, in one line."""
     twins = privacy["twins"].values()
     exhausted = sum(twin["exhausted"] for twin in twins)
@@ -108,7 +130,7 @@ def describe_spent_privacy(privacy: Mapping[str, Any]) -> str:
     )
 
 
-def describe_promise(privacy: Mapping[str, Any], at_site: bool = False) -> str:
+def describe_promise(privacy: PrivacySummary, at_site: bool = False) -> str:
     """Say what the entry `privacy` of a summary promises, and of what."""
     simulated = f" ({RANDOMNESS['seed']})" if privacy["randomness"] == "seed" else ""
     unit = privacy["unit"] + " of this site" * at_site

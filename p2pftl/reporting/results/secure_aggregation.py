@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from p2pftl.core.events import OfferWithheld, SecureSumAborted, SecureSumCompleted
+from p2pftl.core.events.facts import (
+    SecureAggregationFacts,
+)
 from p2pftl.reporting.results.formatting import format_count
 
 MAX_NAMES = 3
@@ -43,7 +45,7 @@ class SecureSums:
         self.aborted_by_twin[event.twin] += 1
         return f"secure aggregation was aborted: {event.reason}"
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, object]:
         """Return the entry `secure_aggregation` of summary.json."""
         return {
             "completed": self.completed,
@@ -61,7 +63,7 @@ class SecureSums:
         return f"{lost} of {sums} aborted" + (f" ({reasons})" if reasons else "")
 
 
-def describe_exposure(audit: Mapping[str, Any]) -> str:
+def describe_exposure(audit: SecureAggregationFacts) -> str:
     """Say whose values a curious twin can work out; `audit` is what `audit_exchange` returns."""
     exposed, rounds = audit["exposed"], format_count(audit["rounds"], "round")
     is_partial = audit["observers"] < audit["twins"] or audit["rounds"] < audit["planned_rounds"]
@@ -82,9 +84,8 @@ def describe_exposure(audit: Mapping[str, Any]) -> str:
     return text
 
 
-def list_secure_aggregation_facts(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
+def list_secure_aggregation_facts(audit: SecureAggregationFacts | None) -> list[tuple[str, str]]:
     """Return title and text of a plan's facts on secure aggregation; empty if it is off."""
-    audit = facts.get("secure_aggregation")
     if audit is None:
         return []
     sums = f"a twin gets only sums of at least {audit['k']} neighbours"

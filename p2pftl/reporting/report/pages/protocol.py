@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from p2pftl.core.utils.terminal_text import rename_patients
 from p2pftl.reporting.results import privacy
@@ -65,7 +64,7 @@ def load_audit(run: RunRecord) -> Audit | None:
         return None
 
 
-def tabulate_privacy(spent: Mapping[str, Any]) -> Table:
+def tabulate_privacy(spent: privacy.PrivacySummary) -> Table:
     """Return what each twin has spent, from the entry `privacy` of a summary."""
     rows = [
         (
@@ -84,7 +83,7 @@ def tabulate_privacy(spent: Mapping[str, Any]) -> Table:
 def tabulate_secure_aggregation(run: RunRecord) -> Table:
     """Return what secure aggregation promises, and how many of its sums were completed."""
     sums = run.state.secure_sums
-    rows = list_secure_aggregation_facts({"secure_aggregation": run.facts.secure_aggregation})
+    rows = list_secure_aggregation_facts(run.facts.secure_aggregation)
     rows.insert(1, ("in this run", sums.describe()))
     if sums.completed:
         rows.insert(2, ("a sum held", f"{sums.members / sums.completed:.1f} models on average"))
@@ -94,9 +93,8 @@ def tabulate_secure_aggregation(run: RunRecord) -> Table:
 def tabulate_graph(run: RunRecord) -> Table:
     """Return the key figures of the topology."""
     graph = run.facts.topology
-    degrees = [
-        f"{graph[key]:g}" for key in ("degree_min", "degree_mean", "degree_max") if key in graph
-    ]
+    known = graph.get("degree_min"), graph.get("degree_mean"), graph.get("degree_max")
+    degrees = [f"{degree:g}" for degree in known if degree is not None]
     changes = "" if graph.get("static", True) else ", changes each round"
     rows: list[tuple[str, object]] = [
         ("kind", graph.get("kind", "").replace("_", " ") + changes),
@@ -117,7 +115,8 @@ def tabulate_message(run: RunRecord) -> Table:
     state, facts = run.state, run.facts
     if not state.messages_sent or not (shared := facts.model.get("shared")):
         return Table([], [])
-    header, message = facts.predicted.get("header_bytes"), facts.predicted.get("message_bytes")
+    cost = facts.predicted
+    header, message = (cost.get("header_bytes"), cost.get("message_bytes")) if cost else (0, 0)
     mean = state.bytes / state.messages_sent
     rows = [
         ("codec", format_setting(facts.policies.get("codec"))),

@@ -195,7 +195,7 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
         yield f"suspected attackers: {suspects}"
     yield from state.records.list_findings()
     yield from state.list_warnings()
-    if (sums := run.facts.secure_aggregation).get("exposed"):
+    if (sums := run.facts.secure_aggregation) and sums["exposed"]:
         yield f"from the sums of secure aggregation {describe_exposure(sums)}"
 
 

@@ -84,7 +84,7 @@ class PlainDisplay:
             self._print_line(describe_run_start(run_state))
             for sentence in run_state.facts.attack_script:
                 self._print_line(f"{TONE_MARKS['warn']} {sentence}, as scripted")
-            of_noise = list_noise_warnings(event.facts)
+            of_noise = list_noise_warnings(run_state.facts)
             for warning in (*run_state.list_warnings(), *of_noise):
                 self._print_line(f"{TONE_MARKS['warn']} {warning}")
             self._notes_seen = run_state.note_count

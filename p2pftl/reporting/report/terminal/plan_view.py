@@ -10,6 +10,10 @@ from rich.panel import Panel
 from rich.text import Text
 
 from p2pftl.core.events import RunPlanned
+from p2pftl.core.events.facts import (
+    SourceFacts,
+    TopologyFacts,
+)
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
 from p2pftl.reporting.results.formatting import (
     format_bytes,
@@ -62,18 +66,18 @@ def print_plan(
     for note in (
         *facts.topology.get("notes", ()),
         *facts.model.get("notes", ()),
-        *facts.predicted.get("notes", ()),
+        *(facts.predicted.get("notes", ()) if facts.predicted else ()),
         *plan.data_notes,
     ):
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.robustness.get("warnings", ()))
-    if facts.secure_aggregation.get("exposed"):
+    if facts.secure_aggregation and facts.secure_aggregation["exposed"]:
         warnings.append("secure aggregation does not hide every twin: see the rank audit above")
-    for warning in (*warnings, *list_noise_warnings(plan.facts)):
+    for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
 
 
-def _describe_source_run(source: Mapping[str, Any]) -> str:
+def _describe_source_run(source: SourceFacts) -> str:
     """Describe the source task that is run first, and its cost."""
     kind = "synthetic, " if source["synthetic"] else ""
     model = (
@@ -109,16 +113,9 @@ def _list_overview(
     yield "model", _describe_model(facts)
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
     yield "policies", policies
-    if privacy := facts.privacy:
-        rest = "" if privacy["complete"] else "; what they learn from private models comes on top"
-        yield (
-            "proxies",
-            f"learn by DP-SGD: their own steps spend epsilon {privacy['epsilon']:.3g}"
-            f" ({privacy['twin']}) per training image, delta n^-1.1{rest}",
-        )
     if facts.dp_sgd:
         yield "privacy", describe_planned_privacy(facts.dp_sgd)
-    yield from list_secure_aggregation_facts(plan.facts)
+    yield from list_secure_aggregation_facts(facts.secure_aggregation)
     cloud = facts.cloud
     if cloud is None:
         yield "cloud", "none"
@@ -133,6 +130,7 @@ def _list_overview(
     if tolerated := facts.robustness.get("tolerates"):
         yield "robust", "\n".join(tolerated)
     predicted = facts.predicted
+    assert predicted is not None
     if "exchange" in predicted:
         yield "exchange", predicted["exchange"]
     size = "of up to" if facts.secure_aggregation or "exchange" in predicted else "of"
@@ -155,7 +153,7 @@ def _list_overview(
     yield "seed", str(plan.seed)
 
 
-def _describe_graph(graph: Mapping[str, Any]) -> str:
+def _describe_graph(graph: TopologyFacts) -> str:
     kind = graph["kind"].replace("_", " ") + ("" if graph["static"] else ", new every round")
     return (
         f"{kind}: {format_count(graph['twins'], 'twin')}, {format_count(graph['edges'], 'edge')},"

@@ -1,0 +1,211 @@
+"""Types of the facts in the event `RunPlanned`, which are stored as plain values.
+
+A type has optional keys (`total=False`) if a run can lack them: a site knows little of other twins,
+and one without twins has no plan.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NotRequired, TypedDict
+
+
+class Cost(TypedDict):
+    """Predicted traffic and duration of a run, without incidents, losses and jitter.
+
+    Attributes:
+        message_bytes: size of a message with the shared elements, its `header_bytes` included
+        exchange: what travels with an exchange policy, in a few words
+    """
+
+    bytes: int
+    virtual_seconds: float
+    message_bytes: int
+    header_bytes: int
+    messages: int
+    exchange: NotRequired[str]
+    notes: NotRequired[Sequence[str]]
+
+
+class TopologyFacts(TypedDict, total=False):
+    """The graph of the twins; see `p2pftl.policies.spectrum.summarize_graph`."""
+
+    kind: str
+    twins: int
+    edges: int
+    connected: bool
+    diameter: int | None
+    diameter_exact: bool
+    spectral_gap: float
+    gap_of: str
+    contraction: float | None
+    notes: Sequence[str]
+    degree_min: int
+    degree_mean: float
+    degree_max: int
+    mixing: str
+    static: bool
+    directed: bool
+
+
+class CloudFacts(TypedDict):
+    """The cloud's policy, the rounds between two uploads, and the seconds that twins wait."""
+
+    use: str
+    every: int
+    wait: float
+
+
+class IncidentFacts(TypedDict):
+    """A scripted incident. Times are virtual seconds; `until` is None if it never ends."""
+
+    kind: str
+    twins: Sequence[str]
+    at: float
+    until: float | None
+    text: str
+
+
+class ModelFacts(TypedDict, total=False):
+    """The network that the twins train.
+
+    Attributes:
+        shared: number of elements that are sent in the first round
+        digest: digest of the parameter layout
+        weights: where the initial weights come from; None for the seed or the source task
+        behind: number of extra parameters of the knowledge policy
+    """
+
+    backbone: str
+    parameters: int
+    shared: int
+    digest: str
+    precision: str
+    embedding: str
+    weights: str | None
+    notes: Sequence[str]
+    behind: int
+
+
+class DataFacts(TypedDict, total=False):
+    """The data of all twins.
+
+    Attributes:
+        group: what counts as a patient if patients are unknown: "block" or "image"
+        test: number of common test images
+        tests: "own" or "left_out" -> site -> number of test patients
+        test_patients: a number for each common test image, as in `test_labels` and `test_sites`
+    """
+
+    use: str
+    split: str
+    synthetic: bool
+    classes: Sequence[str]
+    images: int
+    patients: int
+    group: str
+    test: int
+    tests: Mapping[str, Mapping[str, int]]
+    test_patients: Sequence[int]
+    test_labels: Sequence[int]
+    test_sites: Sequence[int]
+
+
+class SourceFacts(TypedDict, total=False):
+    """The source task with its predicted cost; the keys from `digest` on exist once it has run.
+
+    Attributes:
+        digest: digest of its run
+        content: digest of the weights that the target starts from
+        value: the twins' mean of `metric`
+    """
+
+    name: str
+    seed: int
+    rounds: int
+    twins: int
+    model: str
+    head: bool
+    overlap: bool
+    synthetic: bool
+    classes: Sequence[str]
+    images: int
+    bytes: int
+    virtual_seconds: float
+    digest: str
+    content: str
+    metric: str
+    value: float | None
+
+
+class SecureAggregationFacts(TypedDict):
+    """The rank audit of a run; see `p2pftl.scenario.rank_audit.audit_exchange`."""
+
+    exposed: Mapping[str, Mapping[str, int]]
+    rounds: int
+    observers: int
+    twins: int
+    planned_rounds: int
+    k: int | None
+    without_sum: Sequence[str]
+    aborted: float
+
+
+class TwinPrivacyFacts(TypedDict):
+    """DP-SGD at one twin: its protected units, and the epsilon that its `steps` spend."""
+
+    units: int
+    sampling_rate: float
+    noise: float
+    steps: int
+    epsilon: float
+
+
+class PrivacySettings(TypedDict):
+    """The section `privacy` of a scenario; `budget` is its `epsilon`."""
+
+    budget: float | None
+    delta: float
+    clip: float
+    unit: str
+    randomness: str
+
+
+class PrivacyFacts(PrivacySettings):
+    """The settings of DP-SGD, and the plan of each twin that trains."""
+
+    twins: Mapping[str, TwinPrivacyFacts]
+
+
+class LiveFacts(TypedDict, total=False):
+    """A site and its own twins; empty in a rehearsal.
+
+    Attributes:
+        fingerprint: that of the federation's terms
+        new_studies: studies that start another cycle, in a federation without a last round
+    """
+
+    site: str
+    twins: Sequence[str]
+    fingerprint: str
+    new_studies: int | None
+
+
+class StoredFacts(TypedDict, total=False):
+    """What `Plan.facts` returns, and `PlanFacts` reads and describes."""
+
+    twins: Mapping[str, Mapping[str, object]]
+    edges: Sequence[tuple[str, str, Mapping[str, float]]]
+    positions: Mapping[str, Sequence[float]]
+    topology: TopologyFacts
+    cloud: CloudFacts | None
+    incidents: Sequence[IncidentFacts]
+    predicted: Cost
+    model: ModelFacts
+    policies: Mapping[str, str]
+    data: DataFacts
+    exchange: bool
+    source: SourceFacts
+    attacks: Mapping[str, Sequence[str]]
+    attack_script: Sequence[str]
+    robustness: Mapping[str, Sequence[str]]
+    secure_aggregation: SecureAggregationFacts
+    dp_sgd: PrivacyFacts
