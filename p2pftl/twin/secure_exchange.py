@@ -315,6 +315,7 @@ class SecureExchange(Exchange[SecureExchangeState]):
         pending = self.pending_sum
         return (
             pending is not None
+            and not self.twin.retired
             and answer.kind == ("padded" if pending.view else "present")
             and answer.sender in pending.silent
             and answer.reply_to >= pending.first_request

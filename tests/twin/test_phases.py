@@ -1,0 +1,55 @@
+"""Test that a twin changes its phase as the table at the top of `twin.py` says."""
+
+from __future__ import annotations
+
+import re
+from itertools import product
+
+import pytest
+
+from p2pftl.policies.exchanges.tree import SpanningTree
+from p2pftl.topology.graph import CLOUD
+from p2pftl.twin import io
+from p2pftl.twin import twin as twin_module
+from p2pftl.twin.twin import RoundPhase, Twin
+from tests.twin.test_io import MODES, Driver, make_run
+
+
+def test_twin_makes_the_listed_transitions_and_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = re.findall(r"^ *([A-Z]+) +(.+?) +-> +(.+)$", twin_module.__doc__ or "", re.MULTILINE)
+    listed = {each for row in rows for each in product(*(cell.split(", ") for cell in row))}
+    observed, handle = set(), Twin.handle
+
+    def observe(twin: Twin, now: float, event: io.Input) -> list[io.Output]:
+        before, outputs = twin.phase, handle(twin, now, event)
+        if twin.phase is not before:
+            observed.add((before.name, type(event).__name__, twin.phase.name))
+        return outputs
+
+    monkeypatch.setattr(Twin, "handle", observe)
+    for run in (*map(make_run, MODES), make_run("plain", exchange=SpanningTree())):
+        Driver(run, loss=0.2).play()
+        Driver(run, receipt_delay=0.5).play()
+    for mode in ("plain", "cloud"):
+        Driver(make_run(mode, twins=2), vacant=("ct-02", CLOUD)).play()
+    assert observed <= listed
+    assert {(old, new) for old, _, new in observed} == {(old, new) for old, _, new in listed}
+
+
+@pytest.mark.parametrize("phase", RoundPhase, ids=lambda phase: phase.name)
+def test_twin_stays_retired_after_a_stop(
+    phase: RoundPhase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    after_stop: list[RoundPhase] = []
+    handle = Twin.handle
+
+    def stop_once(twin: Twin, now: float, event: io.Input) -> list[io.Output]:
+        outputs = handle(twin, now, event)
+        if twin.name == "ct-01" and (after_stop or twin.phase is phase):
+            outputs += [] if after_stop else handle(twin, now, io.Stop())
+            after_stop.append(twin.phase)
+        return outputs
+
+    monkeypatch.setattr(Twin, "handle", stop_once)
+    Driver(make_run("secure")).play()
+    assert set(after_stop) == {RoundPhase.RETIRED}
