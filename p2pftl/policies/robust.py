@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -183,7 +183,9 @@ def mix_models(models: Sequence[Vector], shares: Numbers) -> Combination:
     return weighted_sum(models, shares.tolist()), shares
 
 
-def average_chosen(models: Sequence[Vector], chosen: Any) -> Combination:
+def average_chosen(
+    models: Sequence[Vector], chosen: list[int] | npt.NDArray[np.intp]
+) -> Combination:
     """Return the plain mean of the models at the positions `chosen`, and the share of each."""
     shares = np.zeros(len(models))
     shares[chosen] = 1 / len(chosen)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
@@ -29,7 +29,7 @@ from p2pftl.core.events import (
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.scanner.qa.health import build_shared_status
 from p2pftl.scanner.qa.lifecycle import is_quarantined
-from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.device_state import DeviceState, QuarantineWindow
 from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus
 
@@ -65,7 +65,7 @@ class SimulatedScannerLink:
         self.logged_entries = 0  # entries of the device's log that are reported already
         self.last_status: tuple[str, float, str] | None = None  # see `LinkState`
         # Reported quarantine windows in virtual seconds, by their start in the device's log:
-        self.quarantine_windows: dict[float, Mapping[str, Any]] = {}
+        self.quarantine_windows: dict[float, QuarantineWindow] = {}
         self._current_data = CurrentData()
 
     # ------------------------------------------------------------------ interface for the twin
@@ -269,7 +269,7 @@ class SimulatedScannerLink:
         )
 
 
-def _convert_lists_to_tuples(value: Any) -> Any:
+def _convert_lists_to_tuples(value: object) -> Any:
     """Convert the lists in a JSON value to tuples, as events contain after unpacking."""
     if isinstance(value, dict):
         return {key: _convert_lists_to_tuples(item) for key, item in value.items()}

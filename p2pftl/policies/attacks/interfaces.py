@@ -54,7 +54,7 @@ class AttackerView:
         """Return its own model and those of its honest neighbours, [1 + neighbours, P]."""
         return np.array([self.own, *self.honest.values()], np.float64)
 
-    def keep_statistics(self, forged: npt.NDArray[Any]) -> Vector:
+    def keep_statistics(self, forged: npt.NDArray[np.floating]) -> Vector:
         """Return `forged` with true running statistics; a negative variance would give it away."""
         return np.where(self.is_statistic, self.own, forged)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +20,7 @@ from p2pftl.policies.server.fedavg import average_uploads
 from p2pftl.policies.server.similarity import mask_trainable_elements
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
-Moments = tuple[npt.NDArray[Any], ...]
+Moments = tuple[npt.NDArray[np.floating], ...]
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class FedAvgM(Coordinator):
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
-        def step(change: Vector, moments: Moments) -> tuple[npt.NDArray[Any], Moments]:
+        def step(change: Vector, moments: Moments) -> tuple[npt.NDArray[np.floating], Moments]:
             velocity = self.momentum * moments[0] + change
             return self.lr * velocity, (velocity,)
 
@@ -70,7 +70,7 @@ class FedAdam(Coordinator):
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
-        def step(change: Vector, moments: Moments) -> tuple[npt.NDArray[Any], Moments]:
+        def step(change: Vector, moments: Moments) -> tuple[npt.NDArray[np.floating], Moments]:
             mean = self.beta1 * moments[0] + (1 - self.beta1) * change
             square = self.beta2 * moments[1] + (1 - self.beta2) * np.square(change)
             return self.lr * mean / (np.sqrt(square) + self.tau), (mean, square)
@@ -82,7 +82,7 @@ def take_server_step(
     uploads: Mapping[str, Upload],
     layout: ParameterLayout,
     memory: CoordinatorMemory,
-    step: Callable[[Vector, Moments], tuple[npt.NDArray[Any], Moments]],
+    step: Callable[[Vector, Moments], tuple[npt.NDArray[np.floating], Moments]],
     first_moments: tuple[float, ...],
 ) -> CoordinatorReply:
     """Move the cloud's model by a step of its optimizer.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import numpy as np
 import numpy.typing as npt
@@ -31,7 +31,7 @@ if TYPE_CHECKING:  # it brings torch
     from p2pftl.learning.tasks.encoder.model import UniversalModel
 
 _STEM = "stem.0.weight"
-_HIDDEN: Mapping[str, Any] = {"key": False}
+_HIDDEN: Mapping[str, object] = {"key": False}
 
 
 def make_default_phantoms() -> DataSource:

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
@@ -46,7 +45,7 @@ class _Outline:
         return ""
 
 
-def render_page(template: str, title: str, **context: Any) -> str:
+def render_page(template: str, title: str, **context: object) -> str:
     """Render a template that extends base.html.
 
     Besides `context`, it can call the macros of macros.html, `heading(title)` for an entry of the

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Set
-from typing import Any
 
 from p2pftl.core.events import RecordsMerged
 from p2pftl.reporting.results.formatting import format_count
@@ -73,7 +72,7 @@ class RecordTracker:
         fix = "try more rounds, live.round_seconds or a longer pace.deadline"
         return [f"{problem}; {fix}"] if problem and not has_faults else []
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, object]:
         """Return the entry `records` of summary.json."""
         keys = ("head", "temperature", "used", "missing", "silent", "excluded", "suspects")
         return {

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.reporting.results.run_state import RunState
@@ -27,26 +25,26 @@ class RayMetrics:
 
         tags = ("twin",)
         self._run_state = RunState()
-        self._loss: Any = metrics.Gauge(
+        self._loss = metrics.Gauge(
             "p2pftl_loss", "Mean training loss of the last local training.", tags
         )
-        self._score: Any = metrics.Gauge(
+        self._score = metrics.Gauge(
             "p2pftl_score", "Last value of a metric.", ("twin", "metric", "split")
         )
-        self._staleness: Any = metrics.Gauge(
+        self._staleness = metrics.Gauge(
             "p2pftl_staleness_seconds", "Mean age of what was merged last, virtual seconds.", tags
         )
-        self._round: Any = metrics.Gauge("p2pftl_round", "Rounds done.", tags)
-        self._quality: Any = metrics.Gauge(
+        self._round = metrics.Gauge("p2pftl_round", "Rounds done.", tags)
+        self._quality = metrics.Gauge(
             "p2pftl_device_quality", "How much a twin's device counts among its peers.", tags
         )
-        self._health: Any = metrics.Gauge(
+        self._health = metrics.Gauge(
             "p2pftl_device_health", "Lowest part of a device's health.", tags
         )
-        self._lifecycle: Any = metrics.Gauge(
+        self._lifecycle = metrics.Gauge(
             "p2pftl_device_lifecycle", "1 for the state a device is in.", ("twin", "state")
         )
-        self._bytes: Any = metrics.Counter(
+        self._bytes = metrics.Counter(
             "p2pftl_bytes_sent", "Bytes sent, headers and lost messages included.", tags
         )
 

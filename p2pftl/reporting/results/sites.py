@@ -10,7 +10,7 @@ from p2pftl.core.metrics import MetricSet
 from p2pftl.reporting.results.run_state import VACANT, RunState
 
 
-def summarize_sites(state: RunState) -> dict[str, Any]:
+def summarize_sites(state: RunState) -> dict[str, object]:
     """Return the entry `sites` of the summary (docs/reference/run-folder.md)."""
     twins: dict[str, dict[str, Any]] = {
         row.name: {
@@ -48,9 +48,9 @@ def name_total(total: Mapping[str, Any]) -> str:
     return f"{count} of {count + missing} twins" if missing else "all sites"
 
 
-def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict[str, Any]:
+def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict[str, object]:
     """Return the pooled scores as `test`, and the keys of those that are means as `weighted`."""
-    test: dict[str, Any] = {}
+    test: dict[str, object] = {}
     matrices = [twin["test"].get("confusion") for twin in twins]
     if all(matrices) and len(set(map(len, matrices))) == 1:
         total = [list(map(sum, zip(*rows, strict=True))) for rows in zip(*matrices, strict=True)]

@@ -282,7 +282,7 @@ def _summarize_cloud(run_state: RunState) -> SummaryDict:
     }
 
 
-def _convert_to_json(value: Any) -> Any:
+def _convert_to_json(value: object) -> Any:
     """Convert nested mappings and sequences to dicts and lists, and infinite numbers to None."""
     if isinstance(value, Mapping):
         return {str(key): _convert_to_json(item) for key, item in value.items()}

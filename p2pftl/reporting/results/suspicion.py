@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TypedDict
 
 from p2pftl.core.events import MessageRefused, UpdateRefused
 from p2pftl.reporting.results.formatting import format_count
@@ -29,6 +29,18 @@ class Refusals:
     last: float = 0.0
     count: int = 0
     receivers: set[str] = field(default_factory=set)
+
+
+class RefusalSummary(TypedDict):
+    """Messages of one sender that were refused for one reason: by whom, and when, s."""
+
+    sender: str
+    suspected: bool
+    reason: str
+    messages: int
+    by: list[str]
+    first: float
+    last: float
 
 
 class SuspicionTracker:
@@ -84,7 +96,7 @@ class SuspicionTracker:
             f" {reason}"
         )
 
-    def to_list(self) -> list[dict[str, Any]]:
+    def to_list(self) -> list[RefusalSummary]:
         """Return one entry for each sender and reason, as in summary.json."""
         return [
             {

@@ -72,7 +72,7 @@ def judge_validation(
     return "", False
 
 
-def estimate_skill(confusions: Sequence[Any]) -> Skill | None:
+def estimate_skill(confusions: Sequence[Sequence[Sequence[int]]]) -> Skill | None:
     """Return the skill of the twins' models; None unless their data have two classes or more.
 
     Under label skew, twins that each answer their own commonest class look good together, and a
@@ -91,7 +91,7 @@ def estimate_skill(confusions: Sequence[Any]) -> Skill | None:
     return min(estimates, key=lambda skill: skill.upper_limit, default=None)
 
 
-def _compute_skill(confusion: Any) -> Skill | None:
+def _compute_skill(confusion: Sequence[Sequence[int]]) -> Skill | None:
     counts = np.sum(confusion, axis=1)
     present = counts > 0
     if (others := int(present.sum()) - 1) < 1:

@@ -7,12 +7,11 @@ the tube from the exposures that are valid now.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import asdict
-from typing import Any
 
 from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL, Exam, assess_exam
-from p2pftl.scanner.monitor.ingest_store import DeviceRecord, IngestStore
+from p2pftl.scanner.monitor.ingest_store import DeviceRecord, IngestStore, StoredExam
 from p2pftl.scanner.state.device_state import TUBE_TOTALS, DeviceState
 from p2pftl.scanner.state.tube import Tube
 
@@ -48,7 +47,7 @@ def _assess_study(store: IngestStore, name: str, study: str, arrived: float) -> 
     return assess_exam(reports, series, arrived)
 
 
-def _serialize_exam(exam: Exam) -> dict[str, Any]:
+def _serialize_exam(exam: Exam) -> StoredExam:
     dose = {**asdict(exam.dose), "notes": list(exam.dose.notes)}
     loads = [
         [event.t, number, *event.first_load, event.source]
@@ -66,11 +65,11 @@ def _serialize_exam(exam: Exam) -> dict[str, Any]:
     }
 
 
-def _rank_exam(exam: Mapping[str, Any]) -> tuple[float, str]:
+def _rank_exam(exam: StoredExam) -> tuple[float, str]:
     return exam.get("t", 0.0), repr(exam)
 
 
-def _list_loads(exams: Iterable[Mapping[str, Any]]) -> list[Load]:
+def _list_loads(exams: Iterable[StoredExam]) -> list[Load]:
     return [tuple(load) for exam in exams for load in exam.get("loads", ())]
 
 
@@ -78,8 +77,8 @@ def _record_exam(
     store: IngestStore,
     device: DeviceRecord,
     study: str,
-    old: Mapping[str, Any],
-    new: Mapping[str, Any],
+    old: StoredExam,
+    new: StoredExam,
 ) -> None:
     """Save an exam and log its dose if that has changed; `old` and `new` are empty for none."""
     is_patient = bool(new) and new["dose"]["protocol"] != PHANTOM_PROTOCOL
@@ -129,12 +128,12 @@ def _record_tube_loads(
 
 def _record_newest_dose(store: IngestStore, device: DeviceRecord) -> None:
     """Show the dose of the newest exam of a patient in the state, whichever arrived last."""
-    exam = max(store.newest_exams(device.name), key=_rank_exam, default={})
+    exam = max(store.newest_exams(device.name), key=_rank_exam, default=StoredExam())
     dose = exam.get("dose", {})
     shown = [exam[key] for key in ("t", "source", "dose", "ssde")] if exam else []
     if shown == device.recorded_dose:
         return
-    t, source = (shown or device.recorded_dose)[:2]
+    t, source = (exam["t"], exam["source"]) if exam else device.recorded_dose[:2]
     device.recorded_dose = shown
     store.mark_changed(device)
     values = {

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import BinaryIO
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, DataError
@@ -34,6 +34,7 @@ from p2pftl.scanner.monitor.ingest_store import (
     SERIES_OPEN,
     DeviceRecord,
     IngestStore,
+    SeriesImage,
     SeriesRecord,
 )
 from p2pftl.scanner.monitor.left_out import ODD_VALUE
@@ -180,7 +181,7 @@ class DicomIngest:
             self._record_counts(device, now)
 
     def add_fact(
-        self, name: str, kind: str, t: float, source: str, data: Mapping[str, Any]
+        self, name: str, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
         """Add a fact, such as a service, to the log of twin `name`; `commit` writes it."""
         self.store.queue_fact(self.store.device_records[name], kind, t, source, data)
@@ -214,7 +215,9 @@ class DicomIngest:
 
     # ------------------------------------------------------------------ reading
 
-    def _read(self, file: Any, where: str) -> list[AcquisitionParameters] | rdsr.DoseReport | str:
+    def _read(
+        self, file: BinaryIO, where: str
+    ) -> list[AcquisitionParameters] | rdsr.DoseReport | str:
         """Return the frames of an image, a dose report, or why the file is set aside."""
         header, salt = read_dicom_header(file, where), self.store.salt
         match kind := header.kind:
@@ -240,7 +243,7 @@ class DicomIngest:
         self.store.save_study(image.study, device.name)
         self._count_odd_values(name for frame in frames for name in frame.odd_values)
         known = self.store.find_series(device.name, image.series)
-        candidates: list[Mapping[str, Any]] = [_extract_image_values(frame) for frame in frames]
+        candidates = [_extract_image_values(frame) for frame in frames]
         if known is None:
             device.studies += 1
             summary = SeriesSummary.from_image(image)
@@ -369,8 +372,8 @@ class DicomIngest:
         self.store.mark_changed(device)
 
     def _select_configuration_values(
-        self, name: str, image: Mapping[str, Any]
-    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        self, name: str, image: SeriesImage
+    ) -> tuple[dict[str, object], dict[str, object]]:
         """Return the measured and the derived values of an image, without misleading gaps.
 
         A missing value neither hides a known attribute of the scanner nor a measured value.
@@ -422,7 +425,7 @@ class DicomIngest:
         self.commit()
 
 
-def _extract_image_values(image: AcquisitionParameters) -> dict[str, Any]:
+def _extract_image_values(image: AcquisitionParameters) -> SeriesImage:
     """Return the values of an image that may represent its series."""
     return {
         "t": image.t,
@@ -432,7 +435,7 @@ def _extract_image_values(image: AcquisitionParameters) -> dict[str, Any]:
     }
 
 
-def _make_image_sort_key(image: Mapping[str, Any]) -> tuple[float, float, str]:
+def _make_image_sort_key(image: SeriesImage) -> tuple[float, float, str]:
     """Sort images by time and position; the first one represents the series."""
     numbers = [image["values"].get(path) for path in headers.NUMERIC_ATTRIBUTES]
     return (image["t"] or 0.0, image["z"] or 0.0, repr(numbers))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import BinaryIO
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, P2pftlError
@@ -17,7 +17,7 @@ NOT_DICOM = "other"  # not DICOM, and its name does not suggest it
 
 
 @contextmanager
-def open_readable(path: Path, where: str) -> Iterator[Any]:
+def open_readable(path: Path, where: str) -> Iterator[BinaryIO]:
     """Open a DICOM file; any error in reading it becomes a DataError without path or values."""
     try:
         with open_dicom_file(path, where) as file:

@@ -14,7 +14,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
@@ -112,7 +112,32 @@ class PendingFact:
     kind: str
     t: float
     source: str
-    data: Mapping[str, Any]
+    data: Mapping[str, object]
+
+
+class SeriesImage(TypedDict):
+    """The image that represents a series; see `AcquisitionParameters`."""
+
+    t: float | None
+    z: float | None
+    values: dict[str, object]
+    derived: dict[str, object]
+
+
+StoredExam = TypedDict(
+    "StoredExam",
+    {
+        "t": float,
+        "dose": dict[str, Any],
+        "source": str,
+        "ssde": float | None,
+        "loads": list[list[Any]],
+        "no load": int,
+        "sources": int,
+    },
+    total=False,
+)
+"""An exam as JSON values, empty if there is none; `no load` counts exposures of unknown load."""
 
 
 @dataclass(frozen=True)
@@ -129,7 +154,7 @@ class SeriesRecord:
     series_summary: SeriesSummary
     stage: int
     last_arrival: float
-    image: Mapping[str, Any]
+    image: SeriesImage
 
     def quiet_seconds(self, now: float) -> float:
         """Return the seconds since the last image arrived."""
@@ -302,7 +327,7 @@ class IngestStore:
     def series_of_study(self, name: str, study: str) -> list[SeriesRecord]:
         return self._select_series("name = ? AND study = ?", name, study)
 
-    def _select_series(self, condition: str, *values: Any) -> list[SeriesRecord]:
+    def _select_series(self, condition: str, *values: object) -> list[SeriesRecord]:
         rows = self._execute(
             f"SELECT name, body, stage, arrived, image FROM strips WHERE {condition}"
             " ORDER BY name, series",
@@ -348,21 +373,21 @@ class IngestStore:
         )
         self._execute(query, name, study, now)
 
-    def changed_exams(self, name: str) -> list[tuple[str, float, dict[str, Any]]]:
+    def changed_exams(self, name: str) -> list[tuple[str, float, StoredExam]]:
         """Return (study, time of its first change, what was saved) of exams with new files."""
         query = "SELECT study, arrived, body FROM exams WHERE name = ? AND changed = 1"
         return [(study, t, json.loads(body)) for study, t, body in self._execute(query, name)]
 
-    def save_exam(self, name: str, study: str, t: float | None, body: Mapping[str, Any]) -> None:
+    def save_exam(self, name: str, study: str, t: float | None, body: StoredExam) -> None:
         """Store what the log says of an exam; one without `t` is never among `newest_exams`."""
         query = "UPDATE exams SET changed = 0, t = ?, body = ? WHERE name = ? AND study = ?"
         self._execute(query, t, json.dumps(body), name, study)
 
-    def all_exams(self, name: str) -> Iterator[dict[str, Any]]:
+    def all_exams(self, name: str) -> Iterator[StoredExam]:
         rows = self._execute("SELECT body FROM exams WHERE name = ?", name)
         return (json.loads(body) for (body,) in rows)
 
-    def newest_exams(self, name: str) -> list[dict[str, Any]]:
+    def newest_exams(self, name: str) -> list[StoredExam]:
         """Return the newest exam, or several of the same time."""
         t = self._select_value("SELECT max(t) FROM exams WHERE name = ?", name)
         rows = self._execute("SELECT body FROM exams WHERE name = ? AND t = ?", name, t)
@@ -370,7 +395,9 @@ class IngestStore:
 
     # ------------------------------------------------------------------ phantoms
 
-    def save_reading(self, name: str, study: str, arrived: float, body: Mapping[str, Any]) -> None:
+    def save_reading(
+        self, name: str, study: str, arrived: float, body: Mapping[str, object]
+    ) -> None:
         query = "INSERT INTO readings (name, study, arrived, body) VALUES (?, ?, ?, ?)"
         self._execute(query, name, study, arrived, json.dumps(body))
 
@@ -387,7 +414,7 @@ class IngestStore:
     # ------------------------------------------------------------------ facts
 
     def queue_fact(
-        self, device: DeviceRecord, kind: str, t: float, source: str, data: Mapping[str, Any]
+        self, device: DeviceRecord, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
         """Store a fact that is to be written to the log of `device`."""
         query = "INSERT INTO outbox (name, entry, kind, t, source, data) VALUES (?, ?, ?, ?, ?, ?)"
@@ -430,7 +457,7 @@ class IngestStore:
             self._db.execute("ROLLBACK")
         self._db.close()
 
-    def _execute(self, query: str, *values: Any) -> sqlite3.Cursor:
+    def _execute(self, query: str, *values: object) -> sqlite3.Cursor:
         try:
             return self._db.execute(query, values)
         except sqlite3.DatabaseError:
@@ -442,6 +469,6 @@ class IngestStore:
             )
         raise problem
 
-    def _select_value(self, query: str, *values: Any) -> Any:
+    def _select_value(self, query: str, *values: object) -> Any:
         row = self._execute(query, *values).fetchone()
         return row[0] if row else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pftl.scanner.monitor.alarms import LATE_FAILURE
 from p2pftl.scanner.monitor.ingest_store import PendingReading
@@ -100,7 +100,7 @@ def _judge_studies(
     return left_out.total()
 
 
-def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> dict[str, Any]:
+def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> dict[str, object]:
     """Return the health values, with the tube output estimated from the noise of the last days."""
     state, main = log.state, log.state.get("qa.protocol")
     noise: list[float] = []  # of the main protocol since the last service that needs a new baseline

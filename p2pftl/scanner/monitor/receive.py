@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 from weakref import WeakKeyDictionary
 
 from p2pftl.core import codes
@@ -31,6 +31,11 @@ from p2pftl.data.dicom.dicom_file import (
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
 from p2pftl.data.dicom.pixels import can_decode
+
+if TYPE_CHECKING:
+    from pynetdicom import AE, association
+    from pynetdicom.events import Event, EventHandlerType
+    from pynetdicom.transport import ThreadedAssociationServer
 
 DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
 MAX_OBJECT_BYTES = 64 * 2**20  # a CT slice has 0.5 to 2 MB, a dose report less
@@ -121,7 +126,7 @@ class _DeferredTls:
 
     context: ssl.SSLContext
 
-    def wrap_socket(self, sock: socket.socket, **_: Any) -> ssl.SSLSocket:
+    def wrap_socket(self, sock: socket.socket, **_: object) -> ssl.SSLSocket:
         return self.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
 
 
@@ -159,12 +164,12 @@ class DicomReceiver:
         self._lock = threading.Lock()
         self._recipient, self._has_tls = recipient, tls is not None
         self.classes = (*IMAGE_CLASSES, *DOSE_REPORT_CLASSES, *recipient.classes)
-        self._peers: WeakKeyDictionary[Any, Association] = WeakKeyDictionary()
-        self._sockets: dict[int, Any] = {}
-        self._silent: list[Any] = []
-        self._associations: list[Any] = []
+        self._peers: WeakKeyDictionary[association.Association, Association] = WeakKeyDictionary()
+        self._sockets: dict[int, socket.socket] = {}
+        self._silent: list[socket.socket] = []
+        self._associations: list[association.Association] = []
         self._entity, bindings = _create_application_entity(self, title, callers)
-        self._server: Any = None
+        self._server: ThreadedAssociationServer | None = None
         with ExitStack() as stack:
             stack.enter_context(silence_pydicom())
             stack.enter_context(_mute_pynetdicom())
@@ -197,7 +202,7 @@ class DicomReceiver:
 
     # ------------------------------------ called by pynetdicom, in one thread for each sender
 
-    def on_store(self, event: Any) -> int:
+    def on_store(self, event: Event) -> int:
         """Hand on one object and return the status of the C-STORE."""
         self.on_echo(event)  # counts the request, and resets the count of bytes
         if reason := self._check_request(event):
@@ -205,12 +210,12 @@ class DicomReceiver:
             return _STATUSES[reason]
         return self._recipient.store(event.encoded_dataset(), self._get_peer(event))
 
-    def on_echo(self, event: Any) -> int:
+    def on_echo(self, event: Event) -> int:
         peer = self._get_peer(event)
         peer.requests, peer.pending = peer.requests + 1, 0
         return SUCCESS
 
-    def on_data(self, event: Any) -> None:
+    def on_data(self, event: Event) -> None:
         """Abort the association when an object exceeds the limit, before it fills the memory."""
         peer = self._get_peer(event)
         before, peer.heard = peer.pending, time.monotonic()
@@ -249,10 +254,10 @@ class DicomReceiver:
         event.assoc.acse.send_reject(*LOCAL_LIMIT_EXCEEDED)
         event.assoc.kill()  # waits until that is sent
 
-    def on_reject(self, event: Any) -> None:
+    def on_reject(self, event: Event) -> None:
         self._note_refusal("caller", event)
 
-    def on_end(self, event: Any) -> None:
+    def on_end(self, event: Event) -> None:
         """Tell the recipient how an association has ended."""
         peer = self._get_peer(event)
         # many senders propose every class they know, so a rejected one alone means nothing
@@ -263,19 +268,19 @@ class DicomReceiver:
         is_cut = not (event.assoc.is_released or was_idle or is_closing)
         self._recipient.end_association(peer, is_cut)
 
-    def on_close(self, event: Any) -> None:
+    def on_close(self, event: Event) -> None:
         if self._has_tls and not self._get_peer(event).heard and self._server:
             self._note_refusal("tls", event)
         if (connection := self._sockets.pop(id(event.assoc), None)) is not None:
             connection.close()
 
-    def _get_peer(self, event: Any) -> Association:
+    def _get_peer(self, event: Event) -> Association:
         with self._lock:
             if event.assoc not in self._peers:
                 self._peers[event.assoc] = Association(event.assoc.requestor.address)
             return self._peers[event.assoc]
 
-    def _note_refusal(self, reason: Refusal, event: Any) -> None:
+    def _note_refusal(self, reason: Refusal, event: Event) -> None:
         self._recipient.note_refusal(reason, self._get_peer(event))
 
     def _check_request(self, event: Any) -> Refusal | None:
@@ -298,7 +303,7 @@ class DicomReceiver:
 
 def _create_application_entity(
     receiver: DicomReceiver, title: str, callers: Sequence[str]
-) -> tuple[Any, list[Any]]:
+) -> tuple[AE, list[EventHandlerType]]:
     """Create an application entity that accepts the classes of `receiver` and C-ECHO only."""
     require_extra("pacs", "receiving DICOM", code=codes.DICOMNET_EXTRA_MISSING)
     from pynetdicom import AE, evt
@@ -315,7 +320,7 @@ def _create_application_entity(
     entity.maximum_associations = 1000  # `on_request` has the real limit
     entity.acse_timeout = REQUEST_TIMEOUT_S
     entity.dimse_timeout = entity.network_timeout = IDLE_TIMEOUT_S
-    bindings = [
+    bindings: list[EventHandlerType] = [
         (evt.EVT_C_STORE, receiver.on_store),
         (evt.EVT_C_ECHO, receiver.on_echo),
         (evt.EVT_DATA_RECV, receiver.on_data),
@@ -330,7 +335,7 @@ def _create_application_entity(
 
 
 def _start_server(
-    entity: Any, host: str, port: int, bindings: list[Any], tls: ssl.SSLContext | None
+    entity: Any, host: str, port: int, bindings: list[EventHandlerType], tls: ssl.SSLContext | None
 ) -> Any:
     problem: UsageError
     try:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError, suggest_name
@@ -19,6 +18,17 @@ from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import load_twin_log
 
 QUEUED_SERVICE_SUFFIX = ".service.json"
+
+
+class ServiceRequest(TypedDict):
+    """A service to record, as it is queued for a running watch; see `record_service`."""
+
+    t: float
+    kind: str
+    by: str
+    part: str
+    note: str
+    downtime_h: float
 
 
 def record_service(
@@ -59,8 +69,14 @@ def record_service(
         raise UsageError(
             codes.INVALID_OPTIONS, "the service has no author", fix="say who did it with --by"
         )
-    service: dict[str, Any] = {"t": t, "kind": kind, "by": by}
-    service |= {"part": part, "note": note, "downtime_h": downtime_h}
+    service: ServiceRequest = {
+        "t": t,
+        "kind": kind,
+        "by": by,
+        "part": part,
+        "note": note,
+        "downtime_h": downtime_h,
+    }
     try:
         with DicomIngest(out) as ingest:
             record_queued_services(ingest)
@@ -105,7 +121,7 @@ def record_queued_services(ingest: DicomIngest) -> None:
             ) from None
 
 
-def _add_service(ingest: DicomIngest, name: str, service: Mapping[str, Any]) -> DeviceState:
+def _add_service(ingest: DicomIngest, name: str, service: ServiceRequest) -> DeviceState:
     if name not in ingest.logs:
         raise UsageError(
             codes.INVALID_OPTIONS, f"no twin {name} here", fix=suggest_name(name, ingest.logs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Any
+from typing import TypedDict
 
 from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.qa.verdicts import QaPolicy, compute_qa_freshness, is_phantom_overdue
@@ -16,7 +16,7 @@ WORN_TUBE_DAYS = 90.0  # the tube's health falls when the 10th percentile of its
 
 def summarize_health(
     state: DeviceState, now: float, day_s: float, policy: QaPolicy, per_day: float = 0.0
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return state path -> value for health, tube life, quality and fingerprint.
 
     Args:
@@ -25,7 +25,7 @@ def summarize_health(
         per_day: mean tube damage per device day, equivalent seconds; 0 if unknown, which leaves the
             remaining life out
     """
-    values: dict[str, Any] = compute_health(state, now, day_s, policy)
+    values: dict[str, object] = compute_health(state, now, day_s, policy)
     if per_day > 0:
         life = estimate_aged_tube(state, now).remaining_life(per_day)
         values |= {
@@ -41,7 +41,16 @@ def summarize_health(
     return values
 
 
-def build_shared_status(state: DeviceState) -> dict[str, Any]:
+class SharedStatus(TypedDict):
+    """What peers learn about a scanner; `q` is its quality, 0 to 1."""
+
+    fingerprint: list[float] | None
+    q: float
+    lifecycle: str
+    kernel_group: str
+
+
+def build_shared_status(state: DeviceState) -> SharedStatus:
     """Return what is sent to peers: fingerprint, quality, lifecycle state and kernel group."""
     return {
         "fingerprint": compute_device_fingerprint(state),
@@ -77,7 +86,7 @@ def compute_daily_tube_damage(state: DeviceState, now: float, day_s: float) -> f
 
 def compute_health(
     state: DeviceState, now: float, day_s: float, policy: QaPolicy
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the values of health.*: 1 is as new, 0 at a limit or beyond, None is unknown."""
     limits = policy.limits
     mean, sd, unif = (state.get(f"qa.last.{name}") for name in ("mean", "sd", "unif"))

@@ -378,7 +378,7 @@ class SimulatedScanner:
             image, protocol.pixel_mm, roi_mm2=protocol.roi_mm2, edge_mm=protocol.edge_mm
         )
 
-    def _estimate_output(self, reading: PhantomReading, verdict: QaVerdict) -> dict[str, Any]:
+    def _estimate_output(self, reading: PhantomReading, verdict: QaVerdict) -> dict[str, object]:
         """Return the state values of the estimated tube output, {} while it is unknown."""
         if verdict.baseline.n < self.policy.charts.days:
             return {}
@@ -460,14 +460,16 @@ class SimulatedScanner:
     def _make_generator(self, *key: str | int) -> np.random.Generator:
         return make_generator(self.seed, "device", self.name, *key)
 
-    def _record_values(self, day: float, values: Mapping[str, Any], *, quality: str = "") -> None:
+    def _record_values(
+        self, day: float, values: Mapping[str, object], *, quality: str = ""
+    ) -> None:
         data = {"values": values, "quality": quality} if quality else {"values": values}
         self.log.record("observed", self._to_virtual_time(day), "sim", data)
 
     def _record_event(
-        self, day: float, kind: str, text: str, params: Mapping[str, Any] | None = None
+        self, day: float, kind: str, text: str, params: Mapping[str, object] | None = None
     ) -> None:
-        data: dict[str, Any] = {"kind": kind, "text": text}
+        data: dict[str, object] = {"kind": kind, "text": text}
         if params is not None:
             data["params"] = params
         self.log.record("happened", self._to_virtual_time(day), "sim", data)

@@ -116,7 +116,7 @@ class ScheduledFault:
         return self.params.get(name, FAULT_KINDS[self.kind][name])
 
 
-def affects_images(kind: str, params: Mapping[str, Any]) -> bool:
+def affects_images(kind: str, params: Mapping[str, object]) -> bool:
     """Return whether such a fault changes the images that are acquired afterwards."""
     return kind in IMAGE_FAULTS or (kind == "software_upgrade" and bool(params.get("kernel")))
 
@@ -348,9 +348,9 @@ def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroun
 MIN_TUBE_OUTPUT = 0.85  # service replaces a tube whose measured output is below this
 
 
-def build_config_values(truth: ScannerGroundTruth) -> dict[str, Any]:
+def build_config_values(truth: ScannerGroundTruth) -> dict[str, object]:
     scanner = truth.scanner
-    optional: dict[str, Any] = {} if scanner.pitch == 1 else {"config.pitch": scanner.pitch}
+    optional: dict[str, object] = {} if scanner.pitch == 1 else {"config.pitch": scanner.pitch}
     if scanner.modulation:
         optional["config.modulation_strength"] = scanner.modulation
         optional["config.reference_mm"] = scanner.reference_mm

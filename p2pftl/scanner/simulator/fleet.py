@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, timedelta
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, ScenarioError, UsageError, suggest_name
@@ -183,7 +182,7 @@ def _split_incident_text(text: str) -> tuple[str, dict[str, str]]:
     return kind, {name: value for name, _, value in pairs}
 
 
-def _parse_parameter(name: str, value: str, default: Any) -> Any:
+def _parse_parameter(name: str, value: str, default: object) -> object:
     if isinstance(default, str) or name == "kernel":
         return value
     if isinstance(default, bool):

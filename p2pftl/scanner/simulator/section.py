@@ -150,12 +150,12 @@ def list_invisible_faults(
 
 def describe_devices(
     device: DeviceSection, scanners: Mapping[str, AcquisitionSettings]
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, dict[str, object]]:
     """Return the facts that a plan shows about the device of each twin. Imports torch."""
     return {name: _describe_device(device, scanner) for name, scanner in scanners.items()}
 
 
-def _describe_device(device: DeviceSection, scanner: AcquisitionSettings) -> dict[str, Any]:
+def _describe_device(device: DeviceSection, scanner: AcquisitionSettings) -> dict[str, object]:
     from p2pftl.scanner.simulator.phantom_sampling import adapt_qa_policy
 
     config = device.build_simulation_config(scanner)

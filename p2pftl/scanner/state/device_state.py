@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypedDict
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
@@ -52,6 +52,14 @@ class ValueRecord:
     quality: ValueQuality
 
 
+class QuarantineWindow(TypedDict):
+    """A time in which a scanner's studies are not trusted, s; `until` is None while it lasts."""
+
+    since: float
+    until: float | None
+    reason: str
+
+
 @dataclass(frozen=True)
 class DeviceState:
     """The state of a device, computed from its log.
@@ -71,7 +79,7 @@ class DeviceState:
     revision: int = 0
     records: Mapping[str, ValueRecord] = field(default_factory=dict)
     maintenance: tuple[Mapping[str, Any], ...] = ()
-    quarantine: tuple[Mapping[str, Any], ...] = ()
+    quarantine: tuple[QuarantineWindow, ...] = ()
     wear: TubeConstants = field(default_factory=TubeConstants)
     protocols: Mapping[str, DeviceState] = field(default_factory=dict)
     failed_protocols: frozenset[str] = frozenset()
@@ -86,7 +94,7 @@ class DeviceState:
             None, STATE_SCHEMA[path].unit, None, "", "missing"
         )
 
-    def get(self, path: str, default: Any = None) -> Any:
+    def get(self, path: str, default: object = None) -> Any:
         """Return the value at `path`, or `default` if it is missing."""
         value = self.get_record(path).recorded_value
         return default if value is None else value
@@ -229,7 +237,7 @@ def _apply_maintained(state: DeviceState, fact: DeviceFact) -> DeviceState:
     """
     service = {name: fact.data[name] for name in ("kind", "part", "by", "note", "downtime_h")}
     kind = service["kind"]
-    values: dict[str, Any] = {}
+    values: dict[str, object] = {}
     if kind != "inspection":
         values |= {"qa.cusum.up": 0.0, "qa.cusum.dn": 0.0, "qa.ewma": 0.0, "qa.alarms": []}
     if kind in ("tube_replace", "detector", "software", "baseline"):
@@ -269,7 +277,7 @@ def _apply_quarantine(state: DeviceState, fact: DeviceFact) -> DeviceState:
     A window with the same `since` is replaced.
     """
     since, until = float(fact.data["since"]), fact.data["until"]
-    window = {
+    window: QuarantineWindow = {
         "since": since,
         "until": None if until is None else float(until),
         "reason": str(fact.data["reason"]),
@@ -299,7 +307,7 @@ FACT_HANDLERS = {
 
 
 def _set_protocol_values(
-    state: DeviceState, fact: DeviceFact, values: Mapping[str, Any]
+    state: DeviceState, fact: DeviceFact, values: Mapping[str, object]
 ) -> DeviceState:
     charts = {name: _set_values(chart, fact, values) for name, chart in state.protocols.items()}
     return replace(state, protocols=charts)
@@ -308,7 +316,7 @@ def _set_protocol_values(
 def _set_values(
     state: DeviceState,
     fact: DeviceFact,
-    values: Mapping[str, Any],
+    values: Mapping[str, object],
     quality: ValueQuality = "measured",
 ) -> DeviceState:
     if quality not in QUALITIES:

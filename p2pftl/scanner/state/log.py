@@ -61,14 +61,14 @@ class DeviceLog:
 
     @classmethod
     def create(
-        cls, name: str, t: float, *, source: str = "sim", wear: Mapping[str, Any] | None = None
+        cls, name: str, t: float, *, source: str = "sim", wear: Mapping[str, object] | None = None
     ) -> DeviceLog:
         """Begin the log of device `name` at time `t`.
 
         Args:
             wear: fields of `TubeConstants` that differ from the defaults
         """
-        data: dict[str, Any] = {"name": name, "format": LOG_FORMAT}
+        data: dict[str, object] = {"name": name, "format": LOG_FORMAT}
         if wear:
             data["wear"] = dict(wear)
         log = cls()
@@ -78,7 +78,9 @@ class DeviceLog:
     def __len__(self) -> int:
         return len(self.entries)
 
-    def record(self, kind: str, t: float, source: str, data: Mapping[str, Any]) -> DeviceLogEntry:
+    def record(
+        self, kind: str, t: float, source: str, data: Mapping[str, object]
+    ) -> DeviceLogEntry:
         """Append a fact, and return its entry; the arguments are the fields of `DeviceFact`.
 
         Raises:
@@ -222,7 +224,7 @@ def extract_facts(entries: Iterable[DeviceLogEntry]) -> list[DeviceFact]:
     return [entry.fact for entry in entries]
 
 
-def _build_entry_body(number: int, fact: DeviceFact, previous: str) -> dict[str, Any]:
+def _build_entry_body(number: int, fact: DeviceFact, previous: str) -> dict[str, object]:
     return {
         "n": number,
         "t": fact.t,
@@ -233,7 +235,7 @@ def _build_entry_body(number: int, fact: DeviceFact, previous: str) -> dict[str,
     }
 
 
-def _share_texts(value: Any) -> Any:
+def _share_texts(value: object) -> Any:
     """Return a JSON value with interned strings; the same keys are half of a log's memory."""
     if isinstance(value, dict):
         return {sys.intern(key): _share_texts(part) for key, part in value.items()}

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError, suggest_name
-from p2pftl.scanner.state.device_state import DeviceState
+from p2pftl.scanner.state.device_state import DeviceState, QuarantineWindow
 from p2pftl.scanner.state.exam_doses import Quartiles, read_exam_doses, summarize_protocol_doses
 from p2pftl.scanner.state.log import DeviceLog, DeviceLogEntry, load_device_log
 from p2pftl.scanner.state.schema import FEATURES, PRIVATE_PATHS, STATE_SCHEMA, TIMESTAMP_PATHS
@@ -263,14 +263,14 @@ def _describe_service(service: Mapping[str, Any]) -> str:
     return ", ".join(str(part) for part in parts if part)
 
 
-def _format_quarantine_window(window: Mapping[str, Any], calendar: LogCalendar) -> str:
+def _format_quarantine_window(window: QuarantineWindow, calendar: LogCalendar) -> str:
     until = "until now"
     if window["until"] is not None:
         until = f"to {calendar.format_time(window['until'])}"
     return f"from {calendar.format_time(window['since'])} {until}"
 
 
-def _format_state_value(value: Any) -> str:
+def _format_state_value(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.{SIGNIFICANT_DIGITS}g}"
     if isinstance(value, list):

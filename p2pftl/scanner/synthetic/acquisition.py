@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -54,7 +53,7 @@ RAY_ANGLES, RAY_GRID = 32, 48
 MIN_HU, MAX_HU = -1024, 3071  # range of 12 bits
 
 Spectrum = npt.NDArray[np.float64]
-ImageBatch = Tensor | npt.NDArray[Any]
+ImageBatch = Tensor | npt.NDArray[np.number]
 NoiseDtype = type[np.float64] | type[np.float32]
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import numpy as np
 import numpy.typing as npt
@@ -140,7 +140,7 @@ def make_uid(*names: str | int) -> UID:
 
 def write_slice(
     path: Path | BinaryIO,
-    image: npt.NDArray[Any],
+    image: npt.NDArray[np.number],
     scanner: AcquisitionSettings,
     study: DicomStudy,
     number: int,
@@ -158,7 +158,7 @@ def write_slice(
 
 
 def create_ct_slice(
-    image: npt.NDArray[Any],
+    image: npt.NDArray[np.number],
     scanner: AcquisitionSettings,
     study: DicomStudy,
     number: int,
@@ -286,7 +286,7 @@ def _set_slice_geometry(
     data.PixelSpacing = [round(pixel_mm, 6)] * 2
 
 
-def _set_pixels(data: Dataset, image: npt.NDArray[Any]) -> None:
+def _set_pixels(data: Dataset, image: npt.NDArray[np.number]) -> None:
     stored = np.clip(np.rint(image).astype(np.int32) - INTERCEPT, 0, MAX_STORED_VALUE).astype("<u2")
     data.Rows, data.Columns = stored.shape
     data.SamplesPerPixel = 1

@@ -6,7 +6,6 @@ The current is constant during a rotation: angular modulation is not modelled.
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -17,7 +16,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 MIN_FACTOR, MAX_FACTOR = 0.2, 5.0
 
 
-def measure_water_diameter(hu: npt.NDArray[Any], pixel_mm: float) -> npt.NDArray[np.float64]:
+def measure_water_diameter(hu: npt.NDArray[np.number], pixel_mm: float) -> npt.NDArray[np.float64]:
     """Return the water equivalent diameters [B], mm, of slices [B, n, n], HU (AAPM Report 220)."""
     area = (np.maximum(hu, -1000) / 1000 + 1).sum((1, 2), dtype=np.float64) * pixel_mm**2
     diameter: npt.NDArray[np.float64] = 2 * np.sqrt(area / math.pi)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -18,7 +17,7 @@ from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondi
 
 DOSE_TOLERANCE = 1e-9  # rounding error of a dose that was changed and changed back
 
-Pixels = npt.NDArray[Any]
+Pixels = npt.NDArray[np.number]
 
 
 @dataclass(frozen=True)

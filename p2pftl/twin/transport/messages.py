@@ -190,7 +190,7 @@ def pack_message_header(header: MessageHeader, payload: npt.NDArray[np.uint8]) -
     return MESSAGE_PREFIX.pack(MESSAGE_MAGIC, MESSAGE_VERSION, len(body), payload.nbytes) + body
 
 
-def header_to_dict(header: MessageHeader) -> dict[str, Any]:
+def header_to_dict(header: MessageHeader) -> dict[str, object]:
     """Return the header as a dict of the values that are sent."""
     return {name: getattr(header, name) for name in _HEADER_TYPES} | {
         "device_status": astuple(header.device_status)
@@ -288,7 +288,7 @@ def _unpack_header(body: bytes) -> Mapping[str, Any]:
     return content
 
 
-def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
     content = dict(pairs)
     if len(content) != len(pairs):
         raise MessageError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the header")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -121,7 +120,9 @@ def _list_final_results(run: RunRecord) -> Charts:
         yield name, title, MatrixChart(counts, names, names, CONFUSION_LABELS, "counts")
 
 
-def _list_confusions(run: RunRecord) -> Iterator[tuple[str, str, Any, Sequence[str]]]:
+def _list_confusions(
+    run: RunRecord,
+) -> Iterator[tuple[str, str, Sequence[Sequence[float]], Sequence[str]]]:
     """Yield name, title, counts [true, predicted] and classes; a test image counts once in each."""
     matrices = {
         name: twin["test"]["confusion"]

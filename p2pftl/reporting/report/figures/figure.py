@@ -75,7 +75,7 @@ CSS_VARIABLES = {
     "#000000": "ink", "#ffffff": "ground", GRID: "faint", GREY: "dim", PALE: "pale", BLUE: "main",
     VERMILION: "vermilion",
 }  # fmt: skip
-UNDATED: dict[str, dict[str, Any]] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
+UNDATED: dict[str, dict[str, None]] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
 
 
 class Chart(Protocol):

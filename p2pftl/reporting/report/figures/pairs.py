@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl.reporting.report.figures.figure import (
     ALWAYS_WHITE,
@@ -105,12 +106,12 @@ class MatrixChart:
         axes.spines[:].set_visible(False)
         return characters
 
-    def _compute_tints(self) -> np.ndarray[Any, Any]:
+    def _compute_tints(self) -> npt.NDArray[np.float64]:
         values = np.array(self.cells, dtype=float)
         totals = values.sum(1, keepdims=True)
         return np.asarray(values / np.where(totals, totals, 1.0))
 
-    def _format_cells(self, tints: np.ndarray[Any, Any]) -> dict[tuple[int, int], str]:
+    def _format_cells(self, tints: npt.NDArray[np.float64]) -> dict[tuple[int, int], str]:
         values = tints.tolist() if self.kind == "weights" else self.cells
         pattern = ".0f" if self.kind == "counts" else ".2f"
         if self.kind == "counts" and any(value % 1 for line in values for value in line if value):

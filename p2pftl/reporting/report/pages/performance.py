@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from p2pftl.core.metrics import Metric
-from p2pftl.reporting.report.pages.verdict import AUROC, format_limits, format_value
+from p2pftl.reporting.report.pages.verdict import AUROC, Interval, format_limits, format_value
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_metric
 from p2pftl.reporting.results.own_prior import summarize_own_prior
@@ -93,9 +93,9 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
         yield Table(headings, rows)
 
 
-def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, Any]]]:
+def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, object]]]:
     """Return rule -> the thresholds of the twins that it chose."""
-    groups: dict[str, list[Mapping[str, Any]]] = {}
+    groups: dict[str, list[Mapping[str, object]]] = {}
     for threshold in run.classifier["thresholds"].values():
         groups.setdefault(threshold["rule"], []).append(threshold)
     return groups
@@ -176,7 +176,7 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
     return Table(["twin", *(f">{part}" for part in parts)], rows[:MAX_TWINS], caption)
 
 
-def _make_cell(interval: Any, metric: Metric, sign: str = "") -> Cell | None:
+def _make_cell(interval: Interval, metric: Metric, sign: str = "") -> Cell | None:
     if not interval:
         return None
     return Cell(format_value(interval[0], metric, sign), format_limits(interval, metric, sign))

@@ -152,7 +152,7 @@ def _format_gain(run: RunRecord, name: str) -> str | None:
     return format_difference(run.metrics.leading.improvement(local, score))
 
 
-def _format_best_model(best: Mapping[str, Any] | None) -> str | None:
+def _format_best_model(best: Mapping[str, float] | None) -> str | None:
     if not best:
         return None
     return f"{format_metric(best['validation'])} / {format_metric(best['test'])} ({best['round']})"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
@@ -35,7 +34,7 @@ class ProtocolSection:
 
 
 def render_scanner_page(
-    scanner: ScannerRecord, title: str, figures: Mapping[tuple[str, str], Figure], **context: Any
+    scanner: ScannerRecord, title: str, figures: Mapping[tuple[str, str], Figure], **context: object
 ) -> str:
     """Render the page of a scanner.
 

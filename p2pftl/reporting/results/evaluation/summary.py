@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any
 
 import numpy as np
 
@@ -43,7 +42,7 @@ class HeldOutSet:
         has_patients: False if `patients` are only blocks of files, or single images
     """
 
-    flow: Mapping[str, Any]
+    flow: Mapping[str, object]
     patients: Integers
     subgroups: Mapping[str, Sequence[str]]
     positive: int | None = None
@@ -96,18 +95,18 @@ class RunAnswers:
 
 def summarize_evaluation(
     run: RunAnswers, state: RunState, baseline: tuple[RunAnswers, RunState] | None
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the entry `evaluation`.
 
     Args:
         baseline: the same of the local-only baseline, if there was one
     """
-    summary: dict[str, Any] = {"flow": run.test.flow}
+    summary: dict[str, object] = {"flow": run.test.flow}
     if answers := run.join():
         classes = state.plan.classes if state.plan else ()
-        summary["classifier"] = _summarize_classifier(run, answers, classes)
+        classifier = summary["classifier"] = _summarize_classifier(run, answers, classes)
         if local := baseline and baseline[0].join():
-            summary["classifier"]["local_baseline"] = _compare_classifiers(answers, local, classes)
+            classifier["local_baseline"] = _compare_classifiers(answers, local, classes)
     elif leading := _estimate_leading_metric(run.test, state):
         local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
         margin = (leading - local_value).interval if local_value else None
@@ -117,7 +116,7 @@ def summarize_evaluation(
 
 def _summarize_classifier(
     run: RunAnswers, answers: ScoredPredictions, classes: Sequence[str]
-) -> dict[str, Any]:
+) -> dict[str, object]:
     positive, patients = answers.positive, answers.pool_patients()
     thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
     # A block is of one class by construction, so its mean would make use of the labels.
@@ -146,7 +145,7 @@ def _summarize_classifier(
 
 def _compare_classifiers(
     answers: ScoredPredictions, local: ScoredPredictions, classes: Sequence[str]
-) -> dict[str, Any]:
+) -> dict[str, object]:
     scores, local_scores = answers.score(), local.score()
     differences = {
         key: score - other if score and (other := local_scores[key]) else None
@@ -159,7 +158,7 @@ def _compare_classifiers(
     }
 
 
-def _describe(answers: ScoredPredictions) -> dict[str, Any]:
+def _describe(answers: ScoredPredictions) -> dict[str, object]:
     return {
         "images": len(answers.labels),
         "patients": len(np.unique(answers.patients)),
@@ -168,9 +167,9 @@ def _describe(answers: ScoredPredictions) -> dict[str, Any]:
     }
 
 
-def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dict[str, Any]:
+def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dict[str, object]:
     """Return the scores and curves of each judged class against the rest."""
-    described: dict[str, Any] = {}
+    described: dict[str, object] = {}
     for label in answers.judged_classes:
         entry = described[classes[label]] = _list_intervals(answers.score_class(label))
         entry["images"] = int(answers.truth[:, label].sum())
@@ -183,13 +182,13 @@ def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dic
     return described
 
 
-def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dict[str, Any]:
+def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dict[str, object]:
     largest = Counter(filter(None, names)).most_common(MAX_SUBGROUPS)
     of_image = np.array(names)
     return {name: _describe(answers.select(of_image == name)) for name, _ in sorted(largest)}
 
 
-def _list_intervals(estimates: Estimates) -> dict[str, Any]:
+def _list_intervals(estimates: Estimates) -> dict[str, object]:
     return {key: estimate and estimate.interval for key, estimate in estimates.items()}
 
 

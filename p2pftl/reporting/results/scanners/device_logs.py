@@ -10,7 +10,6 @@ import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
@@ -84,7 +83,7 @@ class DeviceLogWriter:
         )
 
 
-def encode_log_entry(entry: Mapping[str, Any]) -> bytes:
+def encode_log_entry(entry: Mapping[str, object]) -> bytes:
     """Encode an entry as a line of the log file, in the canonical JSON of `device.log`."""
     text = json.dumps(
         entry, sort_keys=True, separators=(",", ":"), allow_nan=False, ensure_ascii=True

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -322,6 +322,6 @@ def _draw_directions(generator: np.random.Generator, count: int) -> npt.NDArray[
     return vectors.astype(np.float32)
 
 
-def _sigmoid(value: Any) -> Plane:
+def _sigmoid(value: npt.NDArray[np.floating]) -> Plane:
     share: Plane = (1 / (1 + np.exp(-np.clip(value, -30, 30)))).astype(np.float32)
     return share

@@ -8,7 +8,6 @@ next branches.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -18,7 +17,7 @@ from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_organs
 from p2pftl.scanner.synthetic.anatomy.shapes import Plane
 
-Points = npt.NDArray[Any]
+Points = npt.NDArray[np.float64]
 
 BRANCH_LEVELS, SEED_POINTS = 11, 2048
 # length of a branch as a fraction of the distance to the centre of its points, per level
