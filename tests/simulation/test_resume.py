@@ -13,6 +13,7 @@ import pytest
 from p2pftl.core.events import Event
 from p2pftl.core.params import Vector
 from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
 from p2pftl.simulation.held_events import incident_events
@@ -72,6 +73,11 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
     assert restarted.events == undisturbed.events
     assert restarted.digest == undisturbed.digest
     assert restarted.degraded == undisturbed.degraded
+
+
+def test_tree_resumes_in_the_middle_of_a_sweep(tmp_path: Path) -> None:
+    run = toy(rounds=2, rate=0.2, pace=Synchronous(4.0), exchange=SpanningTree())
+    assert play_with_restarts(run, tmp_path, 7).digest == play(run, tmp_path / "whole").digest
 
 
 @dataclass(frozen=True)
