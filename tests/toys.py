@@ -49,6 +49,7 @@ from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator
+from p2pftl.twin.exchange_policy import ExchangePolicy
 from p2pftl.twin.io import Peer
 from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.secure_exchange import SecureExchange
@@ -319,8 +320,8 @@ class Toy:
     def build_exchange(self, twin: Twin) -> Exchange[Any]:
         round_trip = partial(self.world.bound_round_trip, twin.name)
         if self.settings.exchange:
-            exchange: Exchange[Any] = self.settings.exchange.build(twin, round_trip)
-            return exchange
+            assert isinstance(self.settings.exchange, ExchangePolicy)
+            return self.settings.exchange.build(twin, round_trip)
         if not self.settings.secure_aggregation:
             return PlainExchange(twin)
         return SecureExchange(twin, round_trip)

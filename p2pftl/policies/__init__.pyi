@@ -65,13 +65,13 @@ from p2pftl.twin.cloud_interfaces import CoordinatorMemory as CoordinatorMemory
 from p2pftl.twin.cloud_interfaces import CoordinatorReply as CoordinatorReply
 from p2pftl.twin.cloud_interfaces import PreparableCoordinator as PreparableCoordinator
 from p2pftl.twin.cloud_interfaces import Upload as Upload
+from p2pftl.twin.exchange_policy import ExchangeCost as ExchangeCost
+from p2pftl.twin.exchange_policy import ExchangePolicy as ExchangePolicy
 from p2pftl.twin.interfaces import Aggregator as Aggregator
 from p2pftl.twin.interfaces import Codec as Codec
 from p2pftl.twin.interfaces import DecodedPayload as DecodedPayload
 from p2pftl.twin.interfaces import DeviceStatus as DeviceStatus
 from p2pftl.twin.interfaces import EdgeEnd as EdgeEnd
-from p2pftl.twin.interfaces import ExchangeCost as ExchangeCost
-from p2pftl.twin.interfaces import ExchangePolicy as ExchangePolicy
 from p2pftl.twin.interfaces import Mixing as Mixing
 from p2pftl.twin.interfaces import Pace as Pace
 from p2pftl.twin.interfaces import Partners as Partners

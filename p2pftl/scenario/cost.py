@@ -14,7 +14,8 @@ from p2pftl.learning.distillation.extension import (
 )
 from p2pftl.scenario.federation import Federation
 from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus, ExchangePolicy
+from p2pftl.twin.exchange_policy import ExchangePolicy
+from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
 from p2pftl.twin.transport.messages import SECURE_KINDS, MessageHeader, pack_message_header
@@ -29,8 +30,8 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     lockstep = federation.settings.pace.lockstep
     message_size, header_size = _measure_message(federation, layout, "update")
     messages_per_round = _count_messages_per_round(federation)
-    if federation.settings.exchange and messages_per_round:
-        return _predict_exchange_cost(federation, layout, federation.settings.exchange, header_size)
+    if federation.scenario.exchange and messages_per_round:
+        return _predict_exchange_cost(federation, layout, federation.scenario.exchange, header_size)
     transit = 0.0
     if federation.settings.secure_aggregation:  # the message above is the announcement
         # padded values have 64 bits each

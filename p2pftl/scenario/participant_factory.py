@@ -228,9 +228,8 @@ class ParticipantFactory:
 
         if self.settings.secure_aggregation:
             return SecureExchange(twin, bound_round_trip)
-        if self.settings.exchange:
-            exchange: Exchange[Any] = self.settings.exchange.build(twin, bound_round_trip)
-            return exchange
+        if self.scenario.exchange:
+            return self.scenario.exchange.build(twin, bound_round_trip)
         return PlainExchange(twin)
 
     def _build_behaviour(self, twin: Twin, train: Cohort) -> AttackHooks:

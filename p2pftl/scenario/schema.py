@@ -50,10 +50,10 @@ from p2pftl.scenario.source_task import SourceTask
 from p2pftl.topology.graph import TopologyPolicy
 from p2pftl.topology.incidents import Incident
 from p2pftl.topology.links import Link
+from p2pftl.twin.exchange_policy import ExchangePolicy
 from p2pftl.twin.interfaces import (
     Aggregator,
     Codec,
-    ExchangePolicy,
     Mixing,
     Pace,
     Partners,

@@ -14,7 +14,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.interfaces import (
     Aggregator,
     Codec,
-    ExchangePolicy,
+    ExchangeCodecs,
     Mixing,
     Pace,
     Partners,
@@ -83,7 +83,7 @@ class ProtocolSettings:
     fine_tune: int = 0
     encrypt: bool = False
     secure_aggregation: SecureAggregation | None = None
-    exchange: ExchangePolicy | None = None
+    exchange: ExchangeCodecs | None = None
     corrected: TrainingConfig | None = None
     saved_every: int = 1
     round_seconds: float = 0.0

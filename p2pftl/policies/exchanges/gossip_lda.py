@@ -38,7 +38,8 @@ from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
-from p2pftl.twin.interfaces import Codec, ExchangeCost, ExchangePolicy, RawCodec, SharedModel
+from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
+from p2pftl.twin.interfaces import Codec, RawCodec, SharedModel
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import NO_PAYLOAD, Twin
 from p2pftl.twin.twin_parts import Exchange

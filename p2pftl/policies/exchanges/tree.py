@@ -23,7 +23,9 @@ from p2pftl.policies.exchanges.tree_sweep import TreeExchange
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.topology.graph import Graph
-from p2pftl.twin.interfaces import Codec, ExchangeCost, ExchangePolicy
+from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
+from p2pftl.twin.interfaces import Codec
+from p2pftl.twin.twin import Twin
 
 
 def _is_fixed_and_undirected(policy: Any) -> bool:
@@ -88,7 +90,7 @@ class SpanningTree(ExchangePolicy):
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
         return dict.fromkeys(("update", *KINDS), TreeCodec())
 
-    def build(self, twin: Any, round_trip: Callable[[str], float]) -> Any:
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> TreeExchange:
         return TreeExchange(twin)
 
     def predict_cost(self, graph: Graph, rounds: int, payload_bytes: int) -> ExchangeCost:
