@@ -236,7 +236,7 @@ def test_nothing_but_the_live_view_loads_rich_and_nothing_loads_ray():
     names = [
         "results.run_state",
         "results.history",
-        "results.record",
+        "results.event_log",
         "report.terminal.console_log",
         "results.summary",
         "report.pages.run_report",
@@ -244,7 +244,7 @@ def test_nothing_but_the_live_view_loads_rich_and_nothing_loads_ray():
         "report.narrative",
         "results.formatting",
     ]
-    code = "import sys;" + ";".join(f"import p2pftl.{name}" for name in names)
+    code = "import sys;" + ";".join(f"import p2pftl.reporting.{name}" for name in names)
     code += ";print(sorted({'ray','rich','torch','pydantic','matplotlib'} & set(sys.modules)))"
     assert (
         subprocess.run(
