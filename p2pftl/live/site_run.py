@@ -17,9 +17,7 @@ import psutil
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
-from p2pftl.core.events.facts import (
-    LiveFacts,
-)
+from p2pftl.core.events.facts import LiveFacts
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress

@@ -64,7 +64,7 @@ _EXPORTS = {
         "PreparableCoordinator",
         "Upload",
     ],
-    "twin.exchange_policy": ("ExchangeCost", "ExchangePolicy"),
+    "twin.exchange_policy": ["ExchangeCost", "ExchangePolicy"],
     "twin.interfaces": [
         "Aggregator",
         "Codec",

@@ -17,9 +17,7 @@ from scipy.sparse import csgraph
 from scipy.sparse import linalg as sla
 
 from p2pftl.core import codes
-from p2pftl.core.events.facts import (
-    TopologyFacts,
-)
+from p2pftl.core.events.facts import TopologyFacts
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd, Mixing
 
 if TYPE_CHECKING:

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.core.events.facts import (
-    Cost,
-)
+from p2pftl.core.events.facts import Cost
 from p2pftl.core.params import ParameterLayout, count_elements
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.distillation.extension import (
-    has_extra_parameters,
-)
+from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.scenario.federation import Federation
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.exchange_policy import ExchangePolicy

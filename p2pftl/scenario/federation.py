@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Self
+from typing import Self
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
-from p2pftl.core.events.facts import (
-    SourceFacts,
-)
+from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard

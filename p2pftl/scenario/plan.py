@@ -24,9 +24,7 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import Compute
-from p2pftl.learning.distillation.extension import (
-    strip_extra_layout,
-)
+from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.tasks.model_info import NetworkFacts, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners

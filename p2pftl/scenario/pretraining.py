@@ -10,9 +10,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import suggest_name
-from p2pftl.core.events.facts import (
-    ModelFacts,
-)
+from p2pftl.core.events.facts import ModelFacts
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.cache_folder import get_cache_folder

@@ -7,10 +7,7 @@ from dataclasses import dataclass
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.events.facts import (
-    StoredFacts,
-    TwinPrivacyFacts,
-)
+from p2pftl.core.events.facts import StoredFacts, TwinPrivacyFacts
 from p2pftl.core.params import ParameterLayout
 from p2pftl.data.cohort import Shard
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up

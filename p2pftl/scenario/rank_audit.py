@@ -6,10 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from p2pftl.core import codes
-from p2pftl.core.events.facts import (
-    SecureAggregationFacts,
-    StoredFacts,
-)
+from p2pftl.core.events.facts import SecureAggregationFacts, StoredFacts
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.cohort import Shard
 from p2pftl.scenario.schema import Scenario

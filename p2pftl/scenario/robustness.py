@@ -8,9 +8,7 @@ import networkx as nx
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.events.facts import (
-    StoredFacts,
-)
+from p2pftl.core.events.facts import StoredFacts
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.terminal_text import format_count, join_names

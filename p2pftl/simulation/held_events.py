@@ -7,9 +7,7 @@ import math
 from collections.abc import Sequence
 
 from p2pftl.core.events import Event, IncidentBegan, IncidentEnded
-from p2pftl.core.events.facts import (
-    IncidentFacts,
-)
+from p2pftl.core.events.facts import IncidentFacts
 
 MAX_HELD_EVENTS = 100_000
 """Number of held events (about 50 MB) above which participants far ahead wait for the others."""

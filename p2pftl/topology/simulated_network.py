@@ -8,11 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import Any
 
-from p2pftl.core.events.facts import (
-    IncidentFacts,
-)
+from p2pftl.core.events.facts import IncidentFacts
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.topology.graph import CLOUD, Pair, Topology
 from p2pftl.topology.incidents import (

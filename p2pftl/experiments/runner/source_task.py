@@ -15,9 +15,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError, suggest_name
-from p2pftl.core.events.facts import (
-    SourceFacts,
-)
+from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.cohort import Sample

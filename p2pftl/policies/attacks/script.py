@@ -7,9 +7,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
-from p2pftl.core.events.facts import (
-    StoredFacts,
-)
+from p2pftl.core.events.facts import StoredFacts
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.sources.domains import Domains

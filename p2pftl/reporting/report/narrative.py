@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pftl.core.events.facts import (
-    SourceFacts,
-)
+from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.metrics import Metric
 from p2pftl.learning.tasks.interfaces import join_names
 from p2pftl.reporting.results.formatting import (

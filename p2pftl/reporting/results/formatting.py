@@ -6,9 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from p2pftl.core.events.facts import (
-    DataFacts,
-)
+from p2pftl.core.events.facts import DataFacts
 from p2pftl.core.utils.terminal_text import format_count as format_count
 
 NO_VALUE = "-"

@@ -7,11 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from p2pftl.core import codes
-from p2pftl.core.events.facts import (
-    PrivacyFacts,
-    PrivacySettings,
-    TwinPrivacyFacts,
-)
+from p2pftl.core.events.facts import PrivacyFacts, PrivacySettings, TwinPrivacyFacts
 from p2pftl.core.utils.terminal_text import rename_patients
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.plan_facts import PlanFacts

@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2pftl.core.events import OfferWithheld, SecureSumAborted, SecureSumCompleted
-from p2pftl.core.events.facts import (
-    SecureAggregationFacts,
-)
+from p2pftl.core.events.facts import SecureAggregationFacts
 from p2pftl.reporting.results.formatting import format_count
 
 MAX_NAMES = 3

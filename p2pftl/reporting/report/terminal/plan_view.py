@@ -10,10 +10,7 @@ from rich.panel import Panel
 from rich.text import Text
 
 from p2pftl.core.events import RunPlanned
-from p2pftl.core.events.facts import (
-    SourceFacts,
-    TopologyFacts,
-)
+from p2pftl.core.events.facts import SourceFacts, TopologyFacts
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
 from p2pftl.reporting.results.formatting import (
     format_bytes,
