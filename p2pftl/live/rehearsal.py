@@ -173,6 +173,6 @@ def _build_nodes(plan: Plan, hosts: Hosts, results: LiveResults) -> list[Node]:
         members = Members(fingerprint, cards[0].key, signed, [card.fingerprint for card in cards])
         keys = KeyFolder(members.make_key_ring(), folder=site.keys_folder)
         factory = make_live_factory(plan, keys, outline, folder / PREVIEWS_FOLDER)
-        hosteds = {name: HostedParticipant(hosts.by_name[name], factory)}
-        nodes.append(Node(site, outline, members, site.folder, hosteds, clock, results.journal))
+        hosted = {name: HostedParticipant(hosts.by_name[name], factory)}
+        nodes.append(Node(site, outline, members, site.folder, hosted, clock, results.journal))
     return nodes

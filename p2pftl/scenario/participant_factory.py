@@ -153,7 +153,7 @@ class ParticipantFactory:
             self.world.topology,
             self.keys.get_keys(name),
             exchange=self._build_exchange,
-            attack_hooks=partial(self._build_behaviour, train=cohorts["train"]),
+            attack_hooks=partial(self._build_attack_hooks, train=cohorts["train"]),
             device_link=self._build_device_link(name, cohorts),
             description=self.describe(name, cohorts),
             privacy=self._build_privacy_budget(name, task),
@@ -232,7 +232,7 @@ class ParticipantFactory:
             return self.scenario.exchange.build(twin, bound_round_trip)
         return PlainExchange(twin)
 
-    def _build_behaviour(self, twin: Twin, train: Cohort) -> AttackHooks:
+    def _build_attack_hooks(self, twin: Twin, train: Cohort) -> AttackHooks:
         if twin.name not in list_attackers(self.scenario.attacks):
             return AttackHooks()
         return Attacker(twin, self.scenario.attacks, train, len(self.class_names))

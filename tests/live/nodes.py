@@ -155,9 +155,9 @@ class LiveToy:
         )
         keys = KeyFolder(members.make_key_ring(), folder=site.keys_folder)
         factory = replace(run, settings=replace(run.settings, encrypt=True), keys=keys)
-        hosteds = {name: HostedParticipant(ThreadHost(name, pool, training), factory)}
+        hosted = {name: HostedParticipant(ThreadHost(name, pool, training), factory)}
         clock = RunClock(self.clocks.get(name, 0.0))
-        return Node(site, outline, members, site.folder, hosteds, clock, self.log.append)
+        return Node(site, outline, members, site.folder, hosted, clock, self.log.append)
 
     def play(
         self, script: Callable[[], Awaitable[None]] | None = None, expendable: str = ""

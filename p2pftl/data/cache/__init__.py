@@ -1,4 +1,4 @@
 """Decode each file once, on all cores, and keep the result on disk for later runs.
 
-May import the root modules, and those of `data` for files, tables and notes.
+May import `core`, and those of `data` for files, tables and notes.
 """

@@ -280,7 +280,7 @@ class RunFlaws:
             incidents=plan.world.incidents,
             attackers=list_attackers(scenario.attacks),
         )
-        self._doubts = AttackImpactCheck(
+        self._attacks = AttackImpactCheck(
             scenario.attacks,
             scenario.aggregator,
             scenario.cloud.coordinator.robust_rule if scenario.cloud else None,
@@ -291,7 +291,7 @@ class RunFlaws:
         self._gossips = scenario.gossips
         self._skips = RoundCheck(list_attackers(scenario.attacks))
         self.state = state
-        self.sinks: list[EventSink] = [self._diverged, self._exchange, self._doubts]
+        self.sinks: list[EventSink] = [self._diverged, self._exchange, self._attacks]
         if not scenario.at_site:  # a site does not see every round of the others
             self.sinks.append(self._skips)
         self.scheduler: Scheduler | None = None
@@ -299,7 +299,7 @@ class RunFlaws:
     def list_reasons(self) -> list[str]:
         """Return one line for each flaw so far."""
         losses = self.scheduler.degraded if self.scheduler else ()
-        doubts = [*self._doubts.reasons, *self._skips.reasons]
+        doubts = [*self._attacks.reasons, *self._skips.reasons]
         models = {row.model for row in self.state.rows.values() if row.model and self._gossips}
         doubts += self.state.records.list_flaws(models, has_faults=self._has_faults)
         problem, degrades = self.state.judge_validation()

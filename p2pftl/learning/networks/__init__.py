@@ -1,4 +1,4 @@
 """Backbones and user networks behind one flat parameter vector, and pretrained weights.
 
-May import `learning.config`, `learning.transfer`, `learning.torch_setup` and the root modules.
+May import `learning.config`, `learning.transfer`, `learning.torch_setup` and `core`.
 """

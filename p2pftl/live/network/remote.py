@@ -1,4 +1,4 @@
-"""Requests to the gateway of another site, with failures in words that an operator can act on."""
+"""Requests to the server of another site, with failures in words that an operator can act on."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class RequestFailed(Exception):
 
 
 class Remote:
-    """Client for the gateway of one member; it accepts only the certificate in the card.
+    """Client for the server of one member; it accepts only the certificate in the card.
 
     Args:
         identity: file with this site's TLS key and certificate

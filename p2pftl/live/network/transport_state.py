@@ -1,4 +1,4 @@
-"""The state that the gateway and the client of one site share."""
+"""The state that the server and the client of one site share."""
 
 from __future__ import annotations
 

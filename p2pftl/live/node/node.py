@@ -1,4 +1,4 @@
-"""Assemble a node: the gateway, the client, and a driver for each twin of the site."""
+"""Assemble a node: the server, the client, and a driver for each twin of the site."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class Node:
 
     Attributes:
         folder: holds its messages, saved states and records
-        hosteds: its twins and cloud, by name
+        hosted: its twins and cloud, by name
     """
 
     site: Site
     outline: Outline
     members: Members
     folder: Path
-    hosteds: Mapping[str, HostedParticipant]
+    hosted: Mapping[str, HostedParticipant]
     clock: RunClock
     record: Callable[[Event], None]
     drivers: dict[str, Driver] = field(default_factory=dict, init=False)
@@ -86,7 +86,7 @@ class Node:
                     self.folder, self.transport_state, self.client, self.presence, self.clock,
                     self.started, self.record,
                 )  # fmt: skip
-                self.drivers = {n: Driver(n, one, parts) for n, one in self.hosteds.items()}
+                self.drivers = {n: Driver(n, one, parts) for n, one in self.hosted.items()}
                 if address := self.site.config.bind_address:
                     await self._peer_server.start(*address)
                 loops = [self._supervise(), *(driver.run() for driver in self.drivers.values())]

@@ -1,4 +1,4 @@
 """Exchanges that carry values beyond a twin's neighbours, one in each file.
 
-May import `protocol` and the packages below it.
+May import `twin` and the packages below it.
 """

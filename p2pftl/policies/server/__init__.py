@@ -1,4 +1,4 @@
 """Server strategies of the cloud: FedAvg, FedAvgM, FedAdam, clustered FL and others.
 
-May import the rest of `strategies` and the packages below it.
+May import the rest of `policies` and the packages below it.
 """

@@ -1,4 +1,4 @@
 """Read configuration and dose of a scanner from DICOM headers and dose reports.
 
-They interpret what `data.dicom` has read. May import `data` and the root modules.
+They interpret what `data.dicom` has read. May import `data` and `core`.
 """

@@ -1,4 +1,4 @@
 """The state of a scanner: its schema, hash-chained log, X-ray tube and exam doses.
 
-May import the root modules.
+May import `core`.
 """

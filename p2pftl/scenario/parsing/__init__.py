@@ -1,4 +1,4 @@
 """Parse YAML into dataclasses, apply overrides, and locate errors by file and line.
 
-May import pydantic and the root modules.
+May import pydantic and `core`.
 """

@@ -1,4 +1,4 @@
 """Keys, signatures and encryption of messages, and the update filter.
 
-May import `protocol.transport` and the root modules.
+May import `twin.transport` and `core`.
 """

@@ -1,4 +1,4 @@
 """The 3-D thorax anatomy of synthetic patients, rendered as axial slices in HU.
 
-May import `data.contrast` and the root modules.
+May import `data.contrast` and `core`.
 """
