@@ -95,6 +95,15 @@ class RunRecord:
     def classes(self) -> tuple[str, ...]:
         return self.state.plan.classes if self.state.plan else ()
 
+    def count_labels(self, name: str) -> dict[str, int]:
+        """Return a twin's training images by class, in label order; empty if it has no labels."""
+        twin = self.facts.get_twin(name)
+        if not twin.labels:
+            return {}
+        # The event file sorts keys. With domains they are "class 1", ..., for the largest domain.
+        counts = (twin.labels[key] for key in self.classes)
+        return dict(zip(twin.classes or self.classes, counts, strict=False))
+
     @property
     def synthetic(self) -> bool:
         return bool(self.state.plan and self.state.plan.synthetic)

@@ -145,7 +145,7 @@ def _list_confusions(
 
 
 def _list_labels(run: RunRecord) -> Charts:
-    bars = {name: [*(run.facts.get_twin(name).labels or {}).values()] for name in run.listed_twins}
+    bars = {name: [*run.count_labels(name).values()] for name in run.listed_twins}
     if not (bars := {twin: counts for twin, counts in bars.items() if any(counts)}):
         return
     count, label = max(map(len, bars.values())), "number of labels"

@@ -68,7 +68,8 @@ def tabulate_classes(run: RunRecord) -> Table:
             *(_make_cell(entry[metric.key], metric) for metric in CLASS_METRICS),
             entry.get("average_precision"),
         ]
-        for name, entry in entries.items()
+        for name in run.classes
+        if (entry := entries.get(name))
     ]
     titles = ["images", *(metric.title for metric in CLASS_METRICS), "average precision"]
     return Table(["class", *(f">{title}" for title in titles)], rows)

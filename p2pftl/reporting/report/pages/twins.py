@@ -68,10 +68,10 @@ def tabulate_data(run: RunRecord) -> Table:
     columns[">val."] = [twin.validation for twin in twins]
     columns[">test"] = [twin.test for twin in twins]
     if run.facts.has_domains:
-        pairs = (zip(one.classes, (one.labels or {}).values(), strict=False) for one in twins)
+        pairs = (run.count_labels(name).items() for name in names)
         columns["classes"] = [" / ".join(f"{k} {count}" for k, count in own) for own in pairs]
     else:
-        counts = (" / ".join(map(str, (twin.labels or {}).values())) for twin in twins)
+        counts = (" / ".join(map(str, run.count_labels(name).values())) for name in names)
         columns[f">{' / '.join(run.classes)} "] = list(counts)
     columns["neighbours"] = [join_names(twin.neighbours) for twin in twins]
     return _join_columns({title: cells for title, cells in columns.items() if any(cells)})

@@ -21,6 +21,8 @@ from p2pftl.experiments.runner.run_folder import RunFolder
 from p2pftl.reporting.report.figures import Figure, list_figures
 from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.pages import run_report
+from p2pftl.reporting.report.pages.twins import tabulate_data
+from p2pftl.reporting.results.finished_run import load_run
 from tests.reporting.report.department import write_department
 from tests.reporting.report.devices import watched
 from tests.reporting.report.pages.test_run_report import recorded
@@ -126,13 +128,33 @@ def test_every_chart_of_the_report_is_a_figure(run, figures):
     assert_every_chart_is_a_figure(run_report.write_run_report(run).read_text("utf-8"), figures)
 
 
-def test_labels_are_a_figure_where_twins_have_classes_of_their_own(tmp_path):
+def record_labels(folder, classes, counts, own_classes=()):
+    """Record a run whose twins have `counts` training images of `classes`."""
     planned, *rest = staged(twins=2, rounds=2)
-    twins = planned.facts["twins"]
-    twins["ct-02"] |= {"classes": ["x", "y"], "labels": {"x": 5, "y": 7}}
+    for twin in planned.facts["twins"].values():
+        twin |= {"classes": own_classes, "labels": dict(zip(classes, counts, strict=True))}
     rest = [event for event in rest if not isinstance(event, events.Scored)]
-    rows = read_rows(list_figures(recorded(tmp_path, [planned, *rest]))["labels"], tmp_path)
-    assert list(rows[1].values()) == ["ct-02", "5", "7", "0"]
+    return recorded(folder, [replace(planned, classes=classes), *rest])
+
+
+def read_data_table(folder):
+    return next(csv.DictReader(tabulate_data(load_run(folder)).to_csv().splitlines()))
+
+
+@pytest.mark.parametrize("classes", [("nothing", "nodule"), ("2", "10")])
+def test_label_counts_stand_under_their_classes_in_any_order(tmp_path, classes):
+    folder = record_labels(tmp_path, classes, (3, 431))
+    bar = read_rows(list_figures(folder)["labels"], tmp_path)[0]
+    assert [bar[name] for name in classes] == ["3", "431"]
+    assert read_data_table(folder)[" / ".join(classes) + " "] == "3 / 431"
+
+
+def test_label_counts_of_a_domain_follow_its_own_classes(tmp_path):
+    classes = tuple(f"class {k}" for k in range(1, 12))
+    folder = record_labels(tmp_path, classes, (5, 7, *[0] * 9), own_classes=("y", "x"))
+    bar = read_rows(list_figures(folder)["labels"], tmp_path)[1]
+    assert list(bar.values()) == ["ct-02", "5", "7"]
+    assert read_data_table(folder)["classes"] == "y 5 / x 7"
 
 
 def test_every_chart_of_a_watched_scanner_is_a_figure_with_dates(tmp_path):
@@ -234,12 +256,11 @@ def test_real_data_are_not_called_synthetic_and_an_unfinished_run_says_so(tmp_pa
 
 
 def test_names_are_drawn_as_they_are(tmp_path):
-    stream = [
-        replace(event, classes=("$a_$ <&>", "bell\a", "_rest"))
-        if isinstance(event, events.RunPlanned)
-        else event
-        for event in staged(rounds=2, twins=2)
-    ]
+    planned, *rest = staged(rounds=2, twins=2)
+    classes = "$a_$ <&>", "bell\a", "_rest"
+    for twin in planned.facts["twins"].values():
+        twin["labels"] = dict.fromkeys(classes, 1)
+    stream = [replace(planned, classes=classes), *rest]
     figures = list_figures(recorded(tmp_path, stream))
     for name in ("confusion", "labels"):
         assert {"$a_$ <&>", r"bell\x07", "_rest"} < set(read_texts(figures[name], tmp_path))
