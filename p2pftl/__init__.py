@@ -1,10 +1,13 @@
 """Decentralised federated transfer learning between digital twins of CT scanners."""
 
+import logging
 from importlib import import_module
 
 __version__ = "0.2.0"
 # and `open`, which must not hide Python's
 __all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
+
+logging.getLogger(__name__).addHandler(logging.NullHandler())
 
 
 def __getattr__(name: str) -> object:

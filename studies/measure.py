@@ -11,17 +11,17 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.errors import UsageError, codes
 from p2pftl.experiments.comparison.analysis.run_results import RunResult, collect_run_result
 from p2pftl.experiments.comparison.compare import (
     COMPARISON_FILE,
-    DEGRADED,
-    DONE,
     TUNING_CSV,
     ComparisonOptions,
     run_comparison,
 )
 from p2pftl.experiments.comparison.output.figures import combine_curves
+from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 from p2pftl.reporting.results.finished_run import load_run
 from studies.study import Experiment, Variants, get_folder
@@ -54,7 +54,9 @@ def run_experiment(experiment: Experiment, scenarios: Path, out: Path) -> Varian
         in_process=True,
     )
     # A baseline that stays at chance ends degraded, and that is a result.
-    if run_comparison(options) not in (DONE, DEGRADED):
+    outcome = run_comparison(options, ComparisonProgress)
+    print_text("\n".join(outcome.lines))
+    if outcome.interrupted:
         raise KeyboardInterrupt
     return summarize_experiment(experiment, out)
 

@@ -1,11 +1,13 @@
 """Define the `compare` and `sweep` commands."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from p2pftl.cli.options import ADVANCED, Executor, Quiet, ScenarioFile, option
+from p2pftl.cli.outcomes import report_outcome
 
 Settings = Annotated[
     list[str] | None,
@@ -120,8 +122,9 @@ def compare(
     After an interrupt, the same command continues.
     """
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
+    from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 
-    return run_comparison(
+    outcome = run_comparison(
         ComparisonOptions(
             file=file,
             settings=settings or (),
@@ -132,13 +135,14 @@ def compare(
             target=target,
             bounds=bounds,
             out=out,
-            quiet=quiet,
             twins=twins,
             excluded_twins=excluded_twins,
             variants=variants,
             methods=methods,
-        )
+        ),
+        partial(ComparisonProgress, quiet=quiet),
     )
+    return report_outcome(outcome)
 
 
 def sweep(
@@ -164,8 +168,9 @@ def sweep(
     After an interrupt, the same command continues.
     """
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
+    from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 
-    return run_comparison(
+    outcome = run_comparison(
         ComparisonOptions(
             file=file,
             settings=settings or (),
@@ -176,9 +181,10 @@ def sweep(
             target=target,
             bounds=bounds,
             out=out,
-            quiet=quiet,
             axes=tuple(grid),
             twins=twins,
             excluded_twins=excluded_twins,
-        )
+        ),
+        partial(ComparisonProgress, quiet=quiet),
     )
+    return report_outcome(outcome)

@@ -18,6 +18,7 @@ from typer.core import TyperGroup, TyperOption
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.core.plugins.policy_files import locate_own_error
+from p2pftl.core.utils.logs import show_notices
 from p2pftl.core.utils.optional import suggest_install
 from p2pftl.core.utils.terminal_text import escape_control_characters, print_text
 from p2pftl.data.cache.progress import watch_progress
@@ -65,7 +66,7 @@ class ErrorHandlingGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            with _show_reading():
+            with show_notices(), _show_reading():
                 code = super().invoke(ctx)
             flush_stdout()
         except P2pftlError as error:

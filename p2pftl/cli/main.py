@@ -33,6 +33,7 @@ from p2pftl.cli.options import (
     argument,
     option,
 )
+from p2pftl.cli.outcomes import report_outcome
 from p2pftl.cli.pacs import models as pacs_models
 from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
@@ -169,6 +170,7 @@ def run(
         resume = False
     scenario = _load_scenario(file, settings, method, variant, seed)
     from p2pftl.experiments.runner import run as runner
+    from p2pftl.reporting.report.terminal.live import choose_display
 
     if workers is not None:
         scenario = _set_twins_per_actor(scenario, workers)
@@ -183,20 +185,23 @@ def run(
     if live:
         from p2pftl.live.rehearsal import rehearse
 
-        return rehearse(
-            scenario, file, out, executor.value, quiet=quiet, force=force, time_limit=time_limit
+        view = choose_display(quiet)
+        outcome = rehearse(
+            scenario, file, out, executor.value, view=view, force=force, time_limit=time_limit
         )
-    return runner.run_scenario(
+        return report_outcome(outcome)
+    outcome = runner.run_scenario(
         scenario,
         out=out,
         executor=executor.value,
         address=address,
-        quiet=quiet,
+        make_display=lambda: choose_display(quiet),
         force=force,
         resume=resume,
         time_limit=time_limit,
         report=not no_report,
     )
+    return report_outcome(outcome)
 
 
 def validate(
@@ -234,9 +239,16 @@ def plan(
     """Show method, data split, graph and predicted cost, without training."""
     scenario = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
-    from p2pftl.experiments.runner.preview import show_plan
+    from p2pftl.experiments.runner.preview import preview_plan
+    from p2pftl.reporting.report.terminal.plan_view import print_plan
 
-    return show_plan(scenario)
+    preview = preview_plan(scenario)
+    print_plan(
+        preview.planned, method=preview.method, packing=preview.packing, security=preview.security
+    )
+    if preview.cache:
+        print_text(preview.cache)
+    return 0
 
 
 def schema() -> int:

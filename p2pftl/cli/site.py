@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pftl.cli.options import argument, option
+from p2pftl.cli.outcomes import report_outcome
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.utils.terminal_text import escape_control_characters, format_count, print_text
@@ -331,8 +332,10 @@ def run_node(
 ) -> int:
     """Run this site's node, after the operator's consent."""
     from p2pftl.live.site_run import run_site
+    from p2pftl.reporting.report.terminal.live import choose_display
 
-    return run_site(_admit(file, folder, accept), executor, quiet=quiet, time_limit=time_limit)
+    admission, view = _admit(file, folder, accept), choose_display(quiet)
+    return report_outcome(run_site(admission, executor, view=view, time_limit=time_limit))
 
 
 def _admit(file: Path, folder: Path, accept: str | None) -> "Admission":

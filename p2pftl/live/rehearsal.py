@@ -11,10 +11,9 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
-from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
-from p2pftl.experiments.runner.finalize import finish_run
+from p2pftl.experiments.runner.finalize import RunOutcome, finish_run
 from p2pftl.experiments.runner.run_folder import (
     NODES_FOLDER,
     PREVIEWS_FOLDER,
@@ -32,7 +31,6 @@ from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.node import Node, find_first_error
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
-from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
@@ -49,17 +47,15 @@ def rehearse(
     out: Path | None,
     executor: str,
     *,
-    quiet: bool = False,
+    view: RunDisplay,
     force: bool = False,
     time_limit: float | None = None,
-) -> int:
+) -> RunOutcome:
     """Run a scenario live, with the data split as in the simulator, and write its run folder.
 
     Args:
-        path: file of the scenario; the other arguments are those of `run_scenario`
-
-    Returns:
-        The exit code, as `run_scenario` does.
+        path: file of the scenario
+        view: shows the progress; the other arguments are those of `run_scenario`
 
     Raises:
         P2pftlError: E645 if the scenario cannot run live, and all that a user can correct
@@ -67,9 +63,9 @@ def rehearse(
     values, notes = make_live_values(scenario)
     scenario = replace(load_values(values, path), sinks=scenario.sinks)
     check_sinks(scenario.sinks)
-    for note in () if quiet else notes:
-        print_text(f"note {note}")
-    folder, view = RunFolder(out, scenario.name, force=force), choose_display(quiet)
+    for note in notes:
+        view.show_note(f"note {note}")
+    folder = RunFolder(out, scenario.name, force=force)
     with closing(folder), InterruptHandler(time_limit) as interrupts:
         with ExitStack() as stack:
             try:
@@ -90,8 +86,8 @@ def rehearse(
                 _run_plan(plan, hosts, results, lambda: interrupts.stop_requested)
             )
             results.close(outcome)
-        code = finish_run(folder.path, outcome, None, executor, results.journal.wall_seconds, "")
-        return interrupts.exit_code or code
+        ended = finish_run(folder.path, outcome, None, executor, results.journal.wall_seconds, "")
+        return replace(ended, stop_signal=interrupts.stop_signal)
 
 
 def create_loopback_sites(

@@ -19,10 +19,9 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
 from p2pftl.core.events.facts import LiveFacts
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
-from p2pftl.experiments.runner.finalize import finish_run, repeat_status, write_results
+from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, read_outcome, write_results
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
@@ -47,7 +46,6 @@ from p2pftl.live.site_page import PAGE_FILE
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
-from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.messaging import find_round_partners
@@ -58,26 +56,24 @@ SAVE_SECONDS = 1.0
 
 
 def run_site(
-    admission: Admission, executor: str, *, quiet: bool = False, time_limit: float | None = None
-) -> int:
+    admission: Admission, executor: str, *, view: RunDisplay, time_limit: float | None = None
+) -> RunOutcome:
     """Run or continue a site's part of a federation, and write its models and report.
 
     Args:
         executor: "ray" for the twins as actors on a private cluster, "local" for this process
+        view: shows the progress
         time_limit: seconds after which the node ends; None for no limit
-
-    Returns:
-        The exit code: 0 done, 3 degraded, 128 + signal if interrupted, 124 at the time limit.
 
     Raises:
         P2pftlError: for everything that the operator can correct
     """
     site, folder = admission.site, admission.folder
     if (folder / FINISHED_FILE).exists():
-        print_text(f"this federation is over; its results are in {folder}")
-        return repeat_status(folder) if site.config.seats else 0
+        line = f"this federation is over; its results are in {folder}"
+        return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
     check_sinks(site.config.sinks)
-    lock, view = admission.lock_folder(), choose_display(quiet)
+    lock = admission.lock_folder()
     with closing(lock), InterruptHandler(time_limit) as interrupts:
         with ExitStack() as stack:
             with block_signals():
@@ -85,7 +81,7 @@ def run_site(
             try:
                 plan, hosts = _prepare(admission, executor, view, interrupts, stack)
             except KeyboardInterrupt:
-                return interrupts.exit_code
+                return RunOutcome(folder, stop_signal=interrupts.stop_signal)
             lock.remove_derived_files()
             run = _SiteRun(admission, plan, hosts, view, executor)
             if (port := site.config.metrics_port) is not None:
@@ -99,11 +95,11 @@ def run_site(
                     run.pacs = stack.enter_context(SitePacs(admission, plan.dataless, runner))
                 view.show_status(f"page {site.folder / PAGE_FILE}")
             outcome = run.run(interrupts)
-        code = run.finish(outcome)
-        if outcome.ran_to_end:
-            return code
-        print_text("the same command continues")
-        return interrupts.exit_code
+        ended = run.finish(outcome)
+        if not outcome.ran_to_end:
+            ended.lines.append("the same command continues")
+            ended.stop_signal = interrupts.stop_signal
+        return ended
 
 
 def _prepare(
@@ -200,9 +196,9 @@ class _SiteRun:
         self.results.close(outcome)
         return outcome
 
-    def finish(self, outcome: PassOutcome) -> int:
-        """Write the report, print the result, and return the exit code."""
-        code, wall = 0, self.results.journal.wall_seconds
+    def finish(self, outcome: PassOutcome) -> RunOutcome:
+        """Write the report, and return how the run ended."""
+        ended, wall = RunOutcome(self.folder), self.results.journal.wall_seconds
         if outcome.error and not (self.plan and self.node.started.is_set()):
             raise outcome.error
         if outcome.error and self._is_removed:  # one line says it all
@@ -214,12 +210,12 @@ class _SiteRun:
             problem = f"the federation ended on {ends}, before its first round"
             raise UsageError(codes.FEDERATION_ENDED, problem, fix="ask the organiser for a new one")
         if self.plan and self.node.started.is_set():
-            code = finish_run(self.folder, outcome, None, self.executor, wall, "")
+            ended = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if (self.folder / MODELS_FOLDER).is_dir():
-            print_text(f"models {self.folder / MODELS_FOLDER}")
+            ended.lines.append(f"models {self.folder / MODELS_FOLDER}")
         if self._is_over and (get_today() > ends or not self.node.presence.list_unfinished()):
             (self.folder / FINISHED_FILE).touch()
-        return code
+        return ended
 
     @property
     def _is_removed(self) -> bool:

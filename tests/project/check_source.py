@@ -20,6 +20,10 @@ FORBIDDEN_TEXT = {
     r"\b(?!README)[A-Z_]{4,}\.md\b": "refers to a file that is not in the repository",
     r"(?i)\bliars?\b": "write attacker or Byzantine node",
 }
+MAY_PRINT = (  # the command line, the displays that it passes, and what they print with
+    "cli/", "reporting/report/terminal/", "core/utils/logs.py", "core/utils/terminal_text.py",
+    "simulation/ray/actor_log.py",  # Ray writes the output of an actor to its log
+)  # fmt: skip
 CORE = ("experiments", "live", "scenario", "twin")
 MAY_NAME_POLICIES = ("methods.py", "robustness.py")  # the presets; the limits of robust rules
 METHOD_PARTS = (
@@ -53,13 +57,25 @@ def find_faults(package: Path) -> Iterator[str]:
         if is_subpackage and "May import" not in (ast.get_docstring(tree) or ""):
             yield f"{file}:1: say what the package holds, and what it 'May import'"
         is_core = file.relative_to(package).parts[0] in CORE and file.name not in MAY_NAME_POLICIES
+        may_print = file.relative_to(package).as_posix().startswith(MAY_PRINT)
         for node in ast.walk(tree):
+            if not may_print and isinstance(node, ast.expr) and _prints_or_exits(node):
+                yield f"{file}:{node.lineno}: prints or exits; return a result, or log"
             if is_core and isinstance(node, ast.expr) and _tests_for_policy(node):
                 yield f"{file}:{node.lineno}: tests for one policy; let the policy declare it"
             yield from (f"{file}:{problem}" for problem in _check_node(node))
         for pattern, problem in FORBIDDEN_TEXT.items() if file.name != "codes.py" else ():
             for match in re.finditer(pattern, text):
                 yield f"{file}:{text.count(chr(10), 0, match.start()) + 1}: {problem}"
+
+
+def _prints_or_exits(node: ast.expr) -> bool:
+    match node:
+        case ast.Name(id="print" | "print_text") | ast.Call(func=ast.Name(id="SystemExit")):
+            return True
+        case ast.Attribute(value=ast.Name(id="sys"), attr="stdout" | "stderr" | "exit"):
+            return True
+    return False
 
 
 def _tests_for_policy(node: ast.expr) -> bool:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import html
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.running import restore_torch_settings
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 DEFAULT_METHODS = ("gossip", "fedavg", "local", "pooled")
 
 
+@show_notices()
 def compare(
     scenario: PathOrText | Mapping[str, Any] | None = None,
     *,
@@ -55,12 +57,8 @@ def compare(
         P2pftlError: for everything that a user can correct; E618 if all runs failed
         KeyboardInterrupt: after the runs were saved
     """
-    from p2pftl.experiments.comparison.compare import (
-        DEGRADED,
-        DONE,
-        ComparisonOptions,
-        run_comparison,
-    )
+    from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
+    from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
     from p2pftl.scenario.load import load_scenario
 
     if methods is None and scenario is None and "variants" not in settings:
@@ -80,12 +78,13 @@ def compare(
             executor=executor,
             baseline=baseline,
             out=folder,
-            quiet=quiet,
             methods=methods if isinstance(methods, str | None) else ",".join(methods),
             command="p2pftl.compare(...) in Python",
         )
-        if run_comparison(options) not in (DONE, DEGRADED):
-            raise KeyboardInterrupt
+        outcome = run_comparison(options, partial(ComparisonProgress, quiet=quiet))
+    notices.info("\n".join(outcome.lines))
+    if outcome.interrupted:
+        raise KeyboardInterrupt
     return Comparison(folder.absolute())
 
 

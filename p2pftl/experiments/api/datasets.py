@@ -33,7 +33,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.core.utils.cache_folder import make_cache_part, translate_cache_errors
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices
 from p2pftl.data.sources.images import Images
 from p2pftl.experiments.api import images
 
@@ -96,7 +96,7 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
             if not (folder / TABLE_FILE).exists():
                 shutil.rmtree(folder, ignore_errors=True)
                 unfinished.rename(folder)
-    print_text(f"note a copy of the images is in {folder}: patient data, readable by you only")
+    notices.info(f"note a copy of the images is in {folder}: patient data, readable by you only")
     section = {"use": "images", "manifest": folder / TABLE_FILE, "size": survey.size}
     section |= {"classes": survey.classes, "dataset_range": survey.value_range, "split": "site"}
     return section, list(sites)
@@ -111,7 +111,7 @@ def _name_twins(data: Mapping[Any, Any]) -> dict[Any, str]:
         raise DataError(codes.INVALID_NAME, problem, where="data", fix=fix)
     for key, name in names.items():
         if name != str(key):
-            print_text(f"note the twin of {key} is called {name}")
+            notices.info(f"note the twin of {key} is called {name}")
     return names
 
 
@@ -195,7 +195,7 @@ def _survey_datasets(sites: Mapping[str, Any]) -> _Survey:
             labels.add(item.label)
             patients.add((item.site, item.patient))
     if shared := sum(n > 1 for n in Counter(name for _, name in patients if name).values()):
-        print_text(
+        notices.warning(
             f"warning {codes.PATIENT_IDENTITY} {shared} patient ids occur at several sites, and are"
             " taken for different patients; if they are the same, scores are optimistic"
         )
@@ -208,7 +208,7 @@ def _warn_of_random_transforms(sites: Mapping[str, Any]) -> None:
         for index in np.linspace(0, len(dataset) - 1, _REPEATED_ITEMS, dtype=int).tolist():
             first, second = (_read_item(site, dataset, index).values for _ in range(2))
             if not np.array_equal(first, second):
-                print_text(
+                notices.warning(
                     f"warning {codes.IMAGE_CONVERTED} data[{site!r}] has random transforms: they"
                     " are drawn once, for test images too; leave them out, and set training.flip,"
                     " training.shift or training.augment"
@@ -317,7 +317,7 @@ def _report_rounding(
             raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=f"data[{site!r}]", fix=fix)
         largest = max(largest, errors.max() / 255 * (white - black))
     if largest:
-        print_text(
+        notices.info(
             f"note {codes.IMAGE_CONVERTED} {text}, which changes them by up to {largest:.2g}"
         )
 

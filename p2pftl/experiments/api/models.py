@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.images import UNIT_RANGE, ShapedArray, convert_batch
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 PathOrText = str | PathLike[str]
 
 
+@show_notices()
 def load_model(path: PathOrText, *, model: Any = None, trust: bool = False) -> Model:
     """Load a model file, such as RUN/models/ct-01.safetensors, wherever it was copied to.
 
@@ -75,6 +76,7 @@ class Model:
 
         return DatasetInput(self._trained.network, value_range).eval()
 
+    @show_notices()
     def predict(self, *inputs: Any, masks: PathOrText = "masks", by: str = "image") -> DataFrame:
         """Return the answer for every image or volume, prepared as in training; notes are printed.
 
@@ -100,7 +102,7 @@ class Model:
         else:
             predictions = self._predict_images(items[0] if len(items) == 1 else items)
         for message in predictions.format_messages():
-            print_text(message)
+            notices.info(message)
         return make_table(predictions.rows, None)
 
     def _predict_images(self, images: Any) -> Predictions:
@@ -127,6 +129,7 @@ class Model:
         except OSError as error:  # the readers have errors of their own
             raise trained_model.make_write_error(masks, error) from None
 
+    @show_notices()
     def export(self, format: str = "torch", out: PathOrText | None = None) -> Path:
         """Write a file that runs without p2pftl, check it against the run's answers, return it.
 
@@ -146,7 +149,7 @@ class Model:
             )
         folder = Path(out or self._trained.path.parent).expanduser()
         file, check = export_model(self._trained, format, folder)
-        print_text(f"model {file} ({check})")
+        notices.info(f"model {file} ({check})")
         return file
 
     def __repr__(self) -> str:

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.runs import Run, open
 from p2pftl.experiments.api.scenarios import provide_scenario
@@ -26,6 +26,7 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 
 
+@show_notices()
 def run(
     scenario: PathOrText | Mapping[str, Any] | None = None,
     *,
@@ -70,8 +71,8 @@ def run(
         P2pftlError: for everything that a user can correct
         KeyboardInterrupt: after the run was saved; `run(folder)` continues it
     """
-    from p2pftl.experiments.runner.finalize import DEGRADED, DONE
     from p2pftl.experiments.runner.run import run_scenario
+    from p2pftl.reporting.report.terminal.live import choose_display
 
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
     folder, resume = None if out is None else Path(out).expanduser(), False
@@ -86,22 +87,23 @@ def run(
     with provide_scenario(source, settings, classes or {}, executor, resume=resume) as provided:
         checked = load_scenario(*provided, variant=variant, method=method)
     if warning := describe_overridden_method(dump_method(checked)):
-        print_text(f"warning {warning}")
+        notices.warning("warning %s", warning)
     if model is None and checked.model.backbone == GIVEN_NETWORK:
         _check_network_unchanged(checked)
     folder = folder or choose_run_path(checked.name)
     with restore_torch_settings():
-        code = run_scenario(
+        outcome = run_scenario(
             checked,
             out=folder,
             executor=executor,
             address=address,
-            quiet=quiet,
+            make_display=lambda: choose_display(quiet),
             force=force,
             resume=resume,
             report=report,
         )
-    if code not in (DONE, DEGRADED):
+    notices.info("\n".join(outcome.lines))
+    if outcome.interrupted:
         raise KeyboardInterrupt
     return open(folder)
 

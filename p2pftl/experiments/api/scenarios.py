@@ -14,7 +14,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import PolicyFile, provide_policy_file
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.api.images import ShapedArray
 from p2pftl.learning.config import GIVEN_NETWORK
 from p2pftl.scenario.notebook_code import write_module
@@ -162,7 +162,7 @@ def _refer_to_classes(value: Any, classes: Mapping[str, Any]) -> Any:
 def _note_unused_classes(classes: Mapping[str, Any], scenario: str) -> None:
     for name in classes:
         if not re.search(rf"{NOTEBOOK}:{name}\b", scenario):
-            print_text(
+            notices.info(
                 f'note {name} is not used: the scenario must name it, as model="{name}" does'
             )
 

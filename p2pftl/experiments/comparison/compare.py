@@ -5,16 +5,16 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Protocol
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.resources import count_usable_cores
-from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
     RunResult,
@@ -27,7 +27,6 @@ from p2pftl.experiments.comparison.bounds import add_bounds, apply_seed
 from p2pftl.experiments.comparison.fairness_checks import check_fairness
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.output import html_report, result_files
-from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.process_pool import (
     FinishedProcess,
     InProcessPool,
@@ -50,6 +49,7 @@ from p2pftl.experiments.comparison.tuning import (
     format_trials_csv,
     make_trials,
 )
+from p2pftl.experiments.runner.finalize import RunOutcome
 from p2pftl.experiments.runner.run_folder import check_outside_scenario
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.config import GIVEN_NETWORK
@@ -62,7 +62,6 @@ from p2pftl.scenario.sections import TuningSection
 COMPARISON_FILE = "compare.json"
 TUNING_CSV = "tuning.csv"
 TUNING_FOLDER = "tuning"
-DONE, DEGRADED = 0, 3  # exit codes
 SCENARIO_CHANGED = (
     "the run finished, but its scenario is not the planned one: p2pftl was changed meanwhile;"
     " start the comparison again"
@@ -81,7 +80,6 @@ class ComparisonOptions:
         baseline: variant that differences are taken to; the first if not given
         target: METRIC=VALUE or METRIC for learning curves and the time to the target
         bounds: whether to run the lower and the upper bound too
-        quiet: whether to print the result only
         axes: axes of the grid of a sweep; empty for a comparison
         twins: names of the twins whose results count, separated by commas
         excluded_twins: names of the twins whose results do not count, separated by commas
@@ -100,7 +98,6 @@ class ComparisonOptions:
     target: str | None = None
     bounds: bool = False
     out: Path | None = None
-    quiet: bool = False
     axes: Sequence[str] = ()
     twins: str | None = None
     excluded_twins: str | None = None
@@ -114,11 +111,29 @@ class ComparisonOptions:
         return "sweep" if self.axes else "comparison"
 
 
-def run_comparison(options: ComparisonOptions) -> int:
+class ComparisonDisplay(Protocol):
+    """Shows the progress of some runs within a `with` block, as `ComparisonProgress` does."""
+
+    def mark_finished_before(self, cell: Cell) -> None: ...
+
+    def __call__(self, running: Sequence[Cell], ended: FinishedProcess | None) -> None: ...
+
+    def __enter__(self) -> object: ...
+
+    def __exit__(self, *_: object) -> None: ...
+
+
+DisplayFactory = Callable[[Sequence[Cell], int, str], ComparisonDisplay]
+
+
+def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> RunOutcome:
     """Run the missing runs and write the tables; finished runs are kept.
 
+    Args:
+        make_display: takes the runs, how many run at a time, and the split whose scores are shown
+
     Returns:
-        exit code: 0, or 3 if a run was degraded or failed, or 128 + signal if interrupted
+        How it ended; it is degraded if a run was degraded or failed.
 
     Raises:
         P2pftlError: if the scenario or an option is invalid; nothing has run then
@@ -136,7 +151,7 @@ def run_comparison(options: ComparisonOptions) -> int:
     name = scenario.name
     out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
     with _lock_comparison_folder(out, options) as lock, InterruptHandler() as interrupts:
-        comparison = _Comparison(options, rows, baseline, out, lock, interrupts)
+        comparison = _Comparison(options, rows, baseline, out, lock, interrupts, make_display)
         try:
             if tuning is not None:
                 comparison.tune(tuning)
@@ -149,7 +164,7 @@ def run_comparison(options: ComparisonOptions) -> int:
             if cell.summary is not None
         ]
         if not runs:
-            return comparison.report_no_runs()
+            return comparison.finish_without_runs()
         info = html_report.ComparisonInfo(
             name,
             options.kind,
@@ -173,10 +188,8 @@ def run_comparison(options: ComparisonOptions) -> int:
             ),
         )
         result_files.write_result_files(results, info, out)
-        for line in result_files.list_terminal_lines(results, info):
-            print_text(line)
-        print_text(f"report {out / result_files.HTML_FILE}")
-        return comparison.get_exit_code(runs)
+        lines = result_files.list_terminal_lines(results, info)
+        return comparison.finish(runs, [*lines, f"report {out / result_files.HTML_FILE}"])
 
 
 def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:
@@ -215,6 +228,7 @@ class _Comparison:
     out: Path
     lock: int
     interrupts: InterruptHandler
+    make_display: DisplayFactory
     all_cells: list[Cell] = field(default_factory=list)
     fairness_notes: dict[str, list[str]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
@@ -266,9 +280,7 @@ class _Comparison:
         has_given_network = any(cell.scenario.model.backbone == GIVEN_NETWORK for cell in cells)
         if not (self.options.in_process or has_given_network):
             pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
-        progress = ComparisonProgress(
-            [*sources, *cells], pool.jobs, quiet=self.options.quiet, split=split
-        )
+        progress = self.make_display([*sources, *cells], pool.jobs, split)
         for cell in cells:
             if cell not in missing:
                 progress.mark_finished_before(cell)
@@ -311,18 +323,19 @@ class _Comparison:
         self.failed[f"{cell.variant} seed {cell.seed}"] = f"its source task failed: {reason}"
         return True
 
-    def get_exit_code(self, runs: Sequence[RunResult]) -> int:
-        """Return the exit code; after an interrupt, print how many runs are left."""
+    def finish(self, runs: Sequence[RunResult], lines: list[str]) -> RunOutcome:
+        """Return the outcome; after an interrupt, its last line says how many runs are left."""
         if self.interrupted:
-            print_text(
+            line = (
                 f"interrupted: {len(self.all_cells) - len(runs)} of {len(self.all_cells)} runs"
                 " are left; run the same command again to continue"
             )
-            return self.interrupts.exit_code
-        return DEGRADED if self.failed or any(run.status == "degraded" for run in runs) else DONE
+            return RunOutcome(self.out, [*lines, line], stop_signal=self.interrupts.stop_signal)
+        degraded = bool(self.failed) or any(run.status == "degraded" for run in runs)
+        return RunOutcome(self.out, lines, degraded)
 
-    def report_no_runs(self) -> int:
-        """Say why no run has finished, and return the exit code.
+    def finish_without_runs(self) -> RunOutcome:
+        """Return the outcome if no run has finished.
 
         Raises:
             UsageError: E618 if all runs failed
@@ -332,8 +345,8 @@ class _Comparison:
             raise UsageError(
                 codes.ALL_RUNS_FAILED, f"all runs failed; {cell}: {reason}", where=str(self.out)
             )
-        print("interrupted before any run finished; run the same command again to continue")
-        return self.interrupts.exit_code
+        line = "interrupted before any run finished; run the same command again to continue"
+        return RunOutcome(self.out, [line], stop_signal=self.interrupts.stop_signal)
 
 
 def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSelection:

@@ -18,9 +18,9 @@ from pathlib import Path
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
-from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.experiments.comparison.run_matrix import Cell
 from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.simulation.reaper import start_reaper
 
 POLL_SECONDS = 0.1  # time between two checks of the processes
@@ -32,12 +32,13 @@ class FinishedProcess:
     """Result of the process of one run.
 
     Attributes:
+        status: "done", "degraded" or "failed"
         reason: last line of its output if it failed, else empty
         seconds: wall time
     """
 
     cell: Cell
-    exit_code: int
+    status: str
     reason: str
     seconds: float
 
@@ -156,35 +157,36 @@ class InProcessPool:
             with interrupts.allow_interrupts():
                 on_progress([cell], None)
             started_at = time.monotonic()
-            code = _run_here(cell)
-            if code > 128:  # the run has handled the signal, and saved itself
-                interrupts.received_signals.append(code - 128)
-                raise KeyboardInterrupt
-            reason = "" if code == 0 else _describe_failure(cell.log_file, code)
-            on_progress([], FinishedProcess(cell, code, reason, time.monotonic() - started_at))
+            status, reason = _run_here(cell, interrupts)
+            on_progress([], FinishedProcess(cell, status, reason, time.monotonic() - started_at))
 
 
-def _run_here(cell: Cell) -> int:
-    """Run a cell with its output in its log file, and return the exit code of `p2pftl run`."""
+def _run_here(cell: Cell, interrupts: InterruptHandler) -> tuple[str, str]:
+    """Run a cell with its output in its log file, and return its status and why it failed."""
     from p2pftl.experiments.runner.run import run_scenario
 
     if not (resume := cell.can_resume):
         cell.prepare_folder()
     with cell.log_file.open("w", encoding="utf-8") as log, redirect_stdout(log):
         try:
-            return run_scenario(
+            ended = run_scenario(
                 cell.scenario,
                 out=cell.folder,
                 executor="local",
                 address=None,
-                quiet=True,
+                make_display=lambda: QuietDisplay(log),
                 force=True,
                 resume=resume,
                 report=False,
             )
         except P2pftlError as error:
-            print_text(str(error))
-            return 2
+            log.write(f"{error}\n")
+            return "failed", str(error)
+        log.writelines(f"{line}\n" for line in ended.lines)
+    if ended.stop_signal is not None:  # the run has handled the signal, and saved itself
+        interrupts.received_signals.append(ended.stop_signal)
+        raise KeyboardInterrupt
+    return "degraded" if ended.degraded else "done", ""
 
 
 @dataclass
@@ -203,7 +205,7 @@ class _RunProcess:
         code = self.process.returncode
         return FinishedProcess(
             self.cell,
-            code,
+            {0: "done", 3: "degraded"}.get(code, "failed"),
             "" if code == 0 else _describe_failure(self.cell.log_file, code),
             time.monotonic() - self.started_at,
         )

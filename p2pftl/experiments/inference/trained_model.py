@@ -15,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, find_policy_file
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
@@ -188,7 +188,7 @@ def load_model(
     size, folder = card["input"]["size"] or 0, _find_code_folder(path)
     try:
         for file in find_code_files(card, folder):
-            print_text(f"this model runs code from {file.path} (SHA-256 {file.sha256[:12]}...)")
+            notices.info(f"this model runs code from {file.path} (SHA-256 {file.sha256[:12]}...)")
         task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None

@@ -1,4 +1,4 @@
-"""End a run: write summary and report, and print the result."""
+"""End a run: write summary and report, and describe the result."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import platform
 import shlex
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,14 +14,33 @@ from typing import Any
 
 from p2pftl import __version__
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.runner.run_pass import PassOutcome
 from p2pftl.reporting.report.narrative import describe_rates, describe_site_scores
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
 
-DONE, DEGRADED = 0, 3  # exit codes
+
+@dataclass
+class RunOutcome:
+    """How a run, a site's node or a comparison ended. A failure is raised instead.
+
+    Attributes:
+        folder: where its results are; it may not exist after an early interrupt
+        lines: the result in words: scores, files, notes, and how to continue
+        degraded: whether something was lost that the scenario did not ask for
+        stop_signal: number of the signal that ended it, SIGALRM at the time limit; else None
+    """
+
+    folder: Path
+    lines: list[str] = field(default_factory=list)
+    degraded: bool = False
+    stop_signal: int | None = None
+
+    @property
+    def interrupted(self) -> bool:
+        return self.stop_signal is not None
 
 
 def finish_run(
@@ -32,11 +52,11 @@ def finish_run(
     line_prefix: str,
     *,
     report: bool = True,
-) -> int:
-    """Write summary and report, print where they are, and return the exit code.
+) -> RunOutcome:
+    """Write summary and report, and return how the run ended.
 
     Raises:
-        Exception: what stopped the run
+        Exception: what stopped the run; the results until then are a notice
     """
     try:
         document, page = write_results(
@@ -44,11 +64,11 @@ def finish_run(
         )
     except (OSError, P2pftlError) as error:
         raise outcome.error or error from None
-    for line in _format_closing_lines(folder, document, page, outcome):
-        print_text(f"{line_prefix}{line}")
+    lines = [line_prefix + line for line in _format_closing_lines(folder, document, page, outcome)]
     if outcome.error is not None:
+        notices.info("\n".join(lines))
         raise outcome.error
-    return DEGRADED if outcome.status == "degraded" else DONE
+    return RunOutcome(folder, lines, degraded=outcome.status == "degraded")
 
 
 def write_results(
@@ -130,13 +150,13 @@ def _format_closing_lines(
     yield from (f"note {note}" for note in notes if note)
 
 
-def repeat_status(folder: Path) -> int:
-    """Return the exit code with which a complete run ended, and say why if it was degraded."""
+def read_outcome(folder: Path, first_line: str) -> RunOutcome:
+    """Return how a run ended that was complete before, with the reasons if it was degraded."""
     document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     if document["status"] == "done":
-        return DONE
-    print_text(f"status degraded: {'; '.join(document.get('reasons', ()))}")
-    return DEGRADED
+        return RunOutcome(folder, [first_line])
+    status = f"status degraded: {'; '.join(document.get('reasons', ()))}"
+    return RunOutcome(folder, [first_line, status], degraded=True)
 
 
 def _collect_versions() -> dict[str, str]:

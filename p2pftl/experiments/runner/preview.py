@@ -1,14 +1,14 @@
-"""Show what a scenario would do, without training."""
+"""Describe what a scenario would do, without training."""
 
 from __future__ import annotations
 
 import sys
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from operator import call
 
+from p2pftl.core.events import RunPlanned
 from p2pftl.core.utils.resources import count_usable_cores
-from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.data.cache import workers
 from p2pftl.experiments.runner.event_sinks import check_sinks
 from p2pftl.experiments.runner.run_pass import create_planned_event
@@ -21,10 +21,26 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 
 
-def show_plan(scenario: Scenario) -> int:
-    """Print what a run of `scenario` would do, before anything trains."""
-    from p2pftl.reporting.report.terminal.plan_view import print_plan
+@dataclass(frozen=True)
+class PlanPreview:
+    """What a run would do.
 
+    Attributes:
+        planned: the event that it would begin with
+        packing: how the twins would be packed into Ray actors on this machine
+        security: how messages are signed, encrypted and filtered
+        cache: where features would be cached, "" if none are
+    """
+
+    planned: RunPlanned
+    method: str
+    packing: str
+    security: str
+    cache: str
+
+
+def preview_plan(scenario: Scenario) -> PlanPreview:
+    """Return what a run of `scenario` would do, before anything trains."""
     check_sinks(scenario.sinks)
     # Importing torch takes as long as listing a large archive, so another core does it meanwhile.
     is_here = scenario.files or "torch" in sys.modules
@@ -38,7 +54,5 @@ def show_plan(scenario: Scenario) -> int:
     filters = "on" if scenario.filters_updates else "off"
     security = f"{scenario.security.describe()}; update filter {filters}"
     method = describe_method(dump_method(scenario))
-    print_plan(create_planned_event(plan), method=method, packing=packing, security=security)
-    if cache := describe_cache(scenario, plan.layout):
-        print_text(cache)
-    return 0
+    cache = describe_cache(scenario, plan.layout)
+    return PlanPreview(create_planned_event(plan), method, packing, security, cache)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import threading
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Event, RoundDone, RunPlanned, SinkPolicy
-from p2pftl.core.utils.terminal_text import print_text
+from p2pftl.core.utils.logs import notices
 from p2pftl.data.cache import workers
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.experiments.runner.checkpoints import (
@@ -22,7 +22,7 @@ from p2pftl.experiments.runner.checkpoints import (
     is_complete,
 )
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
-from p2pftl.experiments.runner.finalize import finish_run, repeat_status
+from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, read_outcome
 from p2pftl.experiments.runner.run_folder import (
     LOCAL_BASELINE_FOLDER,
     PREVIEWS_FOLDER,
@@ -36,7 +36,6 @@ from p2pftl.experiments.runner.run_pass import PassOutcome, RunPass, create_plan
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
-from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.plan import Plan, add_network
@@ -57,13 +56,13 @@ def run_scenario(
     out: Path | None,
     executor: str,
     address: str | None,
-    quiet: bool,
+    make_display: Callable[[], RunDisplay],
     force: bool,
     resume: bool = False,
     time_limit: float | None = None,
     sinks: Sequence[SinkPolicy] = (),
     report: bool = True,
-) -> int:
+) -> RunOutcome:
     """Run `scenario` and write its folder.
 
     A run that ends before its plan is made, or by an error before the first round, leaves no
@@ -73,15 +72,12 @@ def run_scenario(
         out: run folder; None for runs/NAME-TIME
         executor: "ray", or "local" for all twins in this process
         address: address of a Ray cluster, None to start one on this machine
-        quiet: print only the last lines
+        make_display: returns what shows the progress of a stage: source task or target
         force: replace an earlier run in `out`
         resume: continue the run in `out`
         time_limit: seconds after which the run is saved and ends; None for no limit
         sinks: get the events of the run, besides the sinks of the scenario
         report: write the HTML pages, which takes some seconds
-
-    Returns:
-        The exit code: 0 done, 3 degraded, 128 + signal if interrupted, 124 at the time limit.
 
     Raises:
         P2pftlError: for everything a user can correct
@@ -96,8 +92,8 @@ def run_scenario(
         check_resumable(out, scenario)
         if is_complete(out, scenario):
             hint = "; after an early stop, --set stop=null does" if scenario.stop else ""
-            print_text(f"the run in {out} is done; --set rounds=N gives it more rounds{hint}")
-            return repeat_status(out)
+            line = f"the run in {out} is done; --set rounds=N gives it more rounds{hint}"
+            return read_outcome(out, line)
     folder = RunFolder(out, scenario.name, force=force, resume=resume)
     hint = f"continue with: p2pftl run --resume {shlex.quote(str(folder.path))}"
     report_if_killed = reaper.run_module("p2pftl", "report", str(folder.path.absolute()))
@@ -106,21 +102,19 @@ def run_scenario(
         report_if_killed if report else nullcontext(),
         InterruptHandler(time_limit) as interrupts,
     ):
-        work = _StageRunner(executor, address, interrupts, quiet, report)
+        work = _StageRunner(executor, address, interrupts, make_display, report)
         try:
             target = _Stage(scenario, folder, resume, sinks)
-            code = work.run(_iterate_stages(target, interrupts, quiet))
+            ended = work.run(_iterate_stages(target, interrupts, make_display().show_note))
         except KeyboardInterrupt:
-            if work.has_started:  # its source task is done
-                print_text(hint)
-                return interrupts.exit_code
-            folder.discard()
-            print_text(
-                "interrupted before the run could continue; it is as it was"
-                if resume
-                else "interrupted before anything was planned; no run folder is left"
-            )
-            return interrupts.exit_code
+            if not work.has_started:  # else its source task is done
+                folder.discard()
+                hint = (
+                    "interrupted before the run could continue; it is as it was"
+                    if resume
+                    else "interrupted before anything was planned; no run folder is left"
+                )
+            return RunOutcome(folder.path, [hint], stop_signal=interrupts.stop_signal)
         except BaseException as error:
             if not work.has_started:
                 folder.discard()
@@ -128,11 +122,11 @@ def run_scenario(
             if isinstance(error, P2pftlError):
                 fix = f"{error.fix}, then {hint}" if error.fix else hint
                 raise type(error)(error.code, error.problem, where=error.where, fix=fix) from None
-            print_text(hint)
+            notices.info(hint)
             raise
         if interrupts.stop_requested and not is_complete(folder.path, scenario):
-            print_text(hint)
-        return interrupts.exit_code or code
+            ended.lines.append(hint)
+        return replace(ended, folder=folder.path, stop_signal=interrupts.stop_signal)
 
 
 @dataclass(frozen=True)
@@ -156,7 +150,7 @@ class _Stage:
 
 
 def _iterate_stages(
-    target: _Stage, interrupts: InterruptHandler, quiet: bool
+    target: _Stage, interrupts: InterruptHandler, show_note: Callable[[str], None]
 ) -> Generator[_Stage, None, None]:
     """Yield the stages that are left to run; each must be done before the next is asked for."""
     if (task := target.scenario.source) is None:
@@ -168,8 +162,7 @@ def _iterate_stages(
     if task.folder is None:
         if not target.resume:
             target.write_scenario()  # so that an interrupted source task can be resumed
-        if not quiet:
-            print_text(f"source task {first.name}, seed {first.seed}: run first")
+        show_note(f"source task {first.name}, seed {first.seed}: run first")
         resume = target.resume and (path / SCENARIO_FILE).exists()
         if not (resume and is_complete(path, first)):
             with closing(RunFolder(path, first.name, force=True, resume=resume)) as folder:
@@ -190,31 +183,33 @@ class _StageRunner:
     executor_name: str
     address: str | None
     interrupts: InterruptHandler
-    quiet: bool
+    make_display: Callable[[], RunDisplay]
     report: bool
     executor: InterruptibleExecutor | None = None
     cores: int = 1
     has_started: bool = False
 
-    def run(self, stages: Generator[_Stage, None, None]) -> int:
-        """Run stages until one fails, stop the executor, and return the exit code."""
+    def run(self, stages: Generator[_Stage, None, None]) -> RunOutcome:
+        """Run stages until one fails, stop the executor, and return how the last one ended."""
         try:
             for stage in stages:
                 with stage.source.label_errors() if stage.source else nullcontext():
-                    code = self._run_stage(stage, choose_display(self.quiet))
-                if stage.source and (code or self.interrupts.exit_code):
-                    print_text(
+                    ended = self._run_stage(stage, self.make_display())
+                if stage.source and (ended.degraded or self.interrupts.stop_requested):
+                    ended.lines.append(
                         "nothing starts from it: the source task was degraded or interrupted"
                     )
                     break
-            return code
+                if stage.source:
+                    notices.info("\n".join(ended.lines))
+            return ended
         finally:
             stages.close()
             if self.executor is not None:
                 self.interrupts.run_cleanup(self.executor.stop)
 
-    def _run_stage(self, stage: _Stage, view: RunDisplay) -> int:
-        """Run all passes, write the report, and return the exit code of a run without signals.
+    def _run_stage(self, stage: _Stage, view: RunDisplay) -> RunOutcome:
+        """Run all passes, write the report, and return how the stage ended.
 
         Raises:
             KeyboardInterrupt: it was interrupted before its plan was made

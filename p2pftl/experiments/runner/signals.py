@@ -16,7 +16,6 @@ HANDLED_SIGNALS = (*SIGNALS, signal.SIGALRM)
 GRACE = 3.0  # seconds of cleaning up during which further signals are ignored
 SAVE_PATIENCE = 5.0  # seconds from a signal until the run must be ready to be saved
 REPEAT_SECONDS = 1.0  # a signal that comes again so soon does not mean "at once"
-TIME_LIMIT_EXIT_CODE = 124  # as of timeout(1)
 
 
 @contextmanager
@@ -62,14 +61,11 @@ class InterruptHandler:
         self._cleaning_up, self._ignore_until = False, 0.0
 
     @property
-    def exit_code(self) -> int:
-        """Exit code of an interrupted run: 128 + number of the first signal; 0 without one.
-
-        At the time limit it is TIME_LIMIT_EXIT_CODE.
-        """
+    def stop_signal(self) -> int | None:
+        """Number of the first signal, SIGALRM at the time limit; None without one."""
         if self.time_is_up:
-            return TIME_LIMIT_EXIT_CODE
-        return 128 + self.received_signals[0] if self.received_signals else 0
+            return signal.SIGALRM
+        return self.received_signals[0] if self.received_signals else None
 
     @property
     def stop_requested(self) -> bool:

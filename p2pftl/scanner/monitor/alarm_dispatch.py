@@ -41,7 +41,7 @@ class AlarmDispatcher:
         self,
         out: Path,
         channels: Sequence[AlarmChannel],
-        say: Callable[[str], None] = print,
+        say: Callable[[str], None],
         announce: Callable[[Alarm, bool], None] | None = None,
     ) -> None:
         self._announce = announce or (lambda alarm, known: say(alarm.format_line(known=known)))

@@ -22,6 +22,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.logs import notices
 from p2pftl.data.files import translate_os_error
 from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, SERIES_QUIET_S, DicomIngest
 from p2pftl.scanner.monitor.ingest_outcomes import FILE_GONE, NOT_DICOM, is_counted_outcome
@@ -324,7 +325,7 @@ def watch_folder(
     site: SitePhantomRule = NO_SITE_RULE,
     policy: QaPolicy | None = None,
     stop: threading.Event | None = None,
-    say: Callable[[str], None] = print,
+    say: Callable[[str], None] = notices.info,
     on_update: UpdateHandler | None = None,
 ) -> SyncTotals:
     """Ingest the files of `folder` into the twins of `out`, until `stop`, Ctrl-C or SIGTERM.

@@ -52,7 +52,7 @@ def simulate_fleet(
     seed: int,
     incidents: Sequence[FleetIncident] = (),
     phantom_days: int = 0,
-    say: Callable[[str], None] = print,
+    say: Callable[[str], None],
 ) -> None:
     """Simulate scanners and write their logs; the same arguments give the same bytes.
 

@@ -18,6 +18,7 @@ from torchvision.datasets import ImageFolder
 
 import p2pftl
 from p2pftl.core.errors import P2pftlError
+from p2pftl.core.utils.logs import show_notices
 from p2pftl.experiments.api.datasets import copy_datasets
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
@@ -107,6 +108,7 @@ def test_every_form_of_a_dataset_gives_the_same_images(dataset: Any) -> None:
     assert [int(row["label"]) for row in rows] == LABELS.tolist()
 
 
+@show_notices()
 def test_patients_belong_to_their_site_and_their_ids_are_not_written(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -116,6 +118,7 @@ def test_patients_belong_to_their_site_and_their_ids_are_not_written(
     assert "warning E306 6 " in capsys.readouterr().out
 
 
+@show_notices()
 def test_random_transforms_and_rounding_are_reported_and_the_copy_is_made_once(
     tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -81,7 +81,7 @@ def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
     with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
         RunProcessPool("local", 2, lock.fileno()).run_cells(bad, interrupts, tell)
     assert most == 2
-    assert sorted((one.cell.seed, one.exit_code) for one in ended) == [(1, 2), (2, 2)]
+    assert sorted((one.cell.seed, one.status) for one in ended) == [(1, "failed"), (2, "failed")]
     assert all("E109" in one.reason and "rouds: unknown key" in one.reason for one in ended)
 
 
@@ -99,7 +99,7 @@ def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
 
         with pytest.raises(KeyboardInterrupt):
             works.run_cells(bad, interrupts, tell)
-        assert interrupts.exit_code == 130
+        assert interrupts.stop_signal == signal.SIGINT
     assert len(processes) == 2
     assert all(process.poll() is not None for process in processes)
     with (tmp_path / "lock").open() as lock:
@@ -109,7 +109,7 @@ def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
 def test_lines_say_what_ended(bad: list[Cell], capsys: pytest.CaptureFixture[str]) -> None:
     with ComparisonProgress(bad, 1, quiet=False) as screen:
         screen(bad[:1], None)
-        screen(bad[1:], FinishedProcess(bad[0], 2, "E109 no such key", 3.0))
+        screen(bad[1:], FinishedProcess(bad[0], "failed", "E109 no such key", 3.0))
     assert capsys.readouterr().out.splitlines() == [
         "2 runs, 1 at a time",
         "[1/2] gossip seed 1: failed, E109 no such key, 0:03",
@@ -122,7 +122,7 @@ def test_a_terminal_shows_a_table(bad: list[Cell]) -> None:
     console = Console(force_terminal=True, width=80, record=True, _environ={})
     screen = ComparisonProgress(bad, 1, quiet=False, console=console, now=lambda: 7.0)
     screen(bad[:1], None)
-    screen(bad[1:], FinishedProcess(bad[0], 0, "", 3.0))
+    screen(bad[1:], FinishedProcess(bad[0], "done", "", 3.0))
     console.print(screen._render_table())
     shown = console.export_text()
     assert re.search(r"gossip +- +● 0:00", shown)

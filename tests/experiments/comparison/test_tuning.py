@@ -10,6 +10,7 @@ import pytest
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.experiments.comparison.bounds import apply_seed
 from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
+from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.run_matrix import Cell, build_cells, load_variants
 from p2pftl.experiments.comparison.tuning import (
     Trial,
@@ -102,14 +103,12 @@ def test_too_few_values_and_unknown_keys_are_refused(file: Path) -> None:
 def test_a_sweep_is_tuned_where_only_the_grid_makes_a_scenario_whole(tmp_path: Path) -> None:
     file = tmp_path / "tiny.yaml"
     file.write_text((TINY + TUNE).replace("rounds: 3\n", ""), encoding="utf-8")
-    options = ComparisonOptions(
-        file, ["tune.trials=4"], axes=["rounds=1,2"], out=tmp_path / "out", quiet=True
-    )
+    options = ComparisonOptions(file, ["tune.trials=4"], axes=["rounds=1,2"], out=tmp_path / "out")
     with pytest.raises(ScenarioError, match=r"E118 .* 4 trials"):
-        run_comparison(options)
+        run_comparison(options, ComparisonProgress)
 
 
 def test_settings_for_a_variant_that_does_not_exist_are_refused(file: Path, tmp_path: Path) -> None:
     settings = ["tune.variants={mroe: {training.batch: [4]}}"]
     with pytest.raises(UsageError, match=r"E613 .*mroe"):
-        run_comparison(ComparisonOptions(file, settings, out=tmp_path / "out"))
+        run_comparison(ComparisonOptions(file, settings, out=tmp_path / "out"), ComparisonProgress)

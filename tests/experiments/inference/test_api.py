@@ -18,6 +18,7 @@ from torch import nn
 import p2pftl
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import RoundDone
+from p2pftl.experiments.runner.finalize import RunOutcome
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.notebook_code import write_module
@@ -121,7 +122,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     calls: list[Any] = []
     monkeypatch.setattr(
         "p2pftl.experiments.runner.run.run_scenario",
-        lambda s, out, **_: calls.append((s, out)) or 0,
+        lambda s, out, **_: calls.append((s, out)) or RunOutcome(out),
     )
     monkeypatch.setattr("p2pftl.experiments.api.running.open", lambda folder: None)
     return calls

@@ -13,13 +13,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pftl.cli.outcomes import TIME_LIMIT_EXIT_CODE
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.events import Event, RunFinished, TwinDone
 from p2pftl.core.utils import state_codec
 from p2pftl.core.utils.state_codec import pack_state
 from p2pftl.experiments.runner.event_sinks import DivergedRounds
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
-from p2pftl.experiments.runner.signals import TIME_LIMIT_EXIT_CODE
 from p2pftl.reporting.results.event_log import EventRecorder
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import (

@@ -227,7 +227,7 @@ def test_a_signal_ends_only_what_is_open_to_it() -> None:
         os.kill(os.getpid(), signal.SIGTERM)
         reached = True
         assert reached
-        assert interrupts.exit_code == 143
+        assert interrupts.stop_signal == signal.SIGTERM
 
         def wait() -> None:
             with interrupts.allow_interrupts():
@@ -235,7 +235,7 @@ def test_a_signal_ends_only_what_is_open_to_it() -> None:
 
         assert raised(wait)
         os.kill(os.getpid(), signal.SIGINT)
-        assert interrupts.exit_code == 143
+        assert interrupts.stop_signal == signal.SIGTERM
     assert interrupts.received_signals == [signal.SIGTERM, signal.SIGINT]
 
 

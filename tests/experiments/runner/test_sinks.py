@@ -10,6 +10,7 @@ import pytest
 
 from p2pftl.core.events import Event, Merged, SinkPolicy
 from p2pftl.experiments.runner.run import run_scenario
+from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.scenario.load import load_scenario
 from tests.runs import ROOT, here
@@ -54,14 +55,16 @@ class Collector(SinkPolicy):
 
 
 @pytest.mark.slow
-def test_a_sink_given_in_python_hears_all_that_is_recorded(tmp_path: Path) -> None:
+def test_run_scenario_prints_nothing_and_passes_all_events_to_a_given_sink(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     collector = Collector()
     scenario = load_scenario(EXAMPLE, ["rounds=2", "sinks=[]", "local_baseline=true"])
-    code = run_scenario(
-        scenario, out=tmp_path / "out", executor="local", address=None, quiet=True, force=False,
-        sinks=[collector],
+    outcome = run_scenario(
+        scenario, out=tmp_path / "out", executor="local", address=None, force=False,
+        make_display=QuietDisplay, sinks=[collector],
     )  # fmt: skip
-    assert code == 0
+    assert (outcome.degraded, outcome.interrupted, *capsys.readouterr()) == (False, False, "", "")
     recorded = [type(event) for _, event in read_events(tmp_path / "out" / EVENTS_FILE)]
     assert [type(event) for event in collector.heard] == [*recorded, str]
 

@@ -309,7 +309,7 @@ from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 from p2pftl.scanner.monitor.watch import watch_folder
 print("ready", flush=True)
 folders = Path(sys.argv[1]), Path(sys.argv[2])
-watch_folder(*folders, every=0.01, series_timeout=0.0, report_timeout=0.0)
+watch_folder(*folders, every=0.01, series_timeout=0.0, report_timeout=0.0, say=print)
 """
 
 

@@ -36,9 +36,9 @@ class ComparisonProgress:
         self,
         cells: Sequence[Cell],
         jobs: int,
-        *,
-        quiet: bool,
         split: str = "test",
+        *,
+        quiet: bool = False,
         console: Console | None = None,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -76,7 +76,7 @@ class ComparisonProgress:
         }
         if ended is None:
             return
-        state = {0: "done", 3: "degraded"}.get(ended.exit_code, "failed")
+        state = ended.status
         self.durations.append(ended.seconds)
         self._set_cell_state(ended.cell, state, self._format_result(ended.cell))
         name = f"{ended.cell.variant} seed {ended.cell.seed}"

@@ -166,9 +166,7 @@ class PageUpdater:
         problem: why the last write failed, "" if it did not
     """
 
-    def __init__(
-        self, folder: Path, say: Callable[[str], None] = print, *, once: bool = False
-    ) -> None:
+    def __init__(self, folder: Path, say: Callable[[str], None], *, once: bool = False) -> None:
         self._folder, self._say = folder, say
         self._lifetime = DAILY_LIFETIME_S if once else WATCH_LIFETIME_S
         self._heads: list[str] = []

@@ -44,6 +44,10 @@ class RunDisplay(Protocol):
         """Take in an event from before the run was stopped, which was shown then."""
         ...
 
+    def show_note(self, text: str) -> None:
+        """Show a line that stays, also before the display is entered."""
+        ...
+
     def show_status(self, text: str) -> None:
         """Show what the run waits for, before its first event or between two runs."""
         ...
@@ -109,6 +113,9 @@ class PlainDisplay:
         self.run_state.feed(event)
         self._last_round, self._notes_seen = self.run_state.mean_round, self.run_state.note_count
 
+    def show_note(self, text: str) -> None:
+        self._print_line(text)
+
     def show_status(self, text: str) -> None:
         if text != self._status:
             self._status = text
@@ -167,6 +174,9 @@ class QuietDisplay:
 
     def replay(self, event: Event) -> None:
         self.run_state.feed(event)
+
+    def show_note(self, text: str) -> None:
+        """Do nothing."""
 
     def show_status(self, text: str) -> None:
         """Do nothing."""

@@ -87,6 +87,9 @@ class LiveDisplay:
         with self._lock:
             self.run_state.feed(event)
 
+    def show_note(self, text: str) -> None:
+        self.console.print(text, soft_wrap=True)
+
     def show_status(self, text: str) -> None:
         with self._lock:
             self._status = text

@@ -170,10 +170,10 @@ def test_a_live_training_ends_when_it_has_finished() -> None:
     assert history.training_times["ct-01"] == [(0.0, 1.0), (2.0, 3.0)]
 
 
-def test_the_closing_lines_of_a_site(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_closing_lines_of_a_site_give_its_scores_and_the_sum(tmp_path: Path) -> None:
     render(run_north(), tmp_path)
-    finish_run(tmp_path, PassOutcome(collect(run_north()), "abc", "done"), None, "local", 1.0, "")
-    own, total, page = capsys.readouterr().out.splitlines()
+    outcome = PassOutcome(collect(run_north()), "abc", "done")
+    own, total, page = finish_run(tmp_path, outcome, None, "local", 1.0, "").lines
     assert "ct-01 after round 2: 0.900 on 10 images" in own
     assert "2 of 4 twins: 0.600 on 40 images" in total
     assert page.startswith("report")
