@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import logging
 import os
 import re
 from collections.abc import Iterator
@@ -217,9 +218,28 @@ def test_nothing_of_a_patient_comes_out_of_a_local_run(
     ward: tuple[Path, Path, list[str]], tmp_path: Path
 ) -> None:
     studies, table, words = ward
-    ran = here(scenario(tmp_path, studies, table), out=tmp_path / "out")
+    ran = here(scenario(tmp_path, studies, table), "-vv", out=tmp_path / "out")
     assert ran.code == 0, ran.err
+    assert f"twin={TWIN}" in ran.err
+    assert f"twin={TWIN}" in (ran.folder / "p2pftl.log").read_text()
     check_clean(everything(ran.folder) | {"terminal": (ran.out + ran.err).encode()}, words)
+
+
+def test_log_names_an_unexpected_error_without_its_text(
+    ward: tuple[Path, Path, list[str]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    studies, table, words = ward
+
+    def fail(*_: object) -> None:
+        logging.getLogger("pydicom").error(words[0])
+        raise ValueError(words[1]) from OSError(words[2])
+
+    monkeypatch.setattr("p2pftl.experiments.runner.run_pass.describe_models", fail)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    ran = here(scenario(tmp_path, studies, table), "-vv", "--no-report", out=tmp_path / "out")
+    assert ran.code == 1
+    assert "builtins.ValueError" in (ran.folder / "p2pftl.log").read_text()
+    assert leaks(everything(tmp_path) | {"terminal": (ran.out + ran.err).encode()}, words) == []
 
 
 def test_a_broken_file_is_refused_without_naming_it(
@@ -229,6 +249,7 @@ def test_a_broken_file_is_refused_without_naming_it(
     ended = run_in_new_process(
         "run",
         scenario(tmp_path, studies, table, data={"broken": "refuse"}),
+        "-vv",
         "--executor",
         "local",
         "--out",
@@ -252,7 +273,7 @@ def killed(
     folder, temporary = tmp_path_factory.mktemp("killed"), Path(f"/tmp/k{os.getpid()}")
     temporary.mkdir()
     file = scenario(folder, studies, table, rounds=60)
-    with Watched(file, out=folder / "out", temporary=temporary) as run:
+    with Watched(file, "-vv", out=folder / "out", temporary=temporary) as run:
         run.until("round 2/60")
         next(one for one in run.seen if _is_actor(one.pid)).kill()
         run.until("as incarnation 3|process died[^$]*as incarnation 2")
@@ -309,6 +330,7 @@ def check_clean(content: dict[str, bytes], words: list[str]) -> None:
     told = " ".join(leaks(content, [TWIN]))
     for place in (
         "events.msgpack",
+        "p2pftl.log",
         "summary.json",
         "report.html",
         "terminal",

@@ -112,7 +112,8 @@ def render_commands() -> str:
     sections = [
         NOTICE,
         "# Commands",
-        "[Exit codes](run-folder.md#exit-codes) are the same for all.",
+        "[Exit codes](run-folder.md#exit-codes) are the same for all. Each takes `-v` or `-vv`,"
+        " which show [the log](run-folder.md#the-log).",
     ]
     waiting: list[tuple[str, Any]] = [("p2pftl", get_command(app))]
     while waiting:

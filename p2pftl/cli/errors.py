@@ -18,6 +18,7 @@ from typer.core import TyperGroup, TyperOption
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.core.plugins.policy_files import locate_own_error
+from p2pftl.core.utils.log_file import format_traceback
 from p2pftl.core.utils.logs import show_notices
 from p2pftl.core.utils.optional import suggest_install
 from p2pftl.core.utils.terminal_text import escape_control_characters, print_text
@@ -42,6 +43,16 @@ def _hide_flag_types(command: Any, ctx: Any) -> None:
             _hide_flag_types(subcommand, ctx)
 
 
+def _share_verbose(group: TyperGroup) -> None:
+    """Give all commands of a group its option -v, so that it may stand anywhere."""
+    for command in group.commands.values():
+        command.params += [
+            one for one in group.params if one.name == "verbose" and one not in command.params
+        ]
+        if isinstance(command, TyperGroup):
+            _share_verbose(command)
+
+
 @contextmanager
 def _show_reading() -> Iterator[None]:
     """Show a progress bar while files are decoded, unless the command has a view of its own."""
@@ -62,6 +73,7 @@ class ErrorHandlingGroup(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         _hide_flag_types(self, ctx)
+        _share_verbose(self)
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
@@ -128,25 +140,13 @@ def _log_unexpected_error(error: Exception) -> str:
     try:
         handle, path = tempfile.mkstemp(prefix="p2pftl-", suffix=".log")
         with os.fdopen(handle, "w") as log:
-            log.writelines(_format_traceback(error))
+            log.writelines(format_traceback(error))
     except OSError:
         path = "nowhere (no temporary folder)"
     log_hint = f"log at {path}; {DEBUG_VARIABLE}=1 shows the full traceback"
     if place := locate_own_error(error):
         return f"{type(error).__name__} at {place}, in code of the scenario: {log_hint}"
     return f"unexpected {type(error).__name__}: {log_hint}; please report it"
-
-
-def _format_traceback(error: BaseException, later: tuple[BaseException, ...] = ()) -> list[str]:
-    """Return the traceback of an error and its causes, without their messages."""
-    cause, later = error.__cause__ or error.__context__, (*later, error)
-    # Ray has `raise e from e`.
-    lines = [*_format_traceback(cause, later), "\nthen\n"] if cause and cause not in later else []
-    return [
-        *lines,
-        *traceback.format_tb(error.__traceback__),
-        f"{type(error).__module__}.{type(error).__qualname__}\n",
-    ]
 
 
 def flush_stdout() -> None:

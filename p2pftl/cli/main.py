@@ -6,6 +6,7 @@ commands that need them.
 """
 
 import gc
+import logging
 import os
 import re
 import signal
@@ -37,6 +38,7 @@ from p2pftl.cli.outcomes import report_outcome
 from p2pftl.cli.pacs import models as pacs_models
 from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
+from p2pftl.cli.verbosity import Verbose
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.terminal_text import format_count, print_text
@@ -44,6 +46,7 @@ from p2pftl.core.utils.terminal_text import format_count, print_text
 if TYPE_CHECKING:
     from p2pftl.scenario.schema import Scenario
 
+logger = logging.getLogger(__name__)
 
 _DURATION = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s?)?")
 
@@ -321,6 +324,7 @@ def report(
 @app.callback(invoke_without_command=True)
 def _read_global_options(
     version: Annotated[bool, typer.Option("--version", help="Print the version.")] = False,
+    verbose: Verbose = 0,
 ) -> None:
     if version:
         print_text(f"p2pftl {__version__}")
@@ -378,6 +382,7 @@ def _load_scenario(
     from p2pftl.scenario.methods import describe_overridden_method, list_unequal_settings
     from p2pftl.scenario.serialize import dump_method
 
+    logger.info("loading %s", file)
     changes = [*(settings or ())]
     if seed is not None:
         changes.append(f"seed={seed}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,11 +24,14 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results.evaluation.summary import RunAnswers
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 from p2pftl.topology.graph import CLOUD
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -106,6 +110,7 @@ class LiveResults:
         self._answers = RunAnswers(describe_test_set(plan)) if plan and plan.shards else None
         self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
+        own_sinks.append(EventLogger(self.summary.last_state))
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])
 
     def replace_test_set(self, name: str, whole: Plan) -> None:
@@ -129,6 +134,7 @@ class LiveResults:
         await host.call(
             "save_models", plan.scenario.files, plan, folder, card, digest, min_patients
         )
+        logger.info("saved the models of %s", name)
 
     def judge(
         self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
-from p2pftl.experiments.runner.finalize import RunOutcome, finish_run
+from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, log_outcome
 from p2pftl.experiments.runner.run_folder import (
     NODES_FOLDER,
     PREVIEWS_FOLDER,
@@ -66,7 +66,7 @@ def rehearse(
     for note in notes:
         view.show_note(f"note {note}")
     folder = RunFolder(out, scenario.name, force=force)
-    with closing(folder), InterruptHandler(time_limit) as interrupts:
+    with closing(folder), folder.log, InterruptHandler(time_limit) as interrupts:
         with ExitStack() as stack:
             try:
                 with block_signals():
@@ -87,7 +87,7 @@ def rehearse(
             )
             results.close(outcome)
         ended = finish_run(folder.path, outcome, None, executor, results.journal.wall_seconds, "")
-        return replace(ended, stop_signal=interrupts.stop_signal)
+        return log_outcome(replace(ended, stop_signal=interrupts.stop_signal))
 
 
 def create_loopback_sites(

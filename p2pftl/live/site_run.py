@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections import Counter
@@ -19,9 +20,16 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
 from p2pftl.core.events.facts import LiveFacts
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.log_file import LogFile
 from p2pftl.data.cache.progress import watch_progress
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
-from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, read_outcome, write_results
+from p2pftl.experiments.runner.finalize import (
+    RunOutcome,
+    finish_run,
+    log_outcome,
+    read_outcome,
+    write_results,
+)
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
@@ -51,6 +59,8 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.key_files import KeyFolder
 
+logger = logging.getLogger(__name__)
+
 FINISHED_FILE = "finished"  # no member needs this node any more
 SAVE_SECONDS = 1.0
 
@@ -73,15 +83,16 @@ def run_site(
         line = f"this federation is over; its results are in {folder}"
         return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
     check_sinks(site.config.sinks)
-    lock = admission.lock_folder()
-    with closing(lock), InterruptHandler(time_limit) as interrupts:
+    lock, log = admission.lock_folder(), LogFile(site.folder, enabled=True)
+    with closing(lock), log, InterruptHandler(time_limit) as interrupts:
+        logger.info("federation %s, members %s", folder.name, ", ".join(admission.members.cards))
         with ExitStack() as stack:
             with block_signals():
                 stack.enter_context(view)
             try:
                 plan, hosts = _prepare(admission, executor, view, interrupts, stack)
             except KeyboardInterrupt:
-                return RunOutcome(folder, stop_signal=interrupts.stop_signal)
+                return log_outcome(RunOutcome(folder, stop_signal=interrupts.stop_signal))
             lock.remove_derived_files()
             run = _SiteRun(admission, plan, hosts, view, executor)
             if (port := site.config.metrics_port) is not None:
@@ -99,7 +110,7 @@ def run_site(
         if not outcome.ran_to_end:
             ended.lines.append("the same command continues")
             ended.stop_signal = interrupts.stop_signal
-        return ended
+        return log_outcome(ended)
 
 
 def _prepare(
@@ -172,6 +183,7 @@ class _SiteRun:
         self._saved_rounds: dict[str, int] = {}
         self._saved_at, self._has_report, self._is_over = -math.inf, False, False
         self._was_cut_off = False
+        self._last_waiting = ""
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
         """Run the node until nobody needs it, the federation ends, or a signal comes."""
@@ -243,6 +255,9 @@ class _SiteRun:
         self._is_over = get_today() > self.admission.file.terms.ends or self._may_leave(unfinished)
         if waiting := self._explain_waiting():
             self.view.show_status(waiting)
+            if waiting != self._last_waiting:
+                logger.info(waiting)
+        self._last_waiting = waiting
         if time.monotonic() - self._saved_at >= SAVE_SECONDS:
             self._save_state()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from typing import Protocol
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.log_file import LogFile
 from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
@@ -49,7 +51,7 @@ from p2pftl.experiments.comparison.tuning import (
     format_trials_csv,
     make_trials,
 )
-from p2pftl.experiments.runner.finalize import RunOutcome
+from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
 from p2pftl.experiments.runner.run_folder import check_outside_scenario
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.config import GIVEN_NETWORK
@@ -58,6 +60,8 @@ from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.methods import METHODS
 from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.sections import TuningSection
+
+logger = logging.getLogger(__name__)
 
 COMPARISON_FILE = "compare.json"
 TUNING_CSV = "tuning.csv"
@@ -150,8 +154,12 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
     seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes)
     name = scenario.name
     out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
-    with _lock_comparison_folder(out, options) as lock, InterruptHandler() as interrupts:
-        comparison = _Comparison(options, rows, baseline, out, lock, interrupts, make_display)
+    with (
+        _lock_comparison_folder(out, options) as lock,
+        LogFile(out) as log,
+        InterruptHandler() as interrupts,
+    ):
+        comparison = _Comparison(options, rows, baseline, out, lock, interrupts, make_display, log)
         try:
             if tuning is not None:
                 comparison.tune(tuning)
@@ -164,7 +172,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
             if cell.summary is not None
         ]
         if not runs:
-            return comparison.finish_without_runs()
+            return log_outcome(comparison.finish_without_runs())
         info = html_report.ComparisonInfo(
             name,
             options.kind,
@@ -189,7 +197,8 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         )
         result_files.write_result_files(results, info, out)
         lines = result_files.list_terminal_lines(results, info)
-        return comparison.finish(runs, [*lines, f"report {out / result_files.HTML_FILE}"])
+        outcome = comparison.finish(runs, [*lines, f"report {out / result_files.HTML_FILE}"])
+        return log_outcome(outcome)
 
 
 def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:
@@ -229,6 +238,7 @@ class _Comparison:
     lock: int
     interrupts: InterruptHandler
     make_display: DisplayFactory
+    log: LogFile
     all_cells: list[Cell] = field(default_factory=list)
     fairness_notes: dict[str, list[str]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
@@ -280,12 +290,16 @@ class _Comparison:
         has_given_network = any(cell.scenario.model.backbone == GIVEN_NETWORK for cell in cells)
         if not (self.options.in_process or has_given_network):
             pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
+        self.log.enable()
+        logger.info("%d of %d runs are left, %d at a time", len(missing), len(cells), pool.jobs)
         progress = self.make_display([*sources, *cells], pool.jobs, split)
         for cell in cells:
             if cell not in missing:
                 progress.mark_finished_before(cell)
 
         def update(running: Sequence[Cell], ended: FinishedProcess | None) -> None:
+            if ended is not None:
+                _log_run(ended)
             if ended is not None and ended.cell.summary is None:
                 self.failed[f"{ended.cell.variant} seed {ended.cell.seed}"] = (
                     ended.reason or SCENARIO_CHANGED
@@ -347,6 +361,11 @@ class _Comparison:
             )
         line = "interrupted before any run finished; run the same command again to continue"
         return RunOutcome(self.out, [line], stop_signal=self.interrupts.stop_signal)
+
+
+def _log_run(ended: FinishedProcess) -> None:
+    level = logging.INFO if ended.status == "done" else logging.WARNING
+    logger.log(level, "%s: %s after %.0f s", ended.cell.folder, ended.status, ended.seconds)
 
 
 def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSelection:

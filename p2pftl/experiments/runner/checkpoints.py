@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,6 +26,8 @@ from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, RunProgress
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.scheduler import Scheduler
+
+logger = logging.getLogger(__name__)
 
 MAX_COST = 0.02  # largest share of a run's time that checkpoints take
 CHANGEABLE_KEYS = (
@@ -116,12 +119,14 @@ class RunSaver:
             if not self._twin_ended:
                 self.extendable = folder
             folder = None  # complete, whatever comes now
+            logger.info("saved the checkpoint %s", checkpoint.folder)
             save_models()
             self.problem = ""
         except CheckpointError as error:
             if folder is not None:
                 self._history.discard(folder)
             self.problem = error.problem
+            logger.warning("no checkpoint was saved: %s", error)
         ended_at = time.monotonic()
         cost = (ended_at - started_at) / MAX_COST
         self._next_at = ended_at + max(self.seconds or 0.0, cost)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,6 +11,8 @@ from typing import Protocol, runtime_checkable
 from p2pftl.core.events import Event, RunFinished, SinkPolicy, TrainingRejected
 from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.reporting.results.event_log import EventRecorder
+
+logger = logging.getLogger(__name__)
 
 EventSink = Callable[[Event], None]
 
@@ -46,6 +49,7 @@ class SinkGroup:
             self.failed_sinks.append(
                 f"{name} stopped: {type(error).__name__} at {locate_error(error)}"
             )
+            logger.warning(self.failed_sinks[-1])
 
 
 class EventDispatcher(SinkGroup):

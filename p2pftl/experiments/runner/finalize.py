@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import json
-import platform
+import logging
 import shlex
+import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from importlib.metadata import version
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from p2pftl import __version__
 from p2pftl.core.errors import P2pftlError
+from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.runner.run_pass import PassOutcome
 from p2pftl.reporting.report.narrative import describe_rates, describe_site_scores
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -41,6 +42,17 @@ class RunOutcome:
     @property
     def interrupted(self) -> bool:
         return self.stop_signal is not None
+
+
+def log_outcome(outcome: RunOutcome) -> RunOutcome:
+    """Log how a run ended, and return `outcome`."""
+    if outcome.stop_signal is not None:
+        is_time_up = outcome.stop_signal == signal.SIGALRM
+        cause = "the time limit" if is_time_up else signal.Signals(outcome.stop_signal).name
+        logger.warning("stopped by %s", cause)
+    for line in outcome.lines:
+        logger.info(line)
+    return outcome
 
 
 def finish_run(
@@ -83,12 +95,13 @@ def write_results(
     """Write summary and report; return the content of the one and the path of the other."""
     from p2pftl.reporting.report.pages import run_report
 
+    logger.info("writing the results to %s", folder)
     document = outcome.summary.to_dict(
         digest=outcome.digest,
         executor=executor_name,
         wall_seconds=wall_seconds,
         consensus_distance=outcome.consensus,
-        versions=_collect_versions(),
+        versions=collect_versions(),
         local_baseline=local_baseline.summary if local_baseline else None,
         reasons=outcome.reasons,
     )
@@ -157,10 +170,3 @@ def read_outcome(folder: Path, first_line: str) -> RunOutcome:
         return RunOutcome(folder, [first_line])
     status = f"status degraded: {'; '.join(document.get('reasons', ()))}"
     return RunOutcome(folder, [first_line, status], degraded=True)
-
-
-def _collect_versions() -> dict[str, str]:
-    versions = {"p2pftl": __version__, "python": platform.python_version()}
-    names = ["torch", "torchvision", "ray", "numpy", "networkx", "pydicom"]
-    names += [name for name in ("timm", "transformers", "peft") if find_spec(name)]
-    return versions | {name: version(name) for name in names}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
 import threading
 import time
@@ -22,7 +23,7 @@ from p2pftl.experiments.runner.checkpoints import (
     is_complete,
 )
 from p2pftl.experiments.runner.event_sinks import EventSink, OpenedSink, check_sinks
-from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, read_outcome
+from p2pftl.experiments.runner.finalize import RunOutcome, finish_run, log_outcome, read_outcome
 from p2pftl.experiments.runner.run_folder import (
     LOCAL_BASELINE_FOLDER,
     PREVIEWS_FOLDER,
@@ -48,6 +49,8 @@ from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 from p2pftl.simulation.reaper import start_reaper
+
+logger = logging.getLogger(__name__)
 
 
 def run_scenario(
@@ -99,6 +102,7 @@ def run_scenario(
     report_if_killed = reaper.run_module("p2pftl", "report", str(folder.path.absolute()))
     with (
         closing(folder),
+        folder.log,
         report_if_killed if report else nullcontext(),
         InterruptHandler(time_limit) as interrupts,
     ):
@@ -114,7 +118,7 @@ def run_scenario(
                     if resume
                     else "interrupted before anything was planned; no run folder is left"
                 )
-            return RunOutcome(folder.path, [hint], stop_signal=interrupts.stop_signal)
+            return log_outcome(RunOutcome(folder.path, [hint], stop_signal=interrupts.stop_signal))
         except BaseException as error:
             if not work.has_started:
                 folder.discard()
@@ -126,7 +130,7 @@ def run_scenario(
             raise
         if interrupts.stop_requested and not is_complete(folder.path, scenario):
             ended.lines.append(hint)
-        return replace(ended, folder=folder.path, stop_signal=interrupts.stop_signal)
+        return log_outcome(replace(ended, folder=folder.path, stop_signal=interrupts.stop_signal))
 
 
 @dataclass(frozen=True)
@@ -215,12 +219,14 @@ class _StageRunner:
             KeyboardInterrupt: it was interrupted before its plan was made
         """
         started = time.monotonic()
+        logger.info("reading the data of %s", stage.scenario.name)
         with ExitStack() as display:
             with block_signals():
                 display.enter_context(view)
             with self.interrupts.allow_interrupts(), watch_progress(view.show_progress):
                 view.show_status("reading the scenario's data")
                 federation = stage.federation or build_federation(stage.scenario)
+            logger.info("starting the executor %s, and preparing the data", self.executor_name)
             plan = self._make_plan(federation, view)
             outcome, local_baseline = self._run_passes(stage, plan, view)
         return finish_run(

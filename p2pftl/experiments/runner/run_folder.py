@@ -18,6 +18,7 @@ from typing import BinaryIO
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
+from p2pftl.core.utils.log_file import LOG_FILE, OLD_LOG_FILE, LogFile
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log, summary
@@ -39,7 +40,14 @@ NODES_FOLDER = "nodes"  # of a rehearsal
 LOCK_FILE = ".lock"
 SINKS_FOLDER = "sinks"
 KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
-RUN_FILES = (SCENARIO_FILE, event_log.EVENTS_FILE, summary.SUMMARY_FILE, run_report.REPORT_FILE)
+RUN_FILES = (
+    SCENARIO_FILE,
+    event_log.EVENTS_FILE,
+    summary.SUMMARY_FILE,
+    run_report.REPORT_FILE,
+    LOG_FILE,
+    OLD_LOG_FILE,
+)
 RUN_SUBFOLDERS = (
     STATE_FOLDER,
     MODELS_FOLDER,
@@ -62,6 +70,9 @@ class RunFolder:
         path: the folder; None: runs/NAME-TIME
         force: whether an earlier run in the folder may be replaced; other files never are
 
+    Attributes:
+        log: for a `with` block; it is written once the folder belongs to this run
+
     Raises:
         UsageError: E601, if the folder holds something else; E510, if it cannot be written; E512,
             if another process runs in it
@@ -69,6 +80,7 @@ class RunFolder:
 
     def __init__(self, path: Path | None, name: str, *, force: bool, resume: bool = False) -> None:
         self.path = path or choose_run_path(name)
+        self.log = LogFile(self.path, enabled=resume)
         self._created_folders: list[Path] = []
         self._lock: BinaryIO | None = None
         self._has_run = self._resumed = resume
@@ -93,6 +105,7 @@ class RunFolder:
             self._has_run = True
             (self.path / SCENARIO_FILE).write_text(scenario, encoding="utf-8")
             copy_policy_files(files, self.path)
+            self.log.enable()
         except OSError as error:
             raise self._build_access_error("written", error) from error
 
@@ -123,6 +136,7 @@ class RunFolder:
         self.close()
         if self._resumed:
             return
+        self.log.disable()
         if self._has_run:
             self._remove_earlier_run()
         for folder in reversed(self._created_folders):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -33,6 +34,7 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, 
 from p2pftl.experiments.runner.run_keys import create_run_keys, load_run_keys
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results import event_log, summary
 from p2pftl.reporting.results.evaluation.summary import RunAnswers
 from p2pftl.reporting.results.run_state import RunState
@@ -42,6 +44,8 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.held_events import incident_events
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.scheduler import Scheduler
+
+logger = logging.getLogger(__name__)
 
 MAX_REASONS = 20
 
@@ -119,7 +123,7 @@ class RunPass:
             extendable=point.extendable if point else None,
         )
         early_stopping = EarlyStopping(scenario.stop, self.plan.settings) if scenario.stop else None
-        own_sinks: list[EventSink] = [run_summary, *flaws.sinks, saver]
+        own_sinks: list[EventSink] = [run_summary, *flaws.sinks, saver, EventLogger(flaws.state)]
         if early_stopping:
             own_sinks.append(early_stopping)
         scheduler: Scheduler | None = None
@@ -138,6 +142,7 @@ class RunPass:
                 outcome.earlier_seconds = replay_past_events(point, planned, dispatch)
                 outcome.notes += point.notes
                 state = run_summary.last_state
+                logger.info("continuing after round %d of %d", state.mean_round, state.rounds)
                 self.show_status(f"continuing after round {state.mean_round} of {state.rounds}")
             try:
                 scheduler = flaws.scheduler = self._start_participants(point, saver)

@@ -39,7 +39,7 @@ MAX_CONNECTIONS_PER_SITE = 32
 PATROL_SECONDS = 0.2
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
-_SILENT = logging.getLogger(__name__)
+_SILENT = logging.getLogger("aiohttp.p2pftl")  # not below ours: its records quote requests
 _SILENT.disabled = True
 
 

@@ -93,6 +93,7 @@ def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
         "events.msgpack",
         "local_baseline",
         "models",
+        "p2pftl.log",
         "previews",
         "report.html",
         "scenario.yaml",

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from pydicom.dataset import Dataset
 
+from examples.hospital import sites as hospital
 from examples.hospital.network import send_once, send_until_stored
 from examples.hospital.pacs import TITLE, BuiltInPacs
 from examples.hospital.scanners import Study
@@ -58,6 +59,7 @@ def test_no_canary_leaves_for_a_peer_or_stands_in_a_file_outside_the_identified_
     for variable in ("TMPDIR", "P2PFTL_CACHE"):
         (tmp_path / variable).mkdir()
         monkeypatch.setenv(variable, str(tmp_path / variable))
+    monkeypatch.setattr(hospital, "P2PFTL", (*hospital.P2PFTL, "-vv"))
     sites = [WatchedSite(tmp_path / f"site{k}", f"ct-0{k}", f"CT0{k}") for k in (1, 2)]
     words = [*PLANTED.values(), UID_ROOT, BIRTH]
     with ExitStack() as stack:
@@ -97,6 +99,8 @@ def test_no_canary_leaves_for_a_peer_or_stands_in_a_file_outside_the_identified_
     assert all(leaks(dict([original]), [word]) for word in words)
     for kind in (".message", ".tls", "node.log", "site.html", "report.html", "index.sqlite"):
         assert leaks({"": b"".join(t for n, t in outside.items() if n.endswith(kind))}, ["ct-02"])
+    for log in ("site1/node.log", "site1/site/p2pftl.log"):
+        assert b"sender=ct-02" in outside[log]
     for kind in ("pacs/studies/", "pacs/scanners/", "cache/", ".safetensors"):
         assert any(kind in name for name in outside), kind
     logs = [text for name, text in ended.items() if "sent/messages-" in name]
