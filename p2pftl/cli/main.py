@@ -14,7 +14,7 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -353,7 +353,7 @@ def main() -> None:
     # thread pools of numpy and torch gain nothing here, and their threads would take our signals
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     gc.freeze()  # what was imported lives to the end, so no collection needs to visit it
-    code: Any = 1
+    code: int | str | None = 1
     try:
         app(prog_name="p2pftl")
     except SystemExit as end:

@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -86,7 +86,7 @@ def init(
     """Create this site's folder and keys, and write the card for the organiser."""
     from p2pftl.live.membership.site import create_site
 
-    settings: dict[str, Any] = {
+    settings: dict[str, object] = {
         "name": name,
         "url": url and url.rstrip("/"),
         "via": [site.strip() for site in via.split(",")] if via else [],
@@ -362,8 +362,8 @@ def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> s
     return sys.stdin.readline().strip()
 
 
-def _parse_twins(options: Sequence[str], scanners: Sequence[str]) -> dict[str, dict[str, Any]]:
-    twins: dict[str, dict[str, Any]] = {}
+def _parse_twins(options: Sequence[str], scanners: Sequence[str]) -> dict[str, dict[str, object]]:
+    twins: dict[str, dict[str, object]] = {}
     for given in scanners:
         name, _, station = given.partition("=")
         if not station or name in twins:

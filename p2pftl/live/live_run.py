@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
@@ -28,10 +28,13 @@ from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results.evaluation.summary import RunAnswers
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.interfaces import RunWithTorch
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 from p2pftl.topology.graph import CLOUD
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -41,9 +44,7 @@ class Hosts:
     by_name: dict[str, HostHandle]
     dashboard: str = ""
 
-    def make_torch_runner(
-        self, files: object, name: str = ""
-    ) -> Callable[[Callable[[], Any]], Any]:
+    def make_torch_runner(self, files: object, name: str = "") -> RunWithTorch:
         """Return a `run_with_torch`, so that this process needs no torch.
 
         Any thread but that of an event loop may call it; the calls run one after the other.
@@ -54,10 +55,11 @@ class Hosts:
         name = name or min(self.by_name, key=lambda name: name == CLOUD)
         host, lock = self.by_name[name], threading.Lock()
 
-        def run(function: Callable[[], Any]) -> Any:
+        def run(function: Callable[[], T]) -> T:
             with lock:
                 try:
-                    return asyncio.run(host.call("run", files, function))
+                    result: T = asyncio.run(host.call("run", files, function))
+                    return result
                 except HostDied:
                     host.replace()
             problem = f"the process of {name} died while it computed"

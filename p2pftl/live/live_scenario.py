@@ -67,7 +67,7 @@ def force_safe_settings(values: dict[str, Any]) -> None:
     values["checkpoint"] = {"every": 1}
 
 
-def load_values(values: Mapping[str, Any], path: Path) -> Scenario:
+def load_values(values: Mapping[str, object], path: Path) -> Scenario:
     """Load plain values as if they stood in the file `path`, which runs the Python files there.
 
     Raises:
@@ -154,7 +154,7 @@ def make_live_factory(
     )
 
 
-def _check_model_files(model: Any) -> None:
+def _check_model_files(model: object) -> None:
     """Raise E645 if loading would fetch a model from the hub, or take one from the site's disk."""
     section = model if isinstance(model, Mapping) else {"use": model or "compact"}
     name = str(section.get("use", section.get("backbone", "compact")))

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence, Set
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import UsageError
@@ -81,7 +81,7 @@ class _Outage(NamedTuple):
 
 def _describe_network(
     outline: Outline, statuses: Mapping[str, TwinStatus], outages: Sequence[_Outage]
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the keys `links` and `incidents`."""
     times = sorted({0.0, math.inf, *(t for outage in outages for t in outage[1:])})
     periods = {
@@ -145,7 +145,7 @@ def _list_outages(folder: Path) -> list[_Outage]:
     return outages + [_Outage(twin, start, math.inf) for twin, start in began.items()]
 
 
-def _make_incident(kind: str, start: float, stop: float, **keys: Any) -> dict[str, Any]:
+def _make_incident(kind: str, start: float, stop: float, **keys: object) -> dict[str, object]:
     return {"kind": kind, **keys, "at": round(start, 1)} | (
         {"until": stop} if stop < math.inf else {}
     )

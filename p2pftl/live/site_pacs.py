@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import P2pftlError
@@ -20,6 +19,7 @@ from p2pftl.live.pacs.models import offer_model
 from p2pftl.live.pacs.store import Tone
 from p2pftl.live.site_page import SitePage
 from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.interfaces import RunWithTorch
 
 ANSWER_HOST = "model server"  # no twin can have a space in its name
 SHOWN_LINES = 30
@@ -45,7 +45,7 @@ class SitePacs(ExitStack):
         self,
         admission: Admission,
         dataless: Plan,
-        run_with_torch: Callable[[Callable[[], Any]], Any],
+        run_with_torch: RunWithTorch,
     ) -> None:
         super().__init__()
         site, settings = admission.site, admission.site.config.pacs

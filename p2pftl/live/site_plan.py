@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -26,6 +26,7 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
+from p2pftl.simulation.interfaces import RunWithTorch
 from p2pftl.topology.simulated_network import SimulatedNetwork
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
@@ -153,7 +154,7 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
 def plan_site(
     file: FederationFile,
     federations: Mapping[str, Federation],
-    run_with_torch: Callable[[Callable[[], Any]], Any],
+    run_with_torch: RunWithTorch,
 ) -> SitePlan:
     """Add the network to the result of `read_site_data`, and check it against the terms.
 
@@ -175,7 +176,7 @@ def plan_site(
     return SitePlan(twins, dataless)
 
 
-def locate_data(twin: SiteTwin, data: Mapping[str, Any]) -> dict[str, str]:
+def locate_data(twin: SiteTwin, data: Mapping[str, object]) -> dict[str, str]:
     """Return a twin's values for DATA_KEYS, or raise E640 if the section `data` lacks one."""
     files = {key: value for key, value in asdict(twin).items() if key in DATA_KEYS and value}
     for key in files.keys() - data.keys():

@@ -69,6 +69,12 @@ class ModelSource(Protocol):
         ...
 
 
+class RunWithTorch(Protocol):
+    """Calls a function in a process that has torch, and returns its result."""
+
+    def __call__(self, function: Callable[[], T], /) -> T: ...
+
+
 class Executor(ModelSource, Protocol):
     """Interface of an executor, which runs the participants in this process or on Ray.
 

@@ -23,19 +23,19 @@ DEFAULT_METHODS = ("gossip", "fedavg", "local", "pooled")
 
 @show_notices()
 def compare(
-    scenario: PathOrText | Mapping[str, Any] | None = None,
+    scenario: PathOrText | Mapping[str, object] | None = None,
     *,
     methods: Iterable[str] | None = None,
     seeds: int | Iterable[int] | None = None,
-    model: Any = None,
+    model: object = None,
     data: Mapping[Any, Any] | str | None = None,
     out: PathOrText | None = None,
-    classes: Mapping[str, Any] | None = None,
+    classes: Mapping[str, object] | None = None,
     baseline: str | None = None,
     jobs: int | None = None,
     executor: Literal["local", "ray"] = "local",
     quiet: bool = False,
-    **settings: Any,
+    **settings: object,
 ) -> Comparison:
     """Compare methods or variants over several seeds, as `p2pftl compare` does.
 

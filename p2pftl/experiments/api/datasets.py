@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -68,6 +68,12 @@ class _Survey:
     value_range: images.ValueRange
     classes: Sequence[str]
     places: Sequence[str]
+
+
+class _Dataset(Protocol):
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, index: int, /) -> object: ...
 
 
 def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
@@ -141,7 +147,7 @@ def _get_dataset(value: Any, where: str) -> Any:
     return value
 
 
-def _are_columns(value: Sequence[Any]) -> bool:
+def _are_columns(value: Sequence[object]) -> bool:
     """Return whether these are (images, labels), and not two or three items."""
     is_long = all(isinstance(part, Sized) for part in value)
     return is_long and not isinstance(value[0], tuple)
@@ -155,12 +161,12 @@ def _fix_random_state() -> Iterator[None]:
         yield
 
 
-def _read_items(sites: Mapping[str, Any]) -> Iterator[_Item]:
+def _read_items(sites: Mapping[str, _Dataset]) -> Iterator[_Item]:
     for site, dataset in sites.items():
         yield from (_read_item(site, dataset, index) for index in range(len(dataset)))
 
 
-def _read_item(site: str, dataset: Any, index: int) -> _Item:
+def _read_item(site: str, dataset: _Dataset, index: int) -> _Item:
     where = f"data[{site!r}][{index}]"
     try:
         item = dataset[index]
@@ -181,7 +187,7 @@ def _read_item(site: str, dataset: Any, index: int) -> _Item:
     return _Item(site, where, images.read_values(item[0], where), int(label.item()), patient)
 
 
-def _survey_datasets(sites: Mapping[str, Any]) -> _Survey:
+def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
     """Read all images once, without keeping them, and check that they fit together."""
     extremes, places, labels, patients = [], [], set(), set()
     with _fix_random_state():
@@ -203,7 +209,7 @@ def _survey_datasets(sites: Mapping[str, Any]) -> _Survey:
     return _Survey(first.values.shape[1], value_range, _name_classes(sites, max(labels)), places)
 
 
-def _warn_of_random_transforms(sites: Mapping[str, Any]) -> None:
+def _warn_of_random_transforms(sites: Mapping[str, _Dataset]) -> None:
     for site, dataset in sites.items():
         for index in np.linspace(0, len(dataset) - 1, _REPEATED_ITEMS, dtype=int).tolist():
             first, second = (_read_item(site, dataset, index).values for _ in range(2))
@@ -250,7 +256,7 @@ def _choose_range(extremes: images.Values) -> images.ValueRange:
     return [[a, b if b > a else a + 1] for a, b in zip(lows.tolist(), highs.tolist(), strict=True)]
 
 
-def _name_classes(sites: Mapping[str, Any], highest_label: int) -> Sequence[str]:
+def _name_classes(sites: Mapping[str, _Dataset], highest_label: int) -> Sequence[str]:
     """Return the class names on which the datasets agree; without any, "0", "1", ..."""
     found = {names: site for site, dataset in sites.items() for names in _find_classes(dataset)}
     if len(found) > 1:
@@ -265,7 +271,7 @@ def _name_classes(sites: Mapping[str, Any], highest_label: int) -> Sequence[str]
     return classes
 
 
-def _find_classes(dataset: Any) -> Iterator[tuple[str, ...]]:
+def _find_classes(dataset: object) -> Iterator[tuple[str, ...]]:
     """Yield the class names of a dataset, or of those that it is made of."""
     if hasattr(dataset, "classes"):
         if getattr(dataset, "target_transform", None) is None:  # else they are of other labels
@@ -276,7 +282,7 @@ def _find_classes(dataset: Any) -> Iterator[tuple[str, ...]]:
         yield from (names for part in dataset.datasets for names in _find_classes(part))
 
 
-def _write_images(sites: Mapping[str, Any], survey: _Survey, folder: Path) -> str:
+def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) -> str:
     """Write a PNG file for each image, and their table; return a hash of all of it."""
     make_private_folder(folder)
     digest, rows = hashlib.sha256(), []

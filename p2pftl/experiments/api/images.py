@@ -43,7 +43,7 @@ def convert_to_array(value: Any) -> npt.NDArray[Any]:
     return np.asarray(value)
 
 
-def read_values(image: Any, where: str) -> Values:
+def read_values(image: object, where: str) -> Values:
     """Return an image as [1 or 3, H, W] float32; uint8 is divided by 255, as `ToTensor` does.
 
     Raises:

@@ -25,7 +25,7 @@ PathOrText = str | PathLike[str]
 
 
 @show_notices()
-def load_model(path: PathOrText, *, model: Any = None, trust: bool = False) -> Model:
+def load_model(path: PathOrText, *, model: object = None, trust: bool = False) -> Model:
     """Load a model file, such as RUN/models/ct-01.safetensors, wherever it was copied to.
 
     It must give the answers that its run recorded for a few drawn images; see `Model.check`.
@@ -105,7 +105,7 @@ class Model:
             notices.info(message)
         return make_table(predictions.rows, None)
 
-    def _predict_images(self, images: Any) -> Predictions:
+    def _predict_images(self, images: object) -> Predictions:
         from p2pftl.experiments.inference.prediction import predict_pixels
 
         form = self.card["input"]
@@ -157,7 +157,7 @@ class Model:
         return f"<Model of {self.card['twin']}: {outputs} ({self.check})>"
 
 
-def _is_one_input(value: Any) -> bool:
+def _is_one_input(value: object) -> bool:
     """Return whether a value is a path, an image or a batch, and no collection of them."""
     has_rows = isinstance(value, ShapedArray) and len(value.shape) > 1
     return has_rows or isinstance(value, str) or not isinstance(value, Iterable)

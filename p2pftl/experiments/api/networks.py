@@ -38,7 +38,7 @@ class DatasetInput(nn.Module):
         super().__init__()
         self.network, (self.black, self.white) = network, value_range[0]
 
-    def forward(self, images: Tensor) -> Any:
+    def forward(self, images: Tensor) -> object:
         return self.network((images[:, :1] - self.black) / (self.white - self.black))
 
 
@@ -60,7 +60,7 @@ def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:
     return register_network(model), None
 
 
-def register_network(model: Any) -> dict[str, Any]:
+def register_network(model: object) -> dict[str, object]:
     """Keep a factory, or a copy of a module, in this process; return the section that names it.
 
     Raises:
@@ -150,7 +150,7 @@ def _hash_state(network: nn.Module) -> str:
     return digest.hexdigest()
 
 
-def _list_attributes(network: nn.Module) -> Iterator[tuple[str, Any]]:
+def _list_attributes(network: nn.Module) -> Iterator[tuple[str, object]]:
     """Yield the plain values and functions of all layers, and of classes of the user's own."""
     for layer in network.modules():
         own = [cls for cls in type(layer).__mro__ if not _is_installed(cls.__module__)]
@@ -161,7 +161,7 @@ def _list_attributes(network: nn.Module) -> Iterator[tuple[str, Any]]:
                     yield name, value
 
 
-def _write_builder(factory: Any, name: str) -> str:
+def _write_builder(factory: Callable[..., object], name: str) -> str:
     """Return a Python file whose function `name` calls a class, a function or a partial of one.
 
     Raises:
@@ -199,7 +199,7 @@ def _is_installed(module: str) -> bool:
     )
 
 
-def _get_name(model: Any) -> str:
+def _get_name(model: object) -> str:
     named = model.func if isinstance(model, partial) else model
     if not (inspect.isclass(named) or inspect.isroutine(named)):
         named = type(named)

@@ -28,12 +28,12 @@ from p2pftl.scenario.serialize import dump_method
 
 @show_notices()
 def run(
-    scenario: PathOrText | Mapping[str, Any] | None = None,
+    scenario: PathOrText | Mapping[str, object] | None = None,
     *,
-    model: Any = None,
+    model: object = None,
     data: Mapping[Any, Any] | str | None = None,
     out: PathOrText | None = None,
-    classes: Mapping[str, Any] | None = None,
+    classes: Mapping[str, object] | None = None,
     variant: str | None = None,
     method: str | None = None,
     executor: Literal["local", "ray"] = "local",
@@ -41,7 +41,7 @@ def run(
     quiet: bool = False,
     force: bool = False,
     report: bool = True,
-    **settings: Any,
+    **settings: object,
 ) -> Run:
     """Run a scenario, as `p2pftl run` does, and return the run. Progress is printed.
 

@@ -84,12 +84,12 @@ def provide_scenario(
         yield path, overrides
 
 
-def _is_object(model: Any) -> bool:
+def _is_object(model: object) -> bool:
     """Return whether `model`, or its `use`, is a module, class or function."""
     return callable(model.get("use") if isinstance(model, Mapping) else model)
 
 
-def _convert_model(model: Any, executor: str, files: list[PolicyFile]) -> dict[str, Any]:
+def _convert_model(model: object, executor: str, files: list[PolicyFile]) -> dict[str, object]:
     """Return the section `model` for an object; a Python file that it needs is added to `files`."""
     from p2pftl.experiments.api.networks import describe_network
 
@@ -107,7 +107,7 @@ def _convert_model(model: Any, executor: str, files: list[PolicyFile]) -> dict[s
     return {**keys, **section}
 
 
-def _holds_images(value: Any) -> bool:
+def _holds_images(value: object) -> bool:
     """Return whether a value is or contains a dataset or an image, as no scenario does."""
     if isinstance(value, Mapping):
         return any(map(_holds_images, value.values()))
@@ -118,7 +118,7 @@ def _holds_images(value: Any) -> bool:
     return not isinstance(value, str | int | float | PathLike | None)
 
 
-def _convert_datasets(data: Any, section: Any) -> tuple[dict[str, Any], list[str]]:
+def _convert_datasets(data: object, section: object) -> tuple[dict[str, Any], list[str]]:
     """Return the section `data` that replaces `section`, and the names of the twins."""
     from p2pftl.experiments.api.datasets import copy_datasets
 
@@ -150,7 +150,7 @@ def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
     }
 
 
-def _refer_to_classes(value: Any, classes: Mapping[str, Any]) -> Any:
+def _refer_to_classes(value: object, classes: Mapping[str, object]) -> Any:
     """Return the value with FILE:NAME for each name of `classes`."""
     if isinstance(value, Mapping):
         return {k: v if k == "name" else _refer_to_classes(v, classes) for k, v in value.items()}
@@ -159,7 +159,7 @@ def _refer_to_classes(value: Any, classes: Mapping[str, Any]) -> Any:
     return f"{NOTEBOOK}:{value}" if isinstance(value, str) and value in classes else value
 
 
-def _note_unused_classes(classes: Mapping[str, Any], scenario: str) -> None:
+def _note_unused_classes(classes: Mapping[str, object], scenario: str) -> None:
     for name in classes:
         if not re.search(rf"{NOTEBOOK}:{name}\b", scenario):
             notices.info(
@@ -168,7 +168,7 @@ def _note_unused_classes(classes: Mapping[str, Any], scenario: str) -> None:
 
 
 def _write_overrides(
-    settings: Mapping[str, Any], prefix: str = "", *, merge: bool = False
+    settings: Mapping[str, object], prefix: str = "", *, merge: bool = False
 ) -> Iterator[str]:
     """Yield KEY=VALUE, as `--set` takes it; with `merge`, `use` does not replace a section."""
     for key, value in settings.items():
@@ -178,12 +178,12 @@ def _write_overrides(
             yield f"{prefix}{key}={_dump(value)}"
 
 
-def _dump(value: Any) -> str:
+def _dump(value: object) -> str:
     """Return a value as JSON, which is YAML too."""
     return json.dumps(value, default=_convert_to_plain, ensure_ascii=False)
 
 
-def _convert_to_plain(value: Any) -> Any:
+def _convert_to_plain(value: object) -> object:
     """Return a path as text, and any mapping, number or array of numpy as Python's."""
     if isinstance(value, PathLike):
         return str(Path(value).expanduser().absolute())

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from p2pftl.core.utils.optional import require_extra
 
@@ -10,7 +11,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 
-def make_table(rows: list[Any], columns: list[str] | None) -> DataFrame:
+def make_table(rows: Sequence[object], columns: list[str] | None) -> DataFrame:
     """Return the rows as a DataFrame; `columns` is None if they are mappings."""
     require_extra("pandas", "a table")
     import pandas

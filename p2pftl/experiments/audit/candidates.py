@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -137,5 +136,5 @@ class _ObjectivePart(Objective):
     def compute_outputs(self, batch: Batch) -> Tensor:
         return self._whole.compute_outputs(batch)
 
-    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
+    def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         return self._whole.compute_loss(outputs, targets)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
@@ -142,7 +143,9 @@ def _load_vector(task: LocalTask, file: Path) -> Vector:
 
 
 def _measure_attacks(
-    scores: Mapping[str, Mapping[str, Scores]], is_member: Any, privacy: Mapping[str, Any] | None
+    scores: Mapping[str, Mapping[str, Scores]],
+    is_member: npt.NDArray[np.bool_],
+    privacy: Mapping[str, Any] | None,
 ) -> dict[str, Any]:
     """Return the figures of each attack over the patients of all twins, and what is claimed."""
     delta, attacks = privacy["delta"] if privacy else Privacy.delta, {}

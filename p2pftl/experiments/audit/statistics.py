@@ -29,7 +29,9 @@ def convert_to_quantiles(scores: Scores, generator: np.random.Generator) -> Scor
     return (ranks + generator.random(len(scores))) / len(scores)
 
 
-def compute_likelihood_ratios(target: Scores, shadows: Scores, inside: Any) -> Scores:
+def compute_likelihood_ratios(
+    target: Scores, shadows: Scores, inside: npt.NDArray[np.bool_]
+) -> Scores:
     """Return the log-likelihood ratio of member against non-member (LiRA, Carlini et al. 2022).
 
     Both distributions are normal, with one variance for all patients, as the paper advises for few
@@ -99,7 +101,7 @@ def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) ->
     """
     level = risk / (2 * len(THRESHOLDS))
 
-    def limit_from_below(successes: Any) -> Any:
+    def limit_from_below(successes: npt.NDArray[np.bool_]) -> Scores:
         count, trials = successes.sum(0), len(successes)
         return np.where(count, beta.ppf(level, np.maximum(count, 1), trials - count + 1), 0.0)
 

@@ -419,7 +419,7 @@ def _check_variant_name(name: str) -> str:
     return name
 
 
-def _summarize_value(value: Any) -> str:
+def _summarize_value(value: object) -> str:
     """Return a value of a scenario in words: "dirichlet (alpha 0.5)"."""
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_summarize_value, value))}]" if value else "none"

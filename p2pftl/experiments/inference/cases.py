@@ -6,7 +6,6 @@ import io
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -151,7 +150,7 @@ def _spread_evenly(total: int, count: int) -> npt.NDArray[np.int64]:
     return np.linspace(0, total - 1, min(total, count)).round().astype(np.int64)
 
 
-def _encode_png(levels: npt.NDArray[Any]) -> bytes:
+def _encode_png(levels: npt.NDArray[np.floating | np.integer]) -> bytes:
     picture, file = Image.fromarray(np.rint(levels).astype(np.uint8)), io.BytesIO()
     picture.thumbnail((MAX_SIDE, MAX_SIDE))
     picture.save(file, "PNG")

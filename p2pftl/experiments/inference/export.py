@@ -110,7 +110,7 @@ def _convert_to_onnx(network: nn.Module, example: Tensor, model: TrainedModel) -
     content: bytes = program.model_proto.SerializeToString()
     session = onnxruntime.InferenceSession(content, providers=["CPUExecutionProvider"])
 
-    def answer(images: Tensor) -> Any:
+    def answer(images: Tensor) -> object:
         outputs = [*map(torch.from_numpy, session.run(None, {"images": images.numpy()}))]
         return outputs[0] if len(outputs) == 1 else outputs
 

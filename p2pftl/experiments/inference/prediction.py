@@ -203,7 +203,7 @@ def _check_dataset_range(model: TrainedModel) -> list[str]:
     )
 
 
-def predict_pixels(model: TrainedModel, pixels: npt.NDArray[Any]) -> Predictions:
+def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Predictions:
     """Let a model for 2-D images answer for grey levels from 0 to 255, [N, size, size].
 
     They are rounded as its training images were: to whole HU, or else to whole levels.

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 _TINY = 1e-30  # keeps the odds of the thresholds 0 and 1 finite
 
 
-def score_model(model: TrainedModel, cohort: Any) -> float | None:
+def score_model(model: TrainedModel, cohort: object) -> float | None:
     """Return the leading metric of the model's task; a classifier decides by its threshold.
 
     Args:

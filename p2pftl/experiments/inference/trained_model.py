@@ -164,7 +164,7 @@ class TrainedModel:
 
 
 def load_model(
-    path: Path, trust: bool = False, network: Mapping[str, Any] | None = None
+    path: Path, trust: bool = False, network: Mapping[str, object] | None = None
 ) -> TrainedModel:
     """Read a model file of a run, and print which Python files it runs before they do.
 
@@ -235,7 +235,7 @@ def _find_code_folder(path: Path) -> Path:
     return models.parent if in_run and (models.parent / CODE_FOLDER).is_dir() else folder
 
 
-def find_code_files(card: Mapping[str, Any], folder: Path) -> list[PolicyFile]:
+def find_code_files(card: Mapping[str, object], folder: Path) -> list[PolicyFile]:
     """Return the Python files that a card names, from `folder` or its folder `code`."""
     files = {}
     for _, text in iterate_texts([card["task"], card["model"]]):

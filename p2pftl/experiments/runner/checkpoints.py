@@ -267,7 +267,9 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
             )
 
 
-def _check_privacy_plan(folder: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
+def _check_privacy_plan(
+    folder: Path, before: Mapping[str, object], now: Mapping[str, object]
+) -> None:
     """Check that nothing has changed that the noise or the cost of a crash was computed from.
 
     Raises:
@@ -337,7 +339,7 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
             )
 
 
-def _flatten(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(value: object, key: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (dotted key, value) of all scalars in nested mappings and lists."""
     if isinstance(value, Mapping) and value:
         for name, part in value.items():
@@ -349,10 +351,10 @@ def _flatten(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
         yield key, value
 
 
-def _are_paths(old: Any, new: Any) -> bool:
+def _are_paths(old: object, new: object) -> bool:
     """Return whether both are absolute paths: a file may have moved, its content is checked."""
     return all(isinstance(value, str) and value.startswith("/") for value in (old, new))
 
 
-def _format_value(value: Any) -> str:
+def _format_value(value: object) -> str:
     return "not set" if value is None or value == {} else str(value)

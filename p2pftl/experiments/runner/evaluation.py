@@ -65,7 +65,7 @@ def choose_threshold(
 
 def describe_threshold(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the entry `threshold` of a model's card, nothing without a rule."""
     threshold = choose_threshold(rule, round, task, vector, data)
     if rule is None or threshold is None:

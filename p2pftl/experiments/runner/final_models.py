@@ -33,7 +33,7 @@ from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
-from p2pftl.simulation.interfaces import ModelSource
+from p2pftl.simulation.interfaces import ModelSource, RunWithTorch
 from p2pftl.simulation.worker import ModelQuery
 
 BEST_FOLDER = "best"
@@ -58,7 +58,7 @@ def save_final_models(
     living: Collection[str],
     executor: ModelSource,
     folder: Path,
-    cards: Mapping[str, Mapping[str, Any]],
+    cards: Mapping[str, Mapping[str, object]],
     frozen: FrozenPart,
     run_digest: str | None,
     min_patients: int = 1,
@@ -125,7 +125,7 @@ def _describe_model(
     task: Task,
     vector: Vector,
     data: CurrentData,
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return the entries of a card that only the process of the twin can compute."""
     answers = record_answers(policy, shape, task, vector)
     reference = familiar(task, vector, data) if familiar and answers else None
@@ -140,7 +140,7 @@ def _find_compared_ranges(plan: Plan) -> Ranges:
 
 
 def store_frozen_layers(
-    plan: Plan, folder: Path, run_with_torch: Callable[[Callable[[], Any]], Any] = call
+    plan: Plan, folder: Path, run_with_torch: RunWithTorch = call
 ) -> FrozenPart:
     """Write the frozen layers of a run's network once for all twins, unless they are small.
 
@@ -175,7 +175,7 @@ def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Ve
 
 
 def _save_model(
-    plan: Plan, tensors: Mapping[str, Vector], file: Path, card: Mapping[str, Any]
+    plan: Plan, tensors: Mapping[str, Vector], file: Path, card: Mapping[str, object]
 ) -> None:
     extra = frozenset(plan.layout.extra_names)
     model = {name: tensor for name, tensor in tensors.items() if name not in extra}

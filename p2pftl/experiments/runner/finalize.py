@@ -91,7 +91,7 @@ def write_results(
     wall_seconds: float,
     *,
     report: bool = True,
-) -> tuple[dict[str, Any], Path | None]:
+) -> tuple[dict[str, object], Path | None]:
     """Write summary and report; return the content of the one and the path of the other."""
     from p2pftl.reporting.report.pages import run_report
 

@@ -22,7 +22,7 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 
 
-def describe_models(plan: Plan) -> dict[str, dict[str, Any]]:
+def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     """Return twin -> what is known of its card before training.
 
     It has no path and nothing that changes when a run continues.
@@ -75,14 +75,14 @@ def complete_cards(
     }
 
 
-def _describe_architecture(model: ModelSpec) -> dict[str, Any]:
+def _describe_architecture(model: ModelSpec) -> dict[str, object]:
     """Return the configuration of a pretrained backbone, so that loading needs no hub."""
     if not isinstance(model, PretrainedSpec):
         return {}
     return {"architecture": json.loads(model.architecture)}
 
 
-def _describe_inputs(plan: Plan) -> dict[str, dict[str, Any]]:
+def _describe_inputs(plan: Plan) -> dict[str, dict[str, object]]:
     """Return twin -> how its images became the network's input."""
     source = plan.scenario.data.source
     if not isinstance(source, Domains):
@@ -95,7 +95,7 @@ def _describe_inputs(plan: Plan) -> dict[str, dict[str, Any]]:
     return inputs
 
 
-def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str, Any]:
+def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str, object]:
     """Return how a source prepares its images. Only an image that was read tells all."""
     cohort: Cohort | VolumeCohort = source.read([sample])
     unit = cohort.unit if isinstance(cohort, Cohort) else "HU"
@@ -113,7 +113,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
     }
 
 
-def _name_torchvision_call(plan: Plan) -> dict[str, Any] | None:
+def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
     """Return name and arguments for `torchvision.models.get_model`, None for another network."""
     model, arguments = plan.scenario.model, {"num_classes": len(plan.catalogue.classes)}
     if plan.scenario.task.describe_network() or model.windows:

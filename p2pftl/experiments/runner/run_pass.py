@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import RunFinished, RunPlanned
@@ -259,7 +258,7 @@ class RunPass:
     def _save_models(
         self,
         scheduler: Scheduler,
-        cards: dict[str, dict[str, Any]],
+        cards: dict[str, dict[str, object]],
         run_digest: str | None,
     ) -> float | None:
         living, folder = self._list_living(scheduler), self.folder / MODELS_FOLDER

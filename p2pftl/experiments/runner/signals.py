@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 HANDLED_SIGNALS = (*SIGNALS, signal.SIGALRM)
@@ -51,7 +50,9 @@ class InterruptHandler:
         self.received_signals: list[int] = []
         self.time_is_up = False
         self._saves_first = False
-        self._previous_handlers: dict[signal.Signals, Any] = {}
+        self._previous_handlers: dict[
+            signal.Signals, Callable[[int, FrameType | None], object] | int | None
+        ] = {}
         self._is_interruptible = False
         self._cleaning_up = False
         self._ignore_until = 0.0

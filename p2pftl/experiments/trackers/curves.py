@@ -7,7 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from p2pftl.core import events
 
@@ -64,7 +64,7 @@ class CurveBuilder:
         return []
 
     def _add_values(
-        self, twin: str, round: int, group: str, values: Mapping[str, Any]
+        self, twin: str, round: int, group: str, values: Mapping[str, object]
     ) -> list[Point]:
         points = self._make_points(f"{_clean_name(twin)}/{group}", round + 1, values)
         for name, step, value in points:
@@ -72,7 +72,7 @@ class CurveBuilder:
                 self._values[step][name.partition("/")[2]].append(value)
         return points
 
-    def _make_points(self, prefix: str, step: int, values: Mapping[str, Any]) -> list[Point]:
+    def _make_points(self, prefix: str, step: int, values: Mapping[str, object]) -> list[Point]:
         points = []
         for key, value in sorted(values.items()):
             name = f"{prefix}/{_clean_name(key)}"

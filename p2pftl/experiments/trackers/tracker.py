@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import yaml
 
@@ -100,7 +100,9 @@ def read_tracked_run(folder: Path) -> TrackedRun:
     return TrackedRun(name, scenario["name"], dict(_select_settings(scenario)), run / folder.name)
 
 
-def _select_settings(section: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _select_settings(
+    section: Mapping[str, object], prefix: str = ""
+) -> Iterator[tuple[str, float | str]]:
     for key, value in section.items():
         name = f"{prefix}{key}"
         if isinstance(value, Mapping):

@@ -188,7 +188,7 @@ def _find_sum_owners(terms: Terms, cards: Iterable[Card], site: Site) -> list[st
     return [card.site for card in cards if len(card.seats) >= k and card.site != site.config.name]
 
 
-def find_paths(scenario: Any) -> Iterator[tuple[KeyPath, str]]:
+def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
     """Yield key and value of each text in the plain values of a scenario that names a file."""
     for path, text in iterate_texts(scenario):
         if path[-1] in (*PATH_KEYS, "weights") or text.endswith(".safetensors"):
@@ -293,7 +293,7 @@ def _list_code(file: FederationFile) -> dict[str, str]:
     return code
 
 
-def _look_up(value: Any, *path: str) -> Any:
+def _look_up(value: object, *path: str) -> object:
     for key in path:
         value = value.get(key) if isinstance(value, dict) else None
     return value

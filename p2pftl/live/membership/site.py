@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, Interval, Lt
 from pydantic import ValidationError
@@ -234,7 +234,7 @@ class Site:
                 write_key_files(self.keys_folder, name, PrivateKeys())
 
 
-def create_site(folder: Path, settings: dict[str, Any], *, share_scores: bool = False) -> Site:
+def create_site(folder: Path, settings: dict[str, object], *, share_scores: bool = False) -> Site:
     """Create a site folder with new keys.
 
     Args:

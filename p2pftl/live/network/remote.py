@@ -92,7 +92,7 @@ class Remote:
             raise RequestFailed(_explain_error(error)) from None
 
     async def call(
-        self, method: str, path: str, seconds: float, limit: int, **options: Any
+        self, method: str, path: str, seconds: float, limit: int, **options: object
     ) -> bytes:
         """Send a request as `open` does, and return a reply of at most `limit` bytes."""
         async with self.open(method, path, seconds, **options) as reply:

@@ -6,7 +6,6 @@ import json
 import os
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core.utils.atomic_write import make_private_folder
 
@@ -24,7 +23,7 @@ class AppendLog:
         """Queue an entry."""
         self._backlog += entry
 
-    def append_json(self, **fields: Any) -> None:
+    def append_json(self, **fields: object) -> None:
         """Queue a line of JSON, with the time of day in UTC."""
         utc = datetime.now(UTC).isoformat(timespec="milliseconds")
         self.append(json.dumps({"utc": utc, **fields}).encode() + b"\n")

@@ -26,6 +26,7 @@ from p2pftl.live.node.cycles import find_goal
 from p2pftl.live.node.host import Arrival, HostDied, HostHandle, Step
 from p2pftl.live.node.presence import Presence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
+from p2pftl.live.pacs.store import Tone
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
 
@@ -367,5 +368,5 @@ class Driver:
             self._recorded[event.sender] += 1
         self.node.record(event)
 
-    def _tell(self, text: str, tone: Any = "warn") -> None:
+    def _tell(self, text: str, tone: Tone = "warn") -> None:
         self.node.record(events.Notice(t=self.node.clock(), twin=self.name, text=text, tone=tone))

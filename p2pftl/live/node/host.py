@@ -225,7 +225,7 @@ class Host:
         files: object,
         plan: Plan,
         folder: Path,
-        card: Mapping[str, Any],
+        card: Mapping[str, object],
         digest: str,
         min_patients: int,
     ) -> None:
@@ -319,7 +319,7 @@ class ThreadHost:
         self._host = Host(self._host.name)
 
 
-def raise_returned(result: Any) -> Any:
+def raise_returned(result: object) -> object:
     """Return the result of `Host.call`, or raise it if it is an error."""
     if isinstance(result, P2pftlError):
         raise result

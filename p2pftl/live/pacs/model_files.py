@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 import shutil
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,7 +30,6 @@ from p2pftl.learning.networks.model_file import (
 if TYPE_CHECKING:
     from p2pftl.experiments.inference.trained_model import TrainedModel
 
-RunWithTorch = Callable[[Callable[[], Any]], Any]
 """Calls a picklable function in a process that has torch; raises E610 if that process dies."""
 
 HASH_DIGITS = 16

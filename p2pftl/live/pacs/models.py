@@ -18,7 +18,6 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.live.pacs.model_files import (
     MAX_DEATHS,
-    RunWithTorch,
     copy_model,
     delete_other_models,
     hash_model,
@@ -29,6 +28,7 @@ from p2pftl.live.pacs.model_files import (
     require_card,
 )
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore, Tone
+from p2pftl.simulation.interfaces import RunWithTorch
 
 KEPT_MODELS = 3
 """Of each twin, so many of the newest are kept, and so many of those that answered before."""

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
@@ -193,7 +193,7 @@ class StudyStore:
         """Return the pseudonym of a PatientID at this site."""
         return self._sign("patient", patient_id)[:12].hex()
 
-    def query(self, sql: str, *values: Any) -> list[sqlite3.Row]:
+    def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
         """Run one statement; outside `transaction` it is committed at once."""
         with self._translate_errors():
             return self._db.execute(sql, values).fetchall()

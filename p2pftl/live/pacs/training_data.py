@@ -71,7 +71,7 @@ def check_source(source: DataSource) -> None:
 def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSource:
     """Return the federation's source for a twin's part of the store."""
     # The intake has chosen the series, by descriptions that the de-identified files lack.
-    values: dict[str, Any] = {"series": None, "broken": "skip"}
+    values: dict[str, object] = {"series": None, "broken": "skip"}
     values |= {"cache_folder": str(store.site / SITE_CACHE)}
     values |= {"path": str(store.studies / twin), "manifest": str(store.studies / f"{twin}.csv")}
     if isinstance(source, Dicom):

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from operator import attrgetter, itemgetter
 from statistics import fmean
-from typing import Any
 
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.experiments.comparison.analysis.predictions import (
@@ -114,7 +113,7 @@ class RunResult:
     test_images: int
     metrics: MetricSet
     predictions: RunPredictions | None = None
-    test_scores: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    test_scores: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
     test_train_ratio: float = 0.0
     partial_scores: Mapping[str, PartialScores] = field(default_factory=dict)
     suspects: frozenset[str] = frozenset()
@@ -264,7 +263,7 @@ def _average_evaluations(curves: Curves, history: RunHistory) -> list[Evaluation
     return evaluations
 
 
-def _average_confusions(matrices: Sequence[Any]) -> list[list[float]]:
+def _average_confusions(matrices: Sequence[Sequence[Sequence[int]]]) -> list[list[float]]:
     """Return the mean over the twins, so that each test image counts once."""
     return [
         [fmean(cell) for cell in zip(*rows, strict=True)] for rows in zip(*matrices, strict=True)

@@ -13,9 +13,10 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.live.pacs.answers.compose import Answer, Order, compose_answer, prepare_model
-from p2pftl.live.pacs.model_files import MAX_DEATHS, RunWithTorch, locate_model
+from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
 from p2pftl.live.pacs.models import get_serving
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
+from p2pftl.simulation.interfaces import RunWithTorch
 
 RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 

@@ -14,10 +14,10 @@ from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.live.pacs.answers.answerer import Answerer
 from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepted_classes
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
-from p2pftl.live.pacs.model_files import RunWithTorch
 from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import VERIFICATION
+from p2pftl.simulation.interfaces import RunWithTorch
 
 POLL_S = 1.0  # for what the operator's commands change
 STOP_TIMEOUT_S = 1.0

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import cache
 from io import BytesIO
-from typing import Any, Literal
+from typing import Literal
 
 from pydicom import dcmread, dcmwrite
 from pydicom.datadict import DicomDictionary  # type: ignore[attr-defined]
@@ -137,7 +137,7 @@ def _apply_profile(dataset: Dataset, pseudonymize_uid: Callable[[str], str]) -> 
             del dataset[tag]
 
 
-def _read_uids(value: Any) -> list[str]:
+def _read_uids(value: object) -> list[str]:
     text = value.decode("latin-1") if isinstance(value, bytes) else str(value or "")
     return [uid for part in text.split("\\") if (uid := part.strip(" \0"))]
 
