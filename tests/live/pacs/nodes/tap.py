@@ -88,9 +88,9 @@ def install(folder: str) -> None:
         part.write_bytes(content)
         part.rename(part.with_suffix(suffix))
 
-    def learn(function: Any, task: Any, model: Any, images: Any, round: int, data: Any) -> Any:
+    def learn(function: Any, task: Any, model: Any, images: Any, round: int) -> Any:
         write(".learnt", json.dumps([round, [*map(hash_image, images.pixels)]]).encode())
-        return function(task, model, images, round, data)
+        return function(task, model, images, round)
 
     def read(function: Any, *given: Any) -> Any:
         cohorts = function(*given)
