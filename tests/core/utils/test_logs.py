@@ -43,8 +43,9 @@ def test_log_file_has_the_final_error_and_no_foreign_text(tmp_path, caplog, erro
 
 
 def test_log_file_cannot_be_given_forged_lines_or_control_characters(tmp_path):
-    with LogFile(tmp_path, enabled=True):
-        logger.info("peer\n2030 ERROR\x1b[2J\udc80")
+    # Not through a logger: pytest would capture the surrogate, which xdist cannot send.
+    record = logging.makeLogRecord({"msg": "peer\n2030 ERROR\x1b[2J\udc80"})
+    LogFile(tmp_path, enabled=True).handle(record)
     assert (tmp_path / LOG_FILE).read_text().splitlines()[-1] == r"    2030 ERROR\x1b[2J\udc80"
 
 
