@@ -149,7 +149,10 @@ def is_preset(document: Document, path: KeyPath) -> bool:
 def list_optional_presets(document: Document) -> list[KeyPath]:
     """Return the keys that a method has set, and that it also works without."""
     training = document.value.get("training") or {}
-    paths = [("training", key) for key in _OPTIONAL_TRAINING_KEYS if key in training]
+    paths: list[KeyPath] = [("training", key) for key in _OPTIONAL_TRAINING_KEYS if key in training]
+    has_records = _get_name(document.value.get("exchange")) == "records"
+    if document.value.get("knowledge") == "lda" and not has_records:
+        paths.append(("knowledge",))  # kept from gossip_lda by `switch_method`
     return [path for path in paths if is_preset(document, path)]
 
 

@@ -305,3 +305,18 @@ def test_conflict_points_at_a_written_key(tmp_path: Path, keys: dict[str, Any], 
     assert caught.value.problem.startswith(f"{named}:")
     line = file.read_text().splitlines()[int(caught.value.where.split(":")[-2]) - 1]
     assert named.rpartition(".")[2] in line
+
+
+@pytest.mark.parametrize("former", FOR_CLASSIFIERS)
+def test_defaults_of_two_methods_do_not_conflict(tmp_path: Path, former: str) -> None:
+    rows = load_methods(write(tmp_path, method=former), (), ",".join(FOR_CLASSIFIERS))
+    assert [identify_method(dump_method(row.scenario)) for row in rows] == FOR_CLASSIFIERS
+
+
+def test_head_of_the_former_method_yields_unless_it_is_written(tmp_path: Path) -> None:
+    file, privacy = write(tmp_path, method="gossip_lda"), "privacy.epsilon=3"
+    assert load_scenario(file, method="fedavg").knowledge is not None
+    assert load_scenario(file, [privacy], method="fedavg").knowledge is None
+    for written in ("knowledge=lda", "knowledge.shrink=0.25"):
+        with pytest.raises(P2pftlError, match="privacy"):
+            load_scenario(file, [privacy, written], method="fedavg")
