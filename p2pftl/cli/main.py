@@ -11,7 +11,6 @@ import os
 import re
 import signal
 import sys
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -40,7 +39,7 @@ from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.cli.verbosity import Verbose
 from p2pftl.core import codes
-from p2pftl.core.errors import P2pftlError, UsageError
+from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
@@ -378,24 +377,15 @@ def _load_scenario(
     variant: str | None,
     seed: int | None,
 ) -> "Scenario":
-    from p2pftl.scenario.load import load_scenario
-    from p2pftl.scenario.methods import describe_overridden_method, list_unequal_settings
-    from p2pftl.scenario.serialize import dump_method
+    from p2pftl.scenario.load import list_method_notes, load_scenario
 
     logger.info("loading %s", file)
     changes = [*(settings or ())]
     if seed is not None:
         changes.append(f"seed={seed}")
     scenario = load_scenario(file, changes, variant=variant, method=method)
-    if warning := describe_overridden_method(dump_method(scenario)):
-        print_text(f"warning {warning}")
-    for key in scenario.dropped_presets:
-        print_text(f"note the method's default for {key} does not fit your keys, and is not used")
-    if method is not None:
-        with suppress(P2pftlError):  # the settings may be valid only with the new method
-            before = dump_method(load_scenario(file, changes, skip_source_task=True))
-            for change in list_unequal_settings(dump_method(scenario), before):
-                print_text(f"note {method} {change}")
+    for note in list_method_notes(scenario, file, changes, method):
+        print_text(note)
     return scenario
 
 

@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -20,9 +21,11 @@ from p2pftl.data.kernel_table import Kernel
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import (
     apply_within_method,
+    describe_overridden_method,
     expand_method,
     is_preset,
     list_optional_presets,
+    list_unequal_settings,
     switch_method,
 )
 from p2pftl.scenario.parsing.error_messages import (
@@ -43,6 +46,7 @@ from p2pftl.scenario.parsing.validation import Section, fill_form, is_path_text
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_method
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
 
 __all__ = ["load_kernels", "load_scenario", "load_source_task"]
@@ -131,6 +135,26 @@ def load_with_variants(
     }
     files = scenario.files.union(*(changed.files for changed in variants.values()))
     return replace(scenario, files=files), variants
+
+
+def list_method_notes(
+    scenario: Scenario, path: Path, overrides: Sequence[str], method: str | None
+) -> list[str]:
+    """Return a line for each setting in which a method and the user's keys overrule each other.
+
+    The other arguments are those from which `load_scenario` has made `scenario`.
+    """
+    values = dump_method(scenario)
+    notes = [f"warning {warning}"] if (warning := describe_overridden_method(values)) else []
+    notes += [
+        f"note the method's default for {key} does not fit your keys, and is not used"
+        for key in scenario.dropped_presets
+    ]
+    if method is not None:
+        with suppress(P2pftlError):  # the settings may be valid only with the new method
+            before = dump_method(load_scenario(path, overrides, skip_source_task=True))
+            notes += [f"note {method} {change}" for change in list_unequal_settings(values, before)]
+    return notes
 
 
 def load_source_task(scenario: Scenario) -> Scenario:

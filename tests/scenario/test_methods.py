@@ -320,3 +320,15 @@ def test_head_of_the_former_method_yields_unless_it_is_written(tmp_path: Path) -
     for written in ("knowledge=lda", "knowledge.shrink=0.25"):
         with pytest.raises(P2pftlError, match="privacy"):
             load_scenario(file, [privacy, written], method="fedavg")
+
+
+@pytest.mark.parametrize(
+    ("method", "key"), [("gossip_robust", "training.steps"), ("scaffold", "training.optimizer")]
+)
+def test_python_api_names_overruled_keys(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], method: str, key: str
+) -> None:
+    file = write(tmp_path, training={"epochs": 2, "optimizer": "adam"})
+    with pytest.raises(P2pftlError, match="E604"):  # ends the call before any training
+        p2pftl.run(file, method=method, out=tmp_path / "run", executor="ray", address="no address")
+    assert key in capsys.readouterr().out

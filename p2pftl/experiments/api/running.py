@@ -20,10 +20,8 @@ from p2pftl.experiments.runner.run_folder import (
     choose_run_path,
 )
 from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
-from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.methods import describe_overridden_method
+from p2pftl.scenario.load import list_method_notes, load_scenario
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import dump_method
 
 
 @show_notices()
@@ -86,8 +84,8 @@ def run(
     settings |= {"model": model, "data": data}
     with provide_scenario(source, settings, classes or {}, executor, resume=resume) as provided:
         checked = load_scenario(*provided, variant=variant, method=method)
-    if warning := describe_overridden_method(dump_method(checked)):
-        notices.warning("warning %s", warning)
+        for note in list_method_notes(checked, *provided, method):
+            notices.warning("%s", note)
     if model is None and checked.model.backbone == GIVEN_NETWORK:
         _check_network_unchanged(checked)
     folder = folder or choose_run_path(checked.name)
