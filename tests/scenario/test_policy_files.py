@@ -178,6 +178,7 @@ def test_a_source_task_finds_its_files_beside_itself(beside: Path, write: Write)
         ("broken:X", "E139", "broken.py:2: division by zero"),
         ("unreadable:X", "E139", "unreadable.py:1: "),
         ("helped:X", "E139", "not other files beside it"),
+        ("outdated:X", "E139", "p2pftl.policies"),
     ],
 )
 def test_what_is_wrong_with_a_file_is_said_with_the_place_that_names_it(
@@ -187,6 +188,7 @@ def test_what_is_wrong_with_a_file_is_said_with_the_place_that_names_it(
     (beside / "broken.py").write_text("x = 1\nx / 0\n")
     (beside / "unreadable.py").write_text("def f(:\n")
     (beside / "helped.py").write_text("import faulty\n")
+    (beside / "outdated.py").write_text("from p2pftl.metrics import Metric\n")
     error = refusal(mixing=f'"{named}"')
     assert (error.code, error.where) == (code, f"{beside}/s.yaml:6:9")
     assert says in str(error)

@@ -298,7 +298,12 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
         place = f"{file.path}:{lines[-1]}" if lines else file.path
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         fix = "correct the error in the file"
-        if isinstance(error, ImportError):
+        if isinstance(error, ImportError) and (error.name or "").partition(".")[0] == "p2pftl":
+            fix = (
+                "import from p2pftl.policies; a saved model or run needs its file unchanged, so"
+                " use it with the version of p2pftl that wrote it"
+            )
+        elif isinstance(error, ImportError):
             neighbour = Path(file.path).parent / (error.name or "")
             is_neighbour = neighbour.is_dir() or Path(f"{neighbour}.py").is_file()
             fix = "the file can import installed packages, but not other files beside it"
