@@ -307,7 +307,9 @@ def _expand_data_paths(document: Document) -> Document:
     """Replace $P2PFTL_DATA at the start of paths; raise E135 for any other variable."""
     folder = os.environ.get("P2PFTL_DATA")
     for path, text in iterate_texts(document.value):
-        if (found := DATA_PATTERN.match(text)) and is_path_text(str(path[-1]), text):
+        names_model = path[-1] == "model" or path[-2:] in (("model", "use"), ("model", "backbone"))
+        is_path = names_model or is_path_text(str(path[-1]), text)
+        if is_path and (found := DATA_PATTERN.match(text)):
             if not folder:
                 problem, fix = "P2PFTL_DATA is not set", "export P2PFTL_DATA=FOLDER_WITH_THE_DATA"
                 raise make_scenario_error(codes.ENVIRONMENT_VARIABLE, path, problem, fix, document)

@@ -177,6 +177,8 @@ def test_code_runs_only_after_approval_and_consent(desk: Path) -> None:
         ({"model": {"weights": "../../keys/x.safetensors"}}, codes.INVALID_FEDERATION),
         ({"topology": {"use": "file", "path": "/etc/passwd"}}, codes.INVALID_FEDERATION),
         ({"data": SCENARIO["data"] | {"manifest": "/other/table.csv"}}, codes.INVALID_FEDERATION),
+        ({"topology": {"use": "file", "path": "$P2PFTL_DATA/x"}}, codes.INVALID_FEDERATION),
+        ({"model": "$P2PFTL_DATA/saved"}, codes.INVALID_FEDERATION),
         ({"sinks": [{"use": "wandb"}]}, codes.INVALID_FEDERATION),
         ({"variants": {"a": {"rounds": 1}}}, codes.INVALID_FEDERATION),
         ({"data": 7}, codes.INVALID_FEDERATION),

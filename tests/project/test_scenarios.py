@@ -114,3 +114,16 @@ def test_data_variable_is_expanded_in_paths_only(
     monkeypatch.delenv("P2PFTL_DATA")
     with pytest.raises(ScenarioError, match="E135"):
         load_scenario(file)
+
+
+@pytest.mark.parametrize("change", ["model=$P2PFTL_DATA/saved", "model={use: $P2PFTL_DATA/saved}"])
+def test_data_variable_finds_a_saved_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    weights = tmp_path / "saved" / "model.safetensors"
+    weights.parent.mkdir()
+    weights.touch()
+    weights.with_name("config.json").write_text('{"architecture": "resnet18"}')
+    monkeypatch.setenv("P2PFTL_DATA", str(tmp_path))
+    scenario = load_scenario(ROOT / "scenarios" / "quickstart.yaml", [change])
+    assert scenario.model.weights == str(weights)

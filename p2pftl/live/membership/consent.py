@@ -20,7 +20,7 @@ from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
 from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
-from p2pftl.scenario.load import iterate_texts
+from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -191,7 +191,8 @@ def _find_sum_owners(terms: Terms, cards: Iterable[Card], site: Site) -> list[st
 def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
     """Yield key and value of each text in the plain values of a scenario that names a file."""
     for path, text in iterate_texts(scenario):
-        if path[-1] in (*PATH_KEYS, "weights") or text.endswith(".safetensors"):
+        is_path_key = path[-1] in (*PATH_KEYS, "weights")
+        if is_path_key or text.endswith(".safetensors") or DATA_PATTERN.match(text):
             yield path, text
 
 
