@@ -20,6 +20,7 @@ _ADDRESS_PATTERN = re.compile(
     r"(?P<client>ray://)?(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^\s:/\[\]]+)):(?P<port>\d{1,5})"
 )
 _CHECK_ALIVE_METHOD = "/ray.rpc.NodeInfoGcsService/CheckAlive"
+_USERS_AUTH_MODE = os.environ.get("RAY_AUTH_MODE")
 
 ProbeAnswer = Literal["ray", "token", "other"]
 
@@ -38,6 +39,9 @@ def check_address(address: str | None) -> None:
         UsageError: E604 if no cluster answers, E606 if the token is missing or wrong
     """
     if address in (None, "local"):
+        # An earlier cluster without a token must not switch off that of a private one.
+        if os.environ.get("RAY_AUTH_MODE") == "disabled" != _USERS_AUTH_MODE:
+            del os.environ["RAY_AUTH_MODE"]
         return
     place = _find_local_cluster() if address == "auto" else address
     if place is None:
