@@ -77,8 +77,9 @@ class ErrorHandlingGroup(TyperGroup):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
+        ctx.with_resource(show_notices())  # on one stack with -v, so that both unwind in order
         try:
-            with show_notices(), _show_reading():
+            with _show_reading():
                 code = super().invoke(ctx)
             flush_stdout()
         except P2pftlError as error:

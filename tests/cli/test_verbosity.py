@@ -1,5 +1,6 @@
 """The option -v, and the log of a run."""
 
+import logging
 import re
 
 import pytest
@@ -36,3 +37,9 @@ def test_run_log_is_continued_by_resume_and_replaced_by_force(tmp_path):
     assert shown[-1] == "3/3"
     assert "1/3" not in shown
     assert run(1, "--force") == [["1/1"], []]
+
+
+def test_verbose_leaves_the_logger_as_it_was() -> None:
+    logger = logging.getLogger("p2pftl")
+    CliRunner().invoke(app, ["validate", "missing.yaml", "-v"])
+    assert (logger.level, logger.propagate) == (logging.NOTSET, True)
