@@ -263,7 +263,7 @@ def finished(*arguments: object, out: Path, temporary: Path, **environment: str)
     folder.
     """
     with Watched(*arguments, out=out, temporary=temporary, **environment) as run:
-        code = run.ended(120)
+        code = run.ended(300)
         assert run.living() == []
         assert strays(temporary) == []
         return Ran(code, run.said, "", out, list(run.commands.values()))

@@ -6,7 +6,6 @@ import errno
 import json
 import os
 import re
-import resource
 import subprocess
 import sys
 from pathlib import Path
@@ -294,12 +293,12 @@ def test_help_and_validate_load_neither_torch_nor_ray(scenario: Path) -> None:
     assert found.stdout == "[0, 0, 0] []\n", found.stderr
 
 
-def test_help_comes_at_once() -> None:
-    """In processor seconds, so that a busy machine does not matter."""
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    assert run_in_new_process("--help").returncode == 0
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    assert after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime < 0.6
+def test_help_imports_no_slow_library() -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "p2pftl", "--help"]
+    log = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    imported = {line.rpartition("|")[2].strip() for line in log.splitlines()}
+    assert "typer" in imported
+    assert not imported & {"numpy", "pydantic", "pydicom", "networkx", "matplotlib", "aiohttp"}
 
 
 @pytest.mark.slow
