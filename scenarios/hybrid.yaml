@@ -1,4 +1,4 @@
-# The twins of quickstart.yaml with plain gossip, and a cloud that helps at first and goes down for good half-way.
+# Eight twins with plain gossip, and a cloud that helps at first and goes down for good half-way.
 name: hybrid
 seed: 7
 rounds: 12

@@ -1,13 +1,13 @@
-# Eight CT-scanner twins learn to tell ground-glass opacity from normal lung, each from its own few studies.
+# Six CT-scanner twins learn to tell ground-glass opacity from normal lung, each from its own few studies.
 # There is no server; one twin is away for a while, and one link is slow. `make run` runs this.
 name: quickstart
 seed: 7
-rounds: 12
+rounds: 7
 
-topology: {use: exponential, twins: 8}
+topology: {use: exponential, twins: 6}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
 
-data: {use: synthetic_ct, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.2}
+data: {use: synthetic_ct, task: ggo, patients: 72, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.2}
 model: {backbone: compact}
 # Adam: with SGD (lr 0.1 or 0.03) the twins stay near guessing for many rounds with some seeds
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
@@ -21,9 +21,7 @@ twins:                       # scanners differ: vendor, reconstruction kernel, d
   ct-03: {vendor: GE, kernel: soft, slice_mm: 5}
   ct-04: {vendor: GE, kernel: standard, dose: 0.5}
   ct-05: {vendor: PHILIPS, kernel: standard, hu_offset: 4, speed: 0.7}
-  ct-06: {vendor: PHILIPS, kernel: lung}
-  ct-07: {vendor: TOSHIBA, kernel: soft, dose: 0.6}
-  ct-08: {vendor: TOSHIBA, kernel: standard, slice_mm: 3}
+  ct-06: {vendor: TOSHIBA, kernel: lung}
 
 device: {}                   # behind each twin a simulated scanner: phantom every morning, tube, service; here a single day
 

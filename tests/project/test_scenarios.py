@@ -91,7 +91,7 @@ def test_the_drifting_scanner_of_the_night_shift_is_found_and_serviced_in_time()
 def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     plan = compile_plan(load_scenario(ROOT / "scenarios" / "quickstart.yaml"))
     kinds = {(row["kind"], row["twins"][0]) for row in plan.world.timeline()}
-    assert len(plan.topology.names) == 8
+    assert len(plan.topology.names) == 6
     assert plan.scenario.local_baseline
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
 
