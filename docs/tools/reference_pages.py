@@ -69,7 +69,8 @@ def render_methods() -> str:
         "# Methods, tasks and options",
         NOTICE,
         "Which [method](../concepts/methods.md) works with which task and option. `p2pftl validate`"
-        " gives the reason for a **no**.",
+        " gives the reason for a **no**: an error, or a warning that the option"
+        " replaces the method.",
         "\n".join(f"| {' | '.join(row)} |" for row in rows),
         "\\* Without a training setting that the method has by default; the command names it.",
         f"The options are, each alone and for a classifier: {options}.",

@@ -295,6 +295,7 @@ def test_method_defaults_yield_to_given_keys(
         ({"method": "hybrid", "aggregator": "push_sum"}, "aggregator"),
         ({"method": "gossip_robust", "training": {"steps": 5, "epochs": 2}}, "training.steps"),
         ({"method": "universal"}, "method"),
+        ({"method": "scaffold", "training": {"optimizer": "adam"}}, "training.optimizer"),
         ({"exchange": "records"}, "exchange"),
     ],
 )

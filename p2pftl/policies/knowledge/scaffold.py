@@ -60,19 +60,13 @@ class Scaffold(ParameterExtension):
 
     @property
     def requires(self) -> tuple[Requires, ...]:
+        distance = "scaffold finds the mean gradient from how far SGD moved the model in a round"
+        linear = "scaffold needs steps that are proportional to the gradient, as those of plain SGD"
         return (
-            Requires(
-                "training",
-                lambda recipe: recipe.optimizer == "sgd" and recipe.reset_optimizer,
-                "scaffold finds the mean gradient from how far SGD moved the model in a round",
-                "use optimizer: sgd and reset_optimizer: true",
-            ),
-            Requires(
-                "training",
-                lambda recipe: not (recipe.optimizer_args or recipe.max_gradient_norm),
-                "scaffold needs steps that are proportional to the gradient, as those of plain SGD",
-                "leave out optimizer_args and max_gradient_norm",
-            ),
+            Requires("training.optimizer", "sgd", distance),
+            Requires("training.reset_optimizer", True, distance),
+            Requires("training.optimizer_args", {}, linear, "leave it out"),
+            Requires("training.max_gradient_norm", None, linear, "leave it out"),
             Requires(
                 "cloud.every",
                 1,
