@@ -69,7 +69,10 @@ class Reaper:
     def end(self) -> None:
         """End the reaper without any cleaning."""
         self._process.kill()
-        self._process.communicate()
+        self._process.wait()
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            self._process.stdin.close()
 
     def _send(self, *order: str) -> None:
         assert self._process.stdin is not None
@@ -86,8 +89,10 @@ def start_reaper() -> Reaper:
 
     Only processes that are started afterwards are ended by it.
     """
-    if not _reapers or not _reapers[-1].is_running:
-        _reapers[:] = [Reaper()]
+    if _reapers and not _reapers[-1].is_running:
+        _reapers.pop().end()  # closes its pipe
+    if not _reapers:
+        _reapers.append(Reaper())
     return _reapers[-1]
 
 
