@@ -348,3 +348,7 @@ def test_site_init_refuses_bad_input_and_leaves_nothing(
     result = p2pftl(desk / "north", "site", "init", "--site=new", *options.split())
     assert read_error(result).startswith(code)
     assert {*desk.rglob("*")} == before
+
+
+def test_consent_warns_that_images_can_be_reconstructed(desk: Path) -> None:
+    assert "reconstructed" in check(desk, "0000").output
