@@ -197,7 +197,7 @@ def test_ray_gives_the_same_digest(
     ("changes", "says"),
     [
         ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
-        ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "use optimizer: sgd"),
+        ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "training.optimizer"),
         ({"knowledge": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
         ({"knowledge": "lda", "aggregator": "keep_own"}, "needs merged updates"),
     ],
