@@ -6,7 +6,7 @@ A twin reads its images in its own process, so images are never sent between pro
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard, number_patient
 from p2pftl.data.previews import write_preview
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
+from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.policies.attacks.attacker import Attacker
 from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
@@ -71,6 +72,7 @@ class ParticipantFactory:
         privacy: noise and steps of each twin, empty without differential privacy
         round_trip: longest time for a small message to a twin and back, s; None for that of the
             simulated links
+        open_ledger: returns the ledger of a twin at a live site; None for one in memory
     """
 
     files: frozenset[PolicyFile]
@@ -90,6 +92,7 @@ class ParticipantFactory:
     target_scale: tuple[float, float] = (0.0, 1.0)
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
     round_trip: float | None = None
+    open_ledger: Callable[[str], ReleaseLedger] | None = None
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __call__(self, name: str) -> Peer:
@@ -145,7 +148,8 @@ class ParticipantFactory:
         cohorts = self.read_cohorts(name)
         if self.previews is not None and isinstance(cohorts["train"], Cohort):
             write_preview(cohorts["train"], self.previews / f"{name}.png")
-        task = self.build_task(name, cohorts)
+        ledger = self.open_ledger(name) if self.open_ledger else SimulatedLedger()
+        task = self.build_task(name, cohorts, ledger)
         return Twin(
             name,
             task,
@@ -157,6 +161,7 @@ class ParticipantFactory:
             device_link=self._build_device_link(name, cohorts),
             description=self.describe(name, cohorts),
             privacy=self._build_privacy_budget(name, task),
+            ledger=ledger,
         )
 
     def describe(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:
@@ -237,7 +242,9 @@ class ParticipantFactory:
             return AttackHooks()
         return Attacker(twin, self.scenario.attacks, train, len(self.class_names))
 
-    def build_task(self, name: str, cohorts: Mapping[str, Cohort]) -> Task:
+    def build_task(
+        self, name: str, cohorts: Mapping[str, Cohort], ledger: ReleaseLedger | None = None
+    ) -> Task:
         """Return what a twin learns from its cohorts, by split. Needs torch."""
         scenario = self.scenario
         is_exact = scenario.exchange is not None and scenario.exchange.is_exact_mean
@@ -260,6 +267,7 @@ class ParticipantFactory:
             extra_metrics=scenario.extra_metrics,
             own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
             exact_rounds=self.settings.rounds - self.settings.fine_tune if is_exact else 0,
+            ledger=ledger or SimulatedLedger(),
         )
         return scenario.task.build_task(setup)
 

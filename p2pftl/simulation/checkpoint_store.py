@@ -16,6 +16,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
+from p2pftl.learning.privacy.ledger import LedgerContent
 from p2pftl.simulation.participant_state import SavedParticipant, SchedulerState
 from p2pftl.twin.io import Output, Peer
 from p2pftl.twin.twin import Twin
@@ -70,6 +71,32 @@ class CheckpointStore:
 
     def _file(self, name: str) -> Path:
         return self.folder / f"{name}.state"
+
+    def save_ledger(self, name: str, content: LedgerContent) -> None:
+        """Write the ledger of a simulated twin, which a crash must not set back.
+
+        Raises:
+            CheckpointError: E509, if the file cannot be written
+        """
+        file = self._file(name).with_suffix(".ledger")
+        with translate_disk_errors(f"the ledger of {name}"):
+            if content == LedgerContent():
+                file.unlink(missing_ok=True)
+            else:
+                make_private_folder(self.folder)
+                write_atomically(file, pack_state(content), mode=PRIVATE)
+
+    def load_ledger(self, name: str) -> LedgerContent:
+        """Return what `save_ledger` wrote last.
+
+        Raises:
+            CheckpointError: E501, E502, if it cannot be read
+        """
+        file = self._file(name).with_suffix(".ledger")
+        if not file.exists():
+            return LedgerContent()
+        content: LedgerContent = unpack_state(_read_file(file, "ledger"), [LedgerContent])
+        return content
 
     def save_privacy(self, peer: Peer, outputs: Iterable[Output]) -> None:
         """Make the steps of the last `PrivacySpent` in `outputs` durable.

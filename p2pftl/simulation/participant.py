@@ -8,6 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from p2pftl.core import events
+from p2pftl.learning.privacy.ledger import LedgerContent, SimulatedLedger
 from p2pftl.simulation.event_queue import (
     CachedPayloadHash,
     Envelope,
@@ -27,10 +28,11 @@ MIN_TRAINING_TIME = 1e-6
 
 @dataclass(frozen=True)
 class ParticipantCheckpoint:
-    """Complete state of a peer, with the timers and messages that wait for it."""
+    """Complete state of a peer, with its ledger and the timers and messages that wait for it."""
 
     peer: PeerCheckpoint
     event_queue: EventQueueState
+    ledger: LedgerContent
 
 
 class SimulatedParticipant:
@@ -41,12 +43,15 @@ class SimulatedParticipant:
 
     Attributes:
         twin: the peer if it is a twin, None for the cloud
+        ledger: that of the twin; the cloud's stays empty
     """
 
     def __init__(self, peer: io.Peer, world: SimulatedNetwork, speed: float = 1.0) -> None:
         self.peer, self.world, self.speed = peer, world, speed
         self.twin = twin = peer if isinstance(peer, Twin) else None
-        self.event_queue = EventQueue()
+        ledger = twin.ledger if twin else SimulatedLedger()
+        assert isinstance(ledger, SimulatedLedger)
+        self.ledger, self.event_queue = ledger, EventQueue()
         samples = twin.task.workload(0, twin.get_data()).samples if twin else 0
         self._min_training_time = max(self._compute_time(samples), MIN_TRAINING_TIME)
         self._computed: io.TrainingEnded | None = None  # not yet ended in virtual time
@@ -65,7 +70,8 @@ class SimulatedParticipant:
         """The dataclasses in its checkpoint."""
         twin = self.twin
         parts = (*twin.exchange.state_types, *twin.attack_hooks.state_types) if twin else ()
-        return ParticipantCheckpoint, EventQueueState, Envelope, *CHECKPOINT_TYPES, *parts
+        own = ParticipantCheckpoint, EventQueueState, Envelope, LedgerContent
+        return *own, *CHECKPOINT_TYPES, *parts
 
     def begin(self, at: float = 0.0) -> StepResult:
         """Start the peer at virtual time `at`."""
@@ -115,7 +121,9 @@ class SimulatedParticipant:
 
     def save_checkpoint(self) -> ParticipantCheckpoint:
         """Return the complete state, for `load_checkpoint`."""
-        return ParticipantCheckpoint(self.peer.save_checkpoint(), self.event_queue.save_state())
+        return ParticipantCheckpoint(
+            self.peer.save_checkpoint(), self.event_queue.save_state(), self.ledger.content
+        )
 
     def load_checkpoint(self, saved: ParticipantCheckpoint) -> StepResult:
         """Continue where `save_checkpoint` was called, and return a step without events.
@@ -123,6 +131,7 @@ class SimulatedParticipant:
         Raises:
             CheckpointError: E502 if the state belongs to another model or device
         """
+        self.ledger.content = saved.ledger
         self.peer.load_checkpoint(saved.peer)
         self.event_queue.restore_state(saved.event_queue)
         return self._build_step_result(round_done=False)

@@ -136,6 +136,7 @@ class Worker:
             self.members[name] = self._build(name)
             steps.append(self.members[name].begin(0.0))
             self.store.save(name, self.members[name].peer.snapshot())
+            self.store.save_ledger(name, self.members[name].ledger.content)
         return steps
 
     def save_checkpoint(self, file: Path) -> dict[str, str]:
@@ -182,6 +183,7 @@ class Worker:
         member = self.members[name]
         step = member.load_checkpoint(saved.member)
         self.store.save(name, saved.revival or member.peer.snapshot())
+        self.store.save_ledger(name, member.ledger.content)
         self._unsaved[name] = saved.unsaved
         self._note_started_training(name)
         return step
@@ -223,8 +225,12 @@ class Worker:
         )
 
     def _advance(self, name: str, until: float) -> StepResult:
-        step = self.members[name].advance(until)
-        self.store.save_privacy(self.members[name].peer, step.events)  # before its messages leave
+        member = self.members[name]
+        booked = member.ledger.content
+        step = member.advance(until)
+        self.store.save_privacy(member.peer, step.events)  # before its messages leave
+        if member.ledger.content is not booked:
+            self.store.save_ledger(name, member.ledger.content)
         unsaved = self._unsaved.get(name, 0) + step.round_done
         if unsaved >= self.store.every or (unsaved and step.done):
             self.store.save(name, self.members[name].peer.snapshot())
@@ -260,6 +266,7 @@ class Worker:
         """
         state = self.store.load(name)
         member = self._build(name)
+        member.ledger.content = self.store.load_ledger(name)
         member.peer.restore(state, incarnation)
         self.members[name] = member
         self._started_trainings.pop(name, None)

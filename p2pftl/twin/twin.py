@@ -35,6 +35,7 @@ from p2pftl.learning.interfaces import (
     Task,
     TrainingDiverged,
 )
+from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import (
@@ -103,6 +104,7 @@ class Twin:
         device_link: the scanner and its studies, None for a fixed data set without a device
         description: fields of the event TwinReady that describe the data and the scanner
         privacy: trains by DP-SGD and counts its steps, None for training without noise
+        ledger: books what it releases; None for a new one in memory
     """
 
     def __init__(
@@ -118,9 +120,11 @@ class Twin:
         device_link: ScannerLink[Any] | None = None,
         description: Mapping[str, Any] | None = None,
         privacy: PrivacyBudget | None = None,
+        ledger: ReleaseLedger | None = None,
     ) -> None:
         self.name, self.task, self.device_link, self.privacy = name, task, device_link, privacy
         self.settings, self.topology, self.keys = settings, topology, keys
+        self.ledger = ledger or SimulatedLedger()
         self.model = ModelDelta(task.initial_parameters())
         self.best_model: BestModel | None = None
         self.shared_model = SharedModel(EMPTY_VECTOR)

@@ -22,7 +22,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 
-STATE_MAGIC, STATE_SCHEMA = b"P2TS", 8
+STATE_MAGIC, STATE_SCHEMA = b"P2TS", 9
 STATE_PREFIX = struct.Struct(">4sIBI")
 ZERO_SCAN_CHUNK = 65_536
 VERSION_HINT = "use the version of p2pftl that wrote it"
