@@ -16,7 +16,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
-from p2pftl.learning.privacy.ledger import LedgerContent
+from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent
 from p2pftl.simulation.participant_state import SavedParticipant, SchedulerState
 from p2pftl.twin.io import Output, Peer
 from p2pftl.twin.twin import Twin
@@ -95,7 +95,7 @@ class CheckpointStore:
         file = self._file(name).with_suffix(".ledger")
         if not file.exists():
             return LedgerContent()
-        content: LedgerContent = unpack_state(_read_file(file, "ledger"), [LedgerContent])
+        content: LedgerContent = unpack_state(_read_file(file, "ledger"), LEDGER_TYPES)
         return content
 
     def save_privacy(self, peer: Peer, outputs: Iterable[Output]) -> None:

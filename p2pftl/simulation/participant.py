@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from p2pftl.core import events
-from p2pftl.learning.privacy.ledger import LedgerContent, SimulatedLedger
+from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent, SimulatedLedger
 from p2pftl.simulation.event_queue import (
     CachedPayloadHash,
     Envelope,
@@ -70,7 +70,7 @@ class SimulatedParticipant:
         """The dataclasses in its checkpoint."""
         twin = self.twin
         parts = (*twin.exchange.state_types, *twin.attack_hooks.state_types) if twin else ()
-        own = ParticipantCheckpoint, EventQueueState, Envelope, LedgerContent
+        own = ParticipantCheckpoint, EventQueueState, Envelope, *LEDGER_TYPES
         return *own, *CHECKPOINT_TYPES, *parts
 
     def begin(self, at: float = 0.0) -> StepResult:

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.patients import hash_pixels
+from p2pftl.learning.privacy.patient_groups import (
+    OfferedImage,
+    PatientGroup,
+    ReleasedPatient,
+    select_groups,
+)
 
 RowMask = npt.NDArray[np.bool_]
 """Selects images of a cohort, [images]."""
@@ -43,6 +50,13 @@ class ReleaseLedger(ABC):
     def read_state(self) -> bytes:
         """Return the state that was stored last; empty if there is none."""
 
+    @abstractmethod
+    def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+        """Return those `allowed` images that statistics without noise may hold, and record them.
+
+        See `select_groups`. With `min_patients` 1 these are all that are allowed.
+        """
+
 
 @dataclass(frozen=True)
 class LedgerContent:
@@ -50,6 +64,11 @@ class LedgerContent:
 
     released: tuple[int, ...] = ()
     state: bytes = b""
+    groups: tuple[PatientGroup, ...] = ()
+
+
+LEDGER_TYPES = (LedgerContent, ReleasedPatient)
+"""The dataclasses in a saved `LedgerContent`."""
 
 
 class SimulatedLedger(ReleaseLedger):
@@ -65,11 +84,24 @@ class SimulatedLedger(ReleaseLedger):
         if not self.find_unreleased(cohort)[rows].all():
             return False
         released = {*self.content.released, *cohort.get_patients()[rows].tolist()}
-        self.content = LedgerContent(tuple(sorted(released)), state)
+        self.content = replace(self.content, released=tuple(sorted(released)), state=state)
         return True
 
     def write_state(self, state: bytes) -> None:
-        self.content = LedgerContent(self.content.released, state)
+        self.content = replace(self.content, state=state)
 
     def read_state(self) -> bytes:
         return self.content.state
+
+    def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+        if min_patients == 1:
+            return allowed
+        rows, patients = np.flatnonzero(allowed), cohort.get_patients().tolist()
+        offered = [
+            OfferedImage(patients[row], hash_pixels(cohort.pixels[row]), str(cohort.labels[row]))
+            for row in rows
+        ]
+        selection = select_groups(self.content.groups, offered, min_patients)
+        if selection.groups != self.content.groups:
+            self.content = replace(self.content, groups=selection.groups)
+        return np.isin(np.arange(len(cohort)), rows[np.array(selection.is_used, np.bool_)])

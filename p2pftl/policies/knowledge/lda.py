@@ -35,6 +35,7 @@ from p2pftl.learning.lda.class_statistics import (
     sum_log_losses,
 )
 from p2pftl.learning.lda.statistics_checks import Checks
+from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import Phase, TrainingPlan
@@ -60,7 +61,8 @@ class LdaHead(ParameterExtension):
         shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards
         towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
             `diagonal`, its own diagonal
-        min_patients: a twin with fewer training patients sends no statistics
+        min_patients: fewest patients in a twin's statistics, and in the difference of two versions.
+            Above 1, a class with only one or two patients is held back too
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
     """
 
@@ -116,7 +118,12 @@ class LdaHead(ParameterExtension):
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
         is_normalised = spec.embedding == "all" and not spec.volume_slices
         return LdaTask(
-            task, self, layout, is_normalised=is_normalised, exact_rounds=setup.exact_rounds
+            task,
+            self,
+            layout,
+            is_normalised=is_normalised,
+            exact_rounds=setup.exact_rounds,
+            ledger=setup.ledger,
         )
 
 
@@ -130,17 +137,18 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1
         exact_rounds: see `TwinSetup`
+        ledger: knows the patients of the earlier versions of its statistics
     """
 
     is_normalised: bool = field(default=False, kw_only=True)
     exact_rounds: int = field(default=0, kw_only=True)
+    ledger: ReleaseLedger = field(default_factory=SimulatedLedger, kw_only=True)
     _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
 
     def select_rows(self, images: Cohort) -> npt.NDArray[np.bool_]:
         """Return which of the twin's training images its statistics may hold, [images]."""
         is_allowed = np.bincount(images.labels)[images.labels] >= self.policy.min_images_per_class
-        patients = len(np.unique(images.get_patients()[is_allowed]))
-        return is_allowed & (patients >= self.policy.min_patients)
+        return self.ledger.select_exact(images, is_allowed, self.policy.min_patients)
 
     def compute_own_statistics(self, model: Vector, images: Cohort, round: int) -> Vector:
         """Return the class statistics of the twin's own images."""

@@ -231,8 +231,9 @@ def test_frozen_features_are_not_trained_and_count_again_only_if_they_change() -
     [
         (LdaHead(), [20, 4, 0]),
         (LdaHead(min_images_per_class=5), [20, 0, 0]),
-        (LdaHead(min_patients=12), [20, 4, 0]),
-        (LdaHead(min_patients=13), [0, 0, 0]),
+        (LdaHead(min_patients=2), [20, 4, 0]),
+        (LdaHead(min_patients=10), [20, 0, 0]),  # the second class has two patients
+        (LdaHead(min_patients=11), [0, 0, 0]),
         (LdaHead(min_patients=11, min_images_per_class=5), [0, 0, 0]),
     ],
 )
