@@ -17,4 +17,6 @@ USER node
 # The site folder, the cards and the federation file lie here; Ray keeps its token in HOME.
 WORKDIR /node
 ENV HOME=/node
+# The copy of the privacy ledger: keep /node/state when you restore /node/site from a backup.
+ENV XDG_STATE_HOME=/node/state
 ENTRYPOINT ["p2pftl"]

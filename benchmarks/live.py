@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import os
 import re
 import socket
 import subprocess
@@ -90,12 +91,14 @@ def measure_round(work: Workload, folder: Path, repeats: int) -> Iterator[Row]:
 
 def federate(folder: Path, work: Workload, places: Mapping[str, str], **changes: Any) -> list[str]:
     """Make a site with one twin for each of the `places` (options), and return their command."""
+    os.environ["XDG_STATE_HOME"] = str(folder.absolute() / "state")  # for the ledgers' copies
     for number, (name, place) in enumerate(places.items(), 1):
         (folder / name).mkdir()
         write_noise(
             folder / name / "noise.npz", Workload(twins=1, images=work.images, side=work.side)
         )
-        call(folder / name, "site", "init", name, f"--twin=ct-{number:02}=noise.npz", place)
+        twin = f"--twin=ct-{number:02}=noise.npz"
+        call(folder / name, "site", "init", name, twin, place, "--allow-non-private")
     values = scenario(work, Path("."), **changes)
     values["data"]["classes"] = ["a", "b"]
     (folder / "s.yaml").write_text(yaml.safe_dump(values))

@@ -8,6 +8,7 @@ import os
 import shutil
 import sys
 import tempfile
+import uuid
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
@@ -84,6 +85,21 @@ def keep_out_of_the_users_cache(synthetic_cache: Path) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("P2PFTL_CACHE", str(synthetic_cache))
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Keep the copies of the sites' privacy ledgers out of the user's home."""
+    folder = tmp_path_factory.mktemp("state")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(folder))
+        yield folder
+
+
+@pytest.fixture(autouse=True)
+def use_own_state_home(state_home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests that copy one site would else share its ledger."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(state_home / uuid.uuid4().hex))
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -85,11 +86,13 @@ class HospitalSite:
         self.home.mkdir(parents=True, exist_ok=True)
         url = f"https://{HOST}:{find_free_port()}"
         options = f"--scanner={self.twin}={self.station}", f"--caller={TITLE}", f"--url={url}"
-        run_command(self.home, "site", "init", self.home.name, *options, "--share-scores")
+        limits = "--share-scores", "--allow-non-private"
+        run_command(self.home, "site", "init", self.home.name, *options, *limits)
         self.write_labels({})
         # Simulated days lie in the past: by the wall clock, their phantoms would be overdue.
         (self.home / "limits.yaml").write_text("limits: {stale_days: 400}\n")
         settings = yaml.safe_load((self.folder / SITE_FILE).read_text())
+        settings["limits"]["min_patients"] = 1  # the story has few patients, and all are synthetic
         settings["pacs"] |= {
             "title": self.address.title,
             "listen": f"{HOST}:{self.address.port}",
@@ -113,6 +116,7 @@ class HospitalSite:
         with (self.home / "node.log").open("ab") as log:
             self.process = process = subprocess.Popen(
                 [*P2PFTL, "run", federation.file, *options],
+                env=os.environ | {"XDG_STATE_HOME": str(self.home.absolute() / "state")},
                 cwd=self.home,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

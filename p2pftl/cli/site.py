@@ -81,6 +81,14 @@ def init(
     share_scores: Annotated[
         bool, typer.Option("--share-scores", help="Show the other sites this site's test scores.")
     ] = False,
+    allow_non_private: Annotated[
+        bool,
+        typer.Option("--allow-non-private", help="Allow federations without differential privacy."),
+    ] = False,
+    files_per_patient: Annotated[
+        int | None,
+        option(min=1, metavar="N", help="Data without patients: N neighbouring files are one."),
+    ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
     """Create this site's folder and keys, and write the card for the organiser."""
@@ -90,7 +98,7 @@ def init(
         "name": name,
         "url": url and url.rstrip("/"),
         "via": [site.strip() for site in via.split(",")] if via else [],
-        "twins": _parse_twins(twins or (), scanners or ()),
+        "twins": _parse_twins(twins or (), scanners or (), files_per_patient),
         "cloud": cloud,
         "listen": listen,
         "proxy": proxy,
@@ -100,8 +108,13 @@ def init(
         raise UsageError(codes.INVALID_OPTIONS, "--scanner and --caller need each other", fix=fix)
     if callers:
         settings["pacs"] = {"callers": callers, **DEFAULT_PACS}
-    site = create_site(folder, settings, share_scores=share_scores)
+    site = create_site(
+        folder, settings, share_scores=share_scores, allow_non_private=allow_non_private
+    )
     print_text(f"wrote {folder}: the private keys, and site.yaml with this site's limits")
+    if site.config.twins and not allow_non_private:
+        budget = site.config.limits.epsilon_budget
+        print_text(f"federations need differential privacy; each patient has epsilon {budget:g}")
     for twin, files in site.config.twins.items():
         if files.scanner:
             print_text(f"{twin} receives the studies of the station {files.scanner.station}")
@@ -160,6 +173,7 @@ def status(
     from p2pftl.live.admission import find_run_folder
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.node.view import read_view
+    from p2pftl.live.privacy.budget import describe_budget
 
     site, consent = _find_federation(folder, federation)
     terms = consent.terms
@@ -168,6 +182,8 @@ def status(
         f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
     )
     _print_network(view, site.config.name, 0 if terms.outline.cycle else terms.outline.rounds)
+    if site.config.twins:
+        print_text(f"privacy budget: {describe_budget(site)}")
     if site.config.pacs:
         from p2pftl.live.site_page import format_overview
 
@@ -362,7 +378,9 @@ def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> s
     return sys.stdin.readline().strip()
 
 
-def _parse_twins(options: Sequence[str], scanners: Sequence[str]) -> dict[str, dict[str, object]]:
+def _parse_twins(
+    options: Sequence[str], scanners: Sequence[str], files_per_patient: int | None
+) -> dict[str, dict[str, object]]:
     twins: dict[str, dict[str, object]] = {}
     for given in scanners:
         name, _, station = given.partition("=")
@@ -383,6 +401,8 @@ def _parse_twins(options: Sequence[str], scanners: Sequence[str]) -> dict[str, d
         twins[name] = {"manifest" if path.suffix.lower() == ".csv" else "path": str(path)}
         if os.path.isfile(path / TABLE_NAME):
             twins[name]["manifest"] = str(path / TABLE_NAME)
+        if files_per_patient:
+            twins[name]["files_per_patient"] = files_per_patient
     return twins
 
 

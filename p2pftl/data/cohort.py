@@ -119,6 +119,10 @@ class Catalogue:
                     fix="rename its folder",
                 )
 
+    def map_identities(self) -> dict[Sample, Identity]:
+        """Return the identity of each sample; empty if there are no `identities`."""
+        return dict(zip(self.samples, self.identities, strict=True)) if self.identities else {}
+
 
 @dataclass(frozen=True)
 class Shard:
@@ -154,6 +158,7 @@ class Cohort:
         targets: [N, T] float64, values of each image, NaN for an unknown one; T is 0 if the images
             have classes
         patients: [N] int64, a number for each patient; only a twin's training images have them
+        identities: one for each image; only the training images of a live site's twin have them
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -164,6 +169,7 @@ class Cohort:
     targets: npt.NDArray[np.float64] = field(default_factory=lambda: np.empty((0, 0)))
     target_names: tuple[str, ...] = ()
     patients: npt.NDArray[np.int64] | None = field(default=None, kw_only=True)
+    identities: tuple[Identity, ...] = field(default=(), kw_only=True, repr=False)
 
     def __len__(self) -> int:
         return len(self.labels)

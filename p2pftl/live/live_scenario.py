@@ -184,8 +184,9 @@ def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "pace", problem, "set live.round_seconds to about the slowest site's round"
     if cloud and isinstance(cloud.coordinator, PreparableCoordinator):
         yield "cloud", "this cloud needs data of its own", "use another cloud"
+    has_dp_sgd = scenario.privacy and scenario.knowledge is None
     for key, is_used, reason in (
-        ("privacy", scenario.privacy, "its budget is planned for fixed data and rounds"),
+        ("privacy", has_dp_sgd, "the budget of DP-SGD is planned for fixed data and rounds"),
         ("secure_aggregation", scenario.secure_aggregation, "its audit covers fixed rounds"),
         ("fine_tune", scenario.fine_tune, "there are no last rounds to fine-tune in"),
         ("pace", not lockstep, "twins must begin and end each cycle together"),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import math
 import os
 import shutil
 import socket
@@ -13,14 +12,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from operator import call
-from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
-from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.experiments.runner.run_folder import PRIVACY_FOLDER
-from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.live.admission import Admission
 from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.cards import Card
@@ -31,11 +26,10 @@ from p2pftl.live.network.transport_state import STALL_SECONDS
 from p2pftl.live.pacs.answers.service import check_destination
 from p2pftl.live.pacs.intake.service import check_intake
 from p2pftl.live.pacs.settings import PacsSettings
-from p2pftl.live.privacy_account import PrivacyAccount
+from p2pftl.live.privacy.budget import check_budget, describe_budget
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.results.formatting import format_bytes, format_seconds
 from p2pftl.scenario.plan import Plan
-from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io as protocol_io
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.twin import Twin
@@ -68,7 +62,7 @@ def check_site(admission: Admission) -> Iterator[Finding]:
             plan = plan_site(
                 admission.file, read_site_data(admission.file, site, admission.folder), call
             )
-            check_privacy_limit(admission, plan)
+            yield from _check_budget(admission, plan)
             message_bytes = plan.dataless.cost["message_bytes"]
             for name, twin_plan in plan.twins.items():
                 yield from _check_twin(admission, name, twin_plan)
@@ -102,37 +96,13 @@ def check_disk(admission: Admission) -> str:
     return text
 
 
-def check_privacy_limit(admission: Admission, plan: SitePlan) -> None:
-    """Check the privacy that this federation spends.
-
-    Raises:
-        P2pftlError: E644 if it and earlier ones would exceed the site's `max_epsilon`, E168 if a
-            twin's data have changed since it spent some
-    """
-    for name, twin_plan in plan.twins.items():
-        account = PrivacyAccount(admission.site, name, admission.file.terms.fingerprint)
-        account.check(plan_epsilon(twin_plan, name))
-        if planned := twin_plan.privacy.get(name):
-            _check_same_mechanism(admission.folder / PRIVACY_FOLDER, name, planned.mechanism)
-
-
-def _check_same_mechanism(folder: Path, twin: str, mechanism: GaussianMechanism) -> None:
-    """Only steps are counted, so all of them must have the same sampling rate and noise."""
-    file, text = folder / f"{twin}.mechanism", f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}"
-    with translate_disk_errors("the privacy spent"):
-        if not (file.exists() and file.with_suffix(".steps").exists()):
-            make_private_folder(folder)
-            write_atomically(file, text, durable=True)
-        if file.read_text(errors="replace") != text:
-            problem = f"the number of training images of {twin} has changed since it spent privacy"
-            fix = "with privacy the data are fixed: restore them, or start a new federation"
-            raise UsageError(codes.PRIVACY_BUDGET_CHANGED, problem, fix=fix)
-
-
-def plan_epsilon(plan: Plan, twin: str) -> float:
-    """Return the most that a twin can spend, crashes included; inf without such a limit."""
-    planned = plan.privacy.get(twin)
-    return (planned and planned.mechanism.privacy.epsilon) or math.inf
+def _check_budget(admission: Admission, plan: SitePlan) -> Iterator[Finding]:
+    site = admission.site
+    exhausted = check_budget(site, plan.twins, admission.file.terms.fingerprint)
+    if plan.twins:
+        left_out = f"; {exhausted:,} lack the budget for this federation, and are left out"
+        text = describe_budget(site) + left_out * bool(exhausted)
+        yield Finding("privacy budget", text, "note" if exhausted else "ok")
 
 
 def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding]:

@@ -21,6 +21,7 @@ from p2pftl.live.pacs.training_data import (
     locate_source,
     select_series,
 )
+from p2pftl.live.privacy.twin_ledger import TrainingPatients, TwinLedger
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.scenario.schema import Scenario
@@ -38,7 +39,11 @@ def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
     check_source(scenario.data.source)
     assert site.config.pacs is not None
     for is_wrong, problem, fix in (
-        (scenario.privacy, "a privacy budget is planned for fixed data", "give the twin a path"),
+        (
+            scenario.privacy and scenario.knowledge is None,
+            "the budget of DP-SGD is planned for fixed data",
+            "give the twin a path, or ask the organiser for method: gossip_lda",
+        ),
         (
             site.config.pacs.answers and scenario.models != "all",
             "answers need whole models, and the federation saves none",
@@ -128,7 +133,7 @@ class ReceivingFactory:
     """Create a twin without data, and link it to the site's store. Runs in the twin's process.
 
     Attributes:
-        factory: of a plan whose scenario is from `locate_received`
+        factory: of a plan whose scenario is from `locate_received`, with the site's ledger
         site: must not hold its keys yet, as this object is sent between processes
     """
 
@@ -139,16 +144,20 @@ class ReceivingFactory:
         scenario = self.factory.scenario
         twin = self._make_factory(name, NO_SAMPLES)(name)
         assert isinstance(twin, Twin)
+        ledger = twin.ledger
+        assert isinstance(ledger, TwinLedger)
 
         def read(series: Sequence[LabelledSeries]) -> Studies:
             studies = list_received(scenario, self.site, name, series)
             factory = self._make_factory(name, studies.shard)
+            factory = replace(factory, identities=studies.catalogue.map_identities())
             try:
                 cohorts = factory.read_cohorts(name)
             except DataError as error:  # a patient was withdrawn just now, so the index has changed
                 if error.code == codes.DISK_FULL:
                     raise
                 return replace(read(()), notes=(f"its studies cannot be read: {error.code}",))
+            ledger.unbooked = TrainingPatients.of_shard(studies.catalogue, studies.shard)
             return replace(studies, cohorts=cohorts, description=factory.describe(name, cohorts))
 
         twin.device_link = SiteLink(

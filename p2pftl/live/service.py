@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import pwd
 import sys
 from pathlib import Path
 
 from p2pftl.live.admission import Admission
+from p2pftl.live.membership.site import Site
+from p2pftl.live.privacy.ledger_file import STATE_VARIABLE, get_state_home, make_copy_folder
 
 _UNIT = """\
 # Save as /etc/systemd/system/p2pftl-{name}.service, then: systemctl enable --now p2pftl-{name}
@@ -27,6 +30,8 @@ SuccessExitStatus=3 143
 # The node ends its Ray processes itself.
 KillMode=mixed
 Environment={home}
+# The copy of the privacy ledger, which must not be restored with the site folder.
+{state}
 UMask=0077
 NoNewPrivileges=yes
 PrivateTmp=yes
@@ -61,11 +66,22 @@ def format_unit(admission: Admission) -> str:
             "$", "$$"
         ),
         home=_quote(f"HOME={site.folder}"),  # Ray keeps its token there
+        state=_format_state(site),
         mounts=_quote(site.folder, *data),
         folder=_quote(site.folder, *alarms),
         data=_quote(*data),
         capability="CAP_NET_BIND_SERVICE" if any(port < 1024 for _, port in addresses) else "",
     )
+
+
+def _format_state(site: Site) -> str:
+    """Return the lines that give the node the copy which its owner's own commands use."""
+    if site.folder.stat().st_uid == os.geteuid():
+        home, access = get_state_home(), f"ReadWritePaths={_quote(make_copy_folder(site))}"
+    else:  # the owner may have no home
+        name = f"p2pftl-{site.config.name}"
+        home, access = Path("/var/lib", name), f"StateDirectory={name}"
+    return f"Environment={_quote(f'{STATE_VARIABLE}={home}')}\n{access}"
 
 
 def _quote(*words: str | Path) -> str:

@@ -19,6 +19,7 @@ from p2pftl.data.site import get_declared_classes, list_site_samples
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
+from p2pftl.live.privacy.patients import confine_file_names, group_files
 from p2pftl.live.received import list_received, locate_received
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.federation import Federation, drop_unused_settings
@@ -210,10 +211,17 @@ def _list_twin(
         scenario = locate_received(load_site_scenario(values, path), site, name)
         studies = list_received(scenario, site, name, keep=keep)
         return build_site_federation(scenario, studies.catalogue, {name: studies.shard})
+    if twin.files_per_patient and values["data"].get("use") == "images":
+        values = {**values, "data": values["data"] | {"block": None}}  # the site knows better
     scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
+    names_patients = catalogue.group == "patient"
+    if twin.files_per_patient and catalogue.group == "image":
+        catalogue = group_files(catalogue, twin.files_per_patient)
     scenario.task.check_data(catalogue)
     shard = split_patients(site, scenario, catalogue, keep=keep)
+    if not names_patients:
+        catalogue = confine_file_names(catalogue, name)
     if len(shard.train) > (most := twin.max_samples):
         problem = f"has {len(shard.train):,} training images, and its card allows {most:,}"
         fix = "raise max_samples in site.yaml, and send the organiser a new card (p2pftl site card)"

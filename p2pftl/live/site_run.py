@@ -46,8 +46,8 @@ from p2pftl.live.node.remote_events import RemoteEventFeed
 from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView, serve_metrics
 from p2pftl.live.organiser import get_today
-from p2pftl.live.preflight import check_disk, check_privacy_limit, plan_epsilon
-from p2pftl.live.privacy_account import PrivacyAccount
+from p2pftl.live.preflight import check_disk
+from p2pftl.live.privacy.budget import check_budget, make_ledger_opener
 from p2pftl.live.received import ReceivingFactory
 from p2pftl.live.site_pacs import ANSWER_HOST, SitePacs
 from p2pftl.live.site_page import PAGE_FILE
@@ -132,7 +132,7 @@ def _prepare(
     with interrupts.allow_interrupts():
         view.show_status("importing torch")
         plan = plan_site(file, federations, hosts.make_torch_runner(federations[""].scenario.files))
-        check_privacy_limit(admission, plan)
+        check_budget(site, plan.twins, file.terms.fingerprint)
     return plan, hosts
 
 
@@ -197,13 +197,10 @@ class _SiteRun:
             self._save_state()
 
         error = None
-        self._record_privacy(is_running=True)
         try:
             asyncio.run(self.node.run(watch))
         except Exception as failure:
             error = failure
-        with suppress(P2pftlError):  # the whole budget stays on record
-            self._record_privacy(is_running=False)
         outcome = self._judge(error)
         self.results.close(outcome)
         return outcome
@@ -441,17 +438,6 @@ class _SiteRun:
             if 2 * (count := most if is_fixed else heard[name]) < rounds:
                 yield f"{name} took part in only {count} of {rounds} rounds"
 
-    def _record_privacy(self, *, is_running: bool) -> None:
-        site, fingerprint = self.admission.site, self.admission.file.terms.fingerprint
-        for name, plan in self.plan.twins.items() if self.plan else ():
-            epsilon = plan_epsilon(plan, name)
-            driver = self.node.drivers.get(name)
-            if not is_running and driver and driver.state == "done" and plan.scenario.privacy:
-                epsilon = driver.describe().epsilon
-            elif not is_running and not any(self.folder.glob(f"state/{name}.incarnation")):
-                epsilon = 0.0
-            PrivacyAccount(site, name, fingerprint).record(epsilon)
-
     def _make_planned_event(self) -> events.RunPlanned:
         terms, config = self.admission.file.terms, self.admission.site.config
         if self.plan:
@@ -484,10 +470,14 @@ class _SiteRun:
                 accumulator(event)
         outline, least = self.admission.file.terms.outline, site.config.limits.min_patients
         factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
+        if name in site.config.twins:
+            opener = make_ledger_opener(site, plan, name, self.admission.file.terms.fingerprint)
+            identities = plan.catalogue.map_identities()
+            factory = replace(factory, open_ledger=opener, identities=identities)
         build: Callable[[str], Any] = factory
         if name in site.config.scanners:
             plain_site = Site(site.folder, replace(site.config, sinks=()))
-            build = ReceivingFactory(replace(factory, shards={}), plain_site)
+            build = ReceivingFactory(replace(factory, shards={}, identities={}), plain_site)
         return HostedParticipant(
             self.hosts.by_name[name], build, accumulator, partial(self._save_between_rounds, name)
         )

@@ -18,7 +18,7 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort
-from p2pftl.data.cohort import Cohort, DataSource, Sample, Shard, number_patients
+from p2pftl.data.cohort import Cohort, DataSource, Identity, Sample, Shard, number_patients
 from p2pftl.data.previews import write_preview
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
@@ -73,6 +73,7 @@ class ParticipantFactory:
         round_trip: longest time for a small message to a twin and back, s; None for that of the
             simulated links
         open_ledger: returns the ledger of a twin at a live site; None for one in memory
+        identities: what that ledger recognises the samples by; empty elsewhere
     """
 
     files: frozenset[PolicyFile]
@@ -93,6 +94,7 @@ class ParticipantFactory:
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
     round_trip: float | None = None
     open_ledger: Callable[[str], ReleaseLedger] | None = None
+    identities: Mapping[Sample, Identity] = field(default_factory=dict, repr=False)
     _cache: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __call__(self, name: str) -> Peer:
@@ -183,6 +185,8 @@ class ParticipantFactory:
         train = self._permute_labels(name, self.source.read(shard.train))
         if isinstance(train, Cohort | VolumeCohort):
             train = replace(train, patients=number_patients(shard.train))
+        if self.identities and isinstance(train, Cohort):
+            train = replace(train, identities=tuple(self.identities[s] for s in shard.train))
         cohorts = {
             "train": train,
             "validation": self._permute_labels(name, self._read_samples(shard.validation)),

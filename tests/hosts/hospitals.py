@@ -79,7 +79,7 @@ class Hospital:
 
     def init(self) -> Path:
         """Create the site, and return its card."""
-        output = self.type("site", "init", self.name, *self.options)
+        output = self.type("site", "init", self.name, *self.options, "--allow-non-private")
         (self.card,) = re.findall(r"^card (\S+)$", output, re.MULTILINE)
         return self.home / f"{self.name}.card"
 

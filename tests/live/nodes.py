@@ -229,6 +229,7 @@ def p2pftl(folder: Path, *arguments: object) -> Result:
 
 def init_sites(folder: Path, *options: str) -> None:
     """Make the folders north, south and west, each with pictures and a site; north listens."""
+    options = "--allow-non-private", *options
     for number, name in enumerate(("north", "south", "west"), 1):
         write_pictures(folder / name / "ct", number)
         place = (

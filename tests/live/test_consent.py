@@ -64,7 +64,7 @@ def check(desk: Path, fingerprint: str = "", site: str = "north") -> Result:
 def set_limits(desk: Path, **limits: Any) -> None:
     file = desk / "north/site/site.yaml"
     settings = yaml.safe_load(file.read_text())
-    file.write_text(yaml.safe_dump(settings | {"limits": limits}))
+    file.write_text(yaml.safe_dump(settings | {"limits": settings["limits"] | limits}))
 
 
 def alter(desk: Path, entry: str, change: Callable[[bytes], bytes]) -> None:

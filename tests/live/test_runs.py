@@ -96,9 +96,8 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
         write_pictures(tmp_path / f"north/ct{number}", number)
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
     url = f"--url=https://127.0.0.1:{find_free_port()}"
-    assert p2pftl(tmp_path / "north", "site", "init", "north", url, *twins).exit_code == 0
-    settings = tmp_path / "north/site/site.yaml"
-    settings.write_text(settings.read_text().replace("max_epsilon: null", "max_epsilon: 10"))
+    options = url, *twins, "--files-per-patient=1"
+    assert p2pftl(tmp_path / "north", "site", "init", "north", *options).exit_code == 0
 
     def run() -> Any:
         made = federate(tmp_path, sites="north", privacy={"epsilon": 6}, transfer="head")
@@ -119,13 +118,15 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
     assert p2pftl(tmp_path, "run", "lung.federation", "--site=north/site").exit_code == 0
     status = p2pftl(tmp_path, "site", "status", "--site=north/site", "--scenario=measured.yaml")
     assert status.output.count("2/2") == 3
+    spent = max(event.epsilon for event in log if isinstance(event, events.PrivacySpent))
+    assert f"spent up to {spent:g}" in status.output
     assert load_scenario(tmp_path / "measured.yaml").twins.keys() == {"ct-01", "ct-02", "ct-03"}
     write_pictures(tmp_path / "new", 4)
     for file in (tmp_path / "new").rglob("*.png"):
         file.rename(tmp_path / "north/ct1" / file.parent.name / f"new-{file.name}")
     checked = p2pftl(tmp_path, "site", "check", "lung.federation", "--site=north/site")
     assert read_error(checked).startswith(codes.PRIVACY_BUDGET_CHANGED)
-    assert read_error(run()).startswith(codes.SITE_LIMIT)  # 6 + 6 > 10
+    assert read_error(run()).startswith(codes.SITE_LIMIT)  # 6 + 6 > 8
 
 
 @pytest.mark.slow
@@ -187,7 +188,14 @@ def run_one_site(folder: Path, *options: str, **changes: Any) -> Any:
 def init_one_site(folder: Path) -> None:
     url = f"--url=https://127.0.0.1:{find_free_port()}"
     result = p2pftl(
-        folder / "north", "site", "init", "north", url, "--twin=ct-01=a", "--twin=ct-02=b"
+        folder / "north",
+        "site",
+        "init",
+        "north",
+        url,
+        "--twin=ct-01=a",
+        "--twin=ct-02=b",
+        "--allow-non-private",
     )
     assert result.exit_code == 0, result.output
 
@@ -244,20 +252,24 @@ def test_a_site_below_its_least_number_of_patients_publishes_no_record(tmp_path:
     # The site's random key draws the split, so ct-01 and ct-03 need many more than the least.
     for number, count in ((1, 30), (2, 3), (3, 30)):
         write_pictures(tmp_path / f"north/ct{number}", number, learnable=True, count=count)
-    # At one site, equal file names count as one patient, who keeps the part that ct-01 drew.
+    # In the split, equal file names count as one patient, who keeps the part that ct-01 drew.
     for file in [*(tmp_path / "north/ct2").glob("*/*.png")]:
         file.rename(file.with_stem(f"other-{file.stem}"))
     least = len([*(tmp_path / "north/ct2").glob("*/*.png")])
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
     url = f"--url=https://127.0.0.1:{find_free_port()}"
-    assert p2pftl(tmp_path / "north", "site", "init", "north", url, *twins).exit_code == 0
+    allowed = "--allow-non-private", "--files-per-patient=1"
+    assert p2pftl(tmp_path / "north", "site", "init", "north", url, *twins, *allowed).exit_code == 0
     settings = tmp_path / "north/site/site.yaml"
-    settings.write_text(settings.read_text().replace("min_patients: 1 ", f"min_patients: {least} "))
+    settings.write_text(
+        settings.read_text().replace("min_patients: 10 ", f"min_patients: {least} ")
+    )
     fingerprint = read_fingerprint(federate(tmp_path, sites="north", method="gossip_lda"))
     options = ("--site=north/site", "--executor=local", "--accept", fingerprint)
     result = p2pftl(tmp_path, "run", "lung.federation", *options)
     assert result.exit_code == 0, result.output
     assert "embeddings" in result.output  # in what the operator agrees to
+    assert result.output.count("ct-02 holds back") == 1
     (file,) = tmp_path.glob("north/site/lung-*/summary.json")
     summary = json.loads(file.read_text())
     assert len({twin["head"] for twin in summary["records"].values()}) == 1

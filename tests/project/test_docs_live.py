@@ -72,7 +72,7 @@ def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: P
     north = tmp_path / "north"
     for seed, site in enumerate(SITES):
         pictures = tmp_path / site / "data/ct"
-        write_pictures(pictures, seed, ("non-covid", "covid"), learnable=True, count=64)
+        write_pictures(pictures, seed, ("non-covid", "covid"), learnable=True, count=160)
         reader.run(site, f"site init {site}")
     for site in SITES[1:]:
         shutil.copy(tmp_path / site / f"{site}.card", north)

@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -18,6 +17,7 @@ from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.privacy_terms import check_privacy_terms, describe_privacy
 from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
@@ -148,17 +148,7 @@ def check_terms(file: FederationFile, site: Site) -> None:
     if not site.config.twins:
         return
     check_secure_sums(file.terms, file.list_members().listed.cards, site)
-    epsilon, delta = (_look_up(scenario, "privacy", key) for key in ("epsilon", "delta"))
-    if limits.max_epsilon is not None and not (
-        _is_at_most(epsilon, limits.max_epsilon)
-        and _is_at_most(delta, limits.max_delta)
-        and _look_up(scenario, "privacy", "unit") == "patient"
-        # Blocks would divide the patients that DICOM names.
-        and (_look_up(scenario, "data", "use") == "images" or not scenario["data"].get("block"))
-    ):
-        wanted = f"epsilon {limits.max_epsilon:g} and delta {limits.max_delta:g} per patient"
-        problem = f"this site allows at most {wanted}; the federation has {_describe_privacy(file)}"
-        raise refuse(problem, "ask the organiser to change privacy")
+    check_privacy_terms(scenario, site)
 
 
 def check_secure_sums(terms: Terms, cards: Iterable[Card], site: Site) -> None:
@@ -224,23 +214,27 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
     ]
     rows += [
         ("code", ", ".join(code) or "none besides p2pftl"),
-        ("privacy", _describe_privacy(file)),
+        ("privacy", describe_privacy(scenario, site)),
     ]
-    risks = _list_risks(file) if site.config.twins else ()
+    risks = _list_risks(file, site) if site.config.twins else ()
     for title, texts in (("leaves", _list_outgoing(file, cards, site)), ("risks", risks)):
         rows += [("" if index else title, text) for index, text in enumerate(texts)]
     return rows
 
 
-def _list_risks(file: FederationFile) -> Iterator[str]:
+def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
     outline = file.terms.outline
     if not _look_up(file.scenario.value, "privacy", "epsilon"):
         yield (
             "the organiser chooses the weights, and can choose them so that images and their"
             " labels can be reconstructed from what leaves"
         )
-    if outline.disclosure:
-        yield "the difference of two versions of a twin's statistics can show a single patient"
+        yield (
+            "without differential privacy, members can test whether an image was among the"
+            " training images, also from a secure sum"
+        )
+        if outline.disclosure and site.config.limits.min_patients == 1:
+            yield "the difference of two versions of a twin's statistics can show a single patient"
     if outline.secure_sum:
         yield "a member with two twins can bypass secure aggregation and see a single model"
 
@@ -259,8 +253,11 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
         yield f"{name}: up to {outline.shared:,} {what}, to {receivers}, {seen}"
     if site.config.twins and outline.disclosure:
         yield from outline.disclosure
-        least = site.config.limits.min_patients
-        yield f"no statistics of a twin with fewer patients than limits.min_patients ({least})"
+        if not _look_up(file.scenario.value, "privacy"):
+            yield (
+                "no statistics, and no difference of two versions, of fewer patients than"
+                f" limits.min_patients ({site.config.limits.min_patients})"
+            )
     if site.config.twins:
         yield "the number of training images, and progress, speed and errors, to all members"
         if site.config.scanners:
@@ -270,16 +267,6 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
         yield "no image file, file name or private key"
     else:
         yield "this site's status, and the encrypted messages that it keeps for others"
-
-
-def _describe_privacy(file: FederationFile) -> str:
-    privacy = _look_up(file.scenario.value, "privacy")
-    if not isinstance(privacy, dict):
-        return "no differential privacy: model parameters can reveal information about patients"
-    epsilon, unit = privacy.get("epsilon") or "unlimited", privacy.get("unit")
-    if block := _look_up(file.scenario.value, "data", "block"):
-        unit = f"block of {block} neighbouring images" if unit == "patient" else unit
-    return f"DP-SGD with epsilon {epsilon} and delta {privacy.get('delta')} per {unit}"
 
 
 def _list_code(file: FederationFile) -> dict[str, str]:
@@ -298,10 +285,6 @@ def _look_up(value: object, *path: str) -> object:
     for key in path:
         value = value.get(key) if isinstance(value, dict) else None
     return value
-
-
-def _is_at_most(value: Any, limit: float) -> bool:
-    return type(value) in (int, float) and bool(value <= limit)
 
 
 def _read_consent(file: Path) -> Consent:

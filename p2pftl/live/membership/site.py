@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Literal
 
-from annotated_types import Ge, Gt, Interval, Lt
+from annotated_types import Ge, Gt, Interval, Le, Lt
 from pydantic import ValidationError
 
 from p2pftl.core import codes
@@ -32,13 +33,15 @@ from p2pftl.twin.security.keys import PrivateKeys
 
 SITE_FILE = "site.yaml"
 DEFAULT_MAX_SAMPLES = 100_000
+DEFAULT_EPSILON_BUDGET = 8.0
 _LIMITS_TEXT = """\
 metrics_port: 0             # Prometheus metrics on 127.0.0.1; 0 for any free port, null for none
 limits:                     # no federation can lift these
   code: []                  # SHA-256 of each Python file, or MODULE:NAME, that may run here
-  max_epsilon: null         # a number demands differential privacy, summed over all federations
+  allow_non_private: {allow_non_private:<6} # true lets models leave without differential privacy
+  max_epsilon: null         # per patient in all federations; null: 8, or none if non-private
   require_secure_aggregation: false
-  min_patients: 1           # a twin with fewer training patients publishes no class statistics
+  min_patients: 10          # fewest patients in class statistics, and in the difference of two
   share_scores: {share_scores:<11} # whether the other sites see this site's test scores
 """
 
@@ -54,6 +57,8 @@ class SiteTwin:
         annotations: COCO file
         scanner: instead of files: the scanner whose studies it receives, see `pacs`
         max_samples: most training samples that it will ever have; others refuse a higher claim
+        files_per_patient: for data that name no patients: how many neighbouring files of a folder
+            are one patient
     """
 
     path: str | None = None
@@ -62,6 +67,7 @@ class SiteTwin:
     annotations: str | None = None
     scanner: Annotated[ScannerRule, Section()] | None = None
     max_samples: Annotated[int, Interval(ge=1, le=10**9)] = DEFAULT_MAX_SAMPLES
+    files_per_patient: Annotated[int, Ge(1)] | None = None
 
 
 @dataclass(frozen=True)
@@ -70,21 +76,28 @@ class SiteLimits:
 
     Attributes:
         code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here
-        max_epsilon: most privacy that the patients of one data folder may lose in all federations
-            together, null for no limit
-        max_delta: largest delta of a federation under `max_epsilon`
+        allow_non_private: whether anything may leave without differential privacy per patient
+        max_epsilon: most privacy that a patient may lose in all federations together; null for 8,
+            or with `allow_non_private` for no limit. A number always demands differential privacy
+        max_delta: largest sum of a patient's deltas, while epsilon is limited
         require_secure_aggregation: whether to refuse terms without secure aggregation; a member
             with two twins can bypass it
-        min_patients: a twin with fewer training patients publishes no class statistics
+        min_patients: fewest patients in class statistics, and in the difference of two versions
         share_scores: whether the other sites see the test scores of this site
     """
 
     code: tuple[str, ...] = ()
-    max_epsilon: Annotated[float, Gt(0)] | None = None
-    max_delta: Annotated[float, Gt(0), Lt(1)] = 1e-5
+    allow_non_private: bool = False
+    max_epsilon: Annotated[float, Gt(0), Le(1e6)] | None = None
+    max_delta: Annotated[float, Gt(0), Lt(1)] = 1e-4
     require_secure_aggregation: bool = False
-    min_patients: Annotated[int, Ge(1)] = 1
+    min_patients: Annotated[int, Ge(1)] = 10
     share_scores: bool = False
+
+    @property
+    def epsilon_budget(self) -> float:
+        """The epsilon that a patient may lose in all; inf if nothing limits it."""
+        return self.max_epsilon or (math.inf if self.allow_non_private else DEFAULT_EPSILON_BUDGET)
 
 
 @dataclass(frozen=True)
@@ -234,7 +247,13 @@ class Site:
                 write_key_files(self.keys_folder, name, PrivateKeys())
 
 
-def create_site(folder: Path, settings: dict[str, object], *, share_scores: bool = False) -> Site:
+def create_site(
+    folder: Path,
+    settings: dict[str, object],
+    *,
+    share_scores: bool = False,
+    allow_non_private: bool = False,
+) -> Site:
     """Create a site folder with new keys.
 
     Args:
@@ -244,7 +263,9 @@ def create_site(folder: Path, settings: dict[str, object], *, share_scores: bool
         P2pftlError: E601 if the folder is not empty, E640 for invalid settings, E510 if it cannot
             be written
     """
-    text = dump_yaml(settings) + _LIMITS_TEXT.format(share_scores=str(share_scores).lower())
+    text = dump_yaml(settings) + _LIMITS_TEXT.format(
+        share_scores=str(share_scores).lower(), allow_non_private=str(allow_non_private).lower()
+    )
     site = Site(
         folder.absolute(),
         _parse_config(parse_yaml(text, SITE_FILE, fixed_place="site init"), folder),

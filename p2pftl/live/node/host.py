@@ -26,9 +26,11 @@ from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.experiments.runner.evaluation import ask_twin
 from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
 from p2pftl.experiments.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
+from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.live.network.spool import MessageId
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.privacy.twin_ledger import TwinLedger
 from p2pftl.reporting.results.evaluation.summary import TwinAnswers
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, translate_disk_errors
@@ -105,6 +107,11 @@ class Host:
         self._has_trained = False
         link = self.peer.device_link if isinstance(self.peer, Twin) else None
         self._link = link if isinstance(link, SiteLink) else None
+        ledger = self.peer.ledger if isinstance(self.peer, Twin) else None
+        self._ledger = ledger if isinstance(ledger, TwinLedger) else None  # a rehearsal has none
+        self._budget = self.peer.privacy if isinstance(self.peer, Twin) else None
+        if self._ledger and self._budget:
+            self._budget.restore(self._ledger.read_steps(), crashes=0)
 
     def find_news(self) -> tuple[bool, str]:
         """Return whether the twin has a reason for a round, and the state of its scanner."""
@@ -122,6 +129,8 @@ class Host:
         if self._link:
             self._load_studies(self._link)
             self._link.begin_round(begins_cycle)
+        if self._ledger:
+            self._ledger.book_training()
 
     def _load_studies(self, link: SiteLink) -> None:
         if link.load():
@@ -201,6 +210,8 @@ class Host:
                         step.training = output
                     case _:
                         step.events.append(output)
+        if self._ledger:
+            self._update_ledger(self._ledger, step, now)
         self._writes.appendleft(partial(self._store.save_privacy, peer, step.events))
         if peer.completed > completed or isinstance(first, io.Start):
             self._writes.append(partial(self._store.save, self.name, peer.snapshot()))
@@ -211,6 +222,16 @@ class Host:
             step.is_behind = peer.endpoint.signer.proofs.highest >= peer.completed
         step.completed, self._step = peer.completed, step
         return self.flush()
+
+    def _update_ledger(self, ledger: TwinLedger, step: Step, now: float) -> None:
+        """Book what DP-SGD has spent in a step, and add the ledger's notes to its events."""
+        kinds, budget = {type(event) for event in step.events}, self._budget
+        if budget and events.PrivacySpent in kinds:
+            ledger.write_steps(budget.steps)
+        if budget and events.TwinDone in kinds:
+            ledger.settle(round_up(budget.mechanism.compute_epsilon(budget.steps)))
+        while ledger.notes:
+            step.events.append(events.Notice(t=now, twin=self.name, text=ledger.notes.popleft()))
 
     def flush(self) -> Step:
         """Write the remaining files of the last input, and return its step; see `handle`."""

@@ -214,7 +214,8 @@ def test_a_federation_carries_the_weights_and_a_site_takes_no_others(folder: Pat
         nodes.write_pictures(folder / f"north/ct{number}", number)
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
     url = f"--url=https://127.0.0.1:{nodes.find_free_port()}"
-    assert nodes.p2pftl(folder / "north", "site", "init", "north", url, *twins).exit_code == 0
+    command = "site", "init", "north", url, *twins, "--allow-non-private"
+    assert nodes.p2pftl(folder / "north", *command).exit_code == 0
     made = nodes.federate(folder, sites="north", model="./tiny", transfer="head")
     weights = (folder / "tiny/model.safetensors").read_bytes()
     shutil.rmtree(folder / "tiny")

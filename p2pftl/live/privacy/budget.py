@@ -1,0 +1,112 @@
+"""Check a site's plans against the budget of its patients, and describe that budget."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.live.membership.records import format_fingerprint
+from p2pftl.live.membership.site import SITE_FILE, Site
+from p2pftl.live.privacy.ledger_file import has_ledger, open_transaction
+from p2pftl.live.privacy.old_accounts import read_old_accounts
+from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
+from p2pftl.scenario.plan import Plan
+
+
+def plan_release(plan: Plan, twin: str, fingerprint: bytes) -> Release:
+    """Return what a federation takes from each training patient of a twin."""
+    scenario, privacy = plan.scenario, plan.scenario.privacy
+    release = Release(format_fingerprint(fingerprint), plan.catalogue.classes)
+    if privacy is None:
+        return release
+    if privacy.unit == "patient" and plan.catalogue.group == "patient":
+        release = replace(release, epsilon=privacy.epsilon or math.inf, delta=privacy.delta)
+    if scenario.knowledge is not None:
+        return replace(release, is_batched=True)
+    mechanism = plan.privacy[twin].mechanism
+    return replace(release, mechanism=f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}")
+
+
+def make_ledger_opener(
+    site: Site, plan: Plan, twin: str, fingerprint: bytes
+) -> Callable[[str], TwinLedger]:
+    """Return the `open_ledger` of a twin's factory. It holds no keys, as it goes to a process."""
+    plain_site = Site(site.folder, replace(site.config, sinks=()))
+    training = TrainingPatients.of_shard(plan.catalogue, plan.shards[twin])
+    return partial(TwinLedger, plain_site, plan_release(plan, twin, fingerprint), training)
+
+
+def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> int:
+    """Check that the patients of all twins can afford a federation; nothing is booked for it.
+
+    Returns:
+        The number of patients who will be left out of its private batches for lack of budget.
+
+    Raises:
+        P2pftlError: E644 if the site's limits forbid it, and the errors of `TwinLedger`
+    """
+    twins = []
+    for name, plan in plans.items():
+        _check_named_patients(site, name, plan)
+        release = plan_release(plan, name, fingerprint)
+        training = TrainingPatients.of_shard(plan.catalogue, plan.shards[name])
+        twin = TwinLedger(site, release, training, name)
+        twin.import_old_accounts(training)
+        twins.append((twin, release, training))
+    if not twins:
+        return 0
+    with open_transaction(site, verify=True) as ledger:
+        if not any(release.is_batched for _, release, _ in twins):
+            for twin, _, training in twins:  # in one transaction, as they may share patients
+                twin.try_training(ledger, training)
+            return 0
+        counts = [twin.count_budgets(ledger, training) for twin, _, training in twins]
+    if not any(left for left, _ in counts) and not site.config.scanners:  # these get new patients
+        raise twins[0][0].refuse_exhausted(counts[0][1])
+    return sum(exhausted for _, exhausted in counts)
+
+
+def describe_budget(site: Site) -> str:
+    """Return one line on what the site's patients have spent, and may spend.
+
+    Raises:
+        P2pftlError: those of `open_transaction`
+    """
+    spent: list[float] = []
+    if has_ledger(site):
+        sql = "SELECT sum(epsilon) FROM charges JOIN releases ON release = name GROUP BY patient"
+        with open_transaction(site, verify=True) as ledger:
+            spent = [epsilon for (epsilon,) in ledger.query(sql)]
+    budget, private = site.config.limits.epsilon_budget, [*filter(math.isfinite, spent)]
+    parts = [f"epsilon {budget:g} for each patient" if math.isfinite(budget) else "no limit"]
+    if private:
+        parts.append(f"{format_count(len(private), 'patient')} spent up to {max(private):g}")
+    if unprotected := len(spent) - len(private):
+        parts.append(f"{format_count(unprotected, 'patient')} shared without differential privacy")
+    if any(read_old_accounts(site, twin) for twin in site.config.twins):
+        parts.append("the accounts of 0.2.0 count for all patients")
+    return "; ".join(parts if parts[1:] else [*parts, "nothing spent"])
+
+
+def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:
+    """Raise E644 if a limit on patients applies, and the twin's data name none."""
+    limits, knowledge = site.config.limits, plan.scenario.knowledge
+    if plan.catalogue.group == "patient":
+        return
+    if math.isfinite(limits.epsilon_budget):
+        limit = "a privacy budget for each patient"
+    elif limits.min_patients > 1 and knowledge and knowledge.min_patients is not None:
+        limit = "limits.min_patients"
+    else:
+        return
+    problem = f"the data of {twin} are single {plan.catalogue.group}s, so {limit} cannot hold"
+    fix = (
+        f"name the patients in a table, or set twins.{twin}.files_per_patient to the number of"
+        " neighbouring files that are one patient; for DICOM, ask the organiser to drop data.block"
+    )
+    raise UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / SITE_FILE), fix=fix)

@@ -1,0 +1,315 @@
+"""Book the releases of one twin in one federation in the ledger of its site."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.cohort import Catalogue, Cohort, Identity, Shard
+from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask
+from p2pftl.learning.privacy.patient_groups import (
+    OfferedImage,
+    PatientGroup,
+    ReleasedPatient,
+    Selection,
+    select_groups,
+)
+from p2pftl.live.membership.site import SITE_FILE, Site
+from p2pftl.live.privacy.ledger_file import Transaction, open_transaction
+from p2pftl.live.privacy.old_accounts import OLD_DELTA, read_old_accounts
+from p2pftl.live.privacy.patients import recognise_patients, sign
+
+ROUNDING = 1 + 1e-9  # three times 0.1 is within a limit of 0.3
+
+
+@dataclass(frozen=True)
+class Release:
+    """What a federation takes from each training patient of a twin.
+
+    Attributes:
+        federation: its fingerprint
+        classes: names of the labels
+        epsilon: the most, crashes included; inf without differential privacy per patient
+        is_batched: whether patients are booked by `book`, once each, and not before the training
+        mechanism: sampling rate and noise of DP-SGD, "" without it
+    """
+
+    federation: str
+    classes: tuple[str, ...]
+    epsilon: float = math.inf
+    delta: float = 0.0
+    is_batched: bool = False
+    mechanism: str = ""
+
+
+@dataclass(frozen=True)
+class TrainingPatients:
+    """Key of the patient, and identity, of each training sample of a twin."""
+
+    keys: Sequence[object] = ()
+    identities: Sequence[Identity] = ()
+
+    @classmethod
+    def of_shard(cls, catalogue: Catalogue, shard: Shard) -> TrainingPatients:
+        identities = catalogue.map_identities()
+        return cls([s.patient for s in shard.train], [identities[s] for s in shard.train])
+
+    @classmethod
+    def of_cohort(cls, cohort: Cohort) -> TrainingPatients:
+        if len(cohort.identities) != len(cohort):
+            raise ValueError("the cohort has no identities; use ParticipantFactory.read_cohorts")
+        return cls(cohort.get_patients().tolist(), cohort.identities)
+
+
+class TwinLedger(ReleaseLedger):
+    """The site's ledger as one twin uses it. All methods raise the errors of `open_transaction`.
+
+    Attributes:
+        unbooked: the patients for the next `book_training`, None if they are booked
+        notes: lines for the operator that have not been shown yet
+    """
+
+    def __init__(self, site: Site, release: Release, training: TrainingPatients, twin: str) -> None:
+        self._site, self._release, self._twin = site, release, twin
+        self.unbooked: TrainingPatients | None = training
+        self.notes: deque[str] = deque()
+        self._last_note = ""
+        self._own_name = f"{release.federation} {twin}"
+        # A patient whom two twins have is in one batch, but in the training of both.
+        self._name = release.federation if release.is_batched else self._own_name
+
+    # ------------------------------------------------------------------ private batches
+
+    def find_unreleased(self, cohort: Cohort) -> RowMask:
+        with open_transaction(self._site) as ledger:
+            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
+            exhausted, released = self._find_exhausted(ledger, patients), self._list_charged(ledger)
+        self._note_held_back({"without enough privacy budget left": len(exhausted - released)})
+        return ~np.isin(patients, [*exhausted, *released])
+
+    def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
+        with open_transaction(self._site) as ledger:
+            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
+            chosen = {patients[row] for row in np.flatnonzero(rows)}
+            if self._find_exhausted(ledger, chosen) or chosen & self._list_charged(ledger):
+                return False
+            self._charge(ledger, chosen)
+            self._store_state(ledger, state)
+            ledger.commit()
+        return True
+
+    def write_state(self, state: bytes) -> None:
+        with open_transaction(self._site) as ledger:
+            self._store_state(ledger, state)
+            ledger.commit()
+
+    def read_state(self) -> bytes:
+        with open_transaction(self._site) as ledger:
+            rows = ledger.query("SELECT state FROM states WHERE twin = ?", self._own_name)
+        return bytes(rows[0][0]) if rows else b""
+
+    # ------------------------------------------------------------------ statistics without noise
+
+    def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+        rows, key = np.flatnonzero(allowed), self._site.keys.exchange
+        classes = [simplify_spelling(name) for name in self._release.classes]
+        with open_transaction(self._site) as ledger:
+            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
+            offered = [
+                OfferedImage(
+                    patients[row],
+                    sign(key, b"sample", b"".join(cohort.identities[row].images)),
+                    classes[cohort.labels[row]],
+                )
+                for row in rows
+            ]
+            groups = _read_groups(ledger)
+            selection = select_groups(groups, offered, min_patients)
+            if selection.groups != groups:
+                _write_groups(ledger, selection.groups)
+            ledger.commit()
+        if min_patients == 1:  # the groups are kept all the same, for a later, higher limit
+            return allowed
+        self._note_selection(selection, min_patients)
+        return np.isin(np.arange(len(cohort)), rows[np.array(selection.is_used, np.bool_)])
+
+    # ------------------------------------------------------------------ training
+
+    def book_training(self) -> None:
+        """Charge the `unbooked` patients this federation's whole epsilon, unless it is batched.
+
+        Raises:
+            UsageError: those of `try_training`
+        """
+        if self.unbooked is not None and not self._release.is_batched:
+            with open_transaction(self._site) as ledger:
+                self.try_training(ledger, self.unbooked)
+                ledger.commit()
+        self.unbooked = None
+
+    def try_training(self, ledger: Transaction, training: TrainingPatients) -> None:
+        """Charge the training patients within a transaction of the caller.
+
+        Raises:
+            UsageError: E644 if a patient lacks the budget, E168 if the data have changed since
+                DP-SGD began
+        """
+        mechanism, steps = self._read_progress(ledger)
+        # Only steps are counted, so all of them must have the same sampling rate and noise.
+        if steps and mechanism != self._release.mechanism:
+            problem = f"the number of training images of {self._twin} has changed"
+            fix = "with privacy the data are fixed: restore them, or start a new federation"
+            raise UsageError(
+                codes.PRIVACY_BUDGET_CHANGED, f"{problem} since it spent privacy", fix=fix
+            )
+        patients = {*self._recognise(ledger, training)}
+        # Those who have left the data are still in this release, whose epsilon may rise again.
+        if exhausted := self._find_exhausted(ledger, patients | self._list_charged(ledger)):
+            raise self.refuse_exhausted(len(exhausted))
+        self._charge(ledger, patients)
+
+    def count_budgets(self, ledger: Transaction, training: TrainingPatients) -> tuple[int, int]:
+        """Return how many patients can be in this federation, and how many lack the budget."""
+        patients = {*self._recognise(ledger, training)}
+        exhausted = self._find_exhausted(ledger, patients) - self._list_charged(ledger)
+        return len(patients - exhausted), len(exhausted)
+
+    def refuse_exhausted(self, count: int) -> UsageError:
+        """Return the error for so many patients who lack the budget."""
+        limits, release = self._site.config.limits, self._release
+        problem = (
+            f"with epsilon {release.epsilon:g} and delta {release.delta:g} more,"
+            f" {format_count(count, 'patient')} of {self._twin} would exceed the site's budget,"
+            f" epsilon {limits.epsilon_budget:g} and delta {limits.max_delta:g} in all"
+        )
+        fix = (
+            "see p2pftl site status; ask the organiser for a lower epsilon or delta, use other"
+            " patients, or raise limits.max_epsilon or limits.max_delta"
+        )
+        where = str(self._site.folder / SITE_FILE)
+        return UsageError(codes.SITE_LIMIT, problem, where=where, fix=fix)
+
+    def import_old_accounts(self, training: TrainingPatients) -> None:
+        """Charge the patients what the accounts of 0.2.0 hold, so that these may then be moved."""
+        if read_old_accounts(self._site, self._twin):
+            with open_transaction(self._site) as ledger:
+                self._recognise(ledger, training)
+                ledger.commit()
+
+    def read_steps(self) -> int:
+        """Return the steps of DP-SGD that the twin has spent, whatever its run folder holds."""
+        with open_transaction(self._site) as ledger:
+            return self._read_progress(ledger)[1]
+
+    def write_steps(self, steps: int) -> None:
+        """Store the steps of DP-SGD, before a model that has them is sent."""
+        with open_transaction(self._site) as ledger:
+            sql = "UPDATE releases SET steps = ?1 WHERE name = ?2 AND steps < ?1"
+            ledger.write(sql, [(steps, self._name)])
+            ledger.commit()
+
+    def settle(self, epsilon: float) -> None:
+        """Replace the planned epsilon by the lower one that DP-SGD has spent in the end."""
+        if not self._release.delta:  # the unit was not the patient
+            return
+        with open_transaction(self._site) as ledger:
+            sql = "UPDATE releases SET epsilon = ?1 WHERE name = ?2 AND epsilon > ?1"
+            ledger.write(sql, [(epsilon, self._name)])
+            ledger.commit()
+
+    # ------------------------------------------------------------------ statements
+
+    def _recognise(self, ledger: Transaction, training: TrainingPatients) -> list[int]:
+        """Return the ledger's patient of each sample, charged with the accounts of 0.2.0."""
+        key = self._site.keys.exchange
+        patients = recognise_patients(ledger, key, training.keys, training.identities)
+        for entry, epsilon in read_old_accounts(self._site, self._twin).items():
+            name = f"0.2.0 {entry}"
+            sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, ?, ?)"
+            ledger.write(sql, [(name, epsilon, OLD_DELTA)])
+            _add_charges(ledger, name, patients)
+        return patients
+
+    def _find_exhausted(self, ledger: Transaction, patients: Iterable[int]) -> set[int]:
+        """Return those whose other releases leave too little for this one (basic composition)."""
+        limits, release = self._site.config.limits, self._release
+        if math.isinf(limits.epsilon_budget):
+            return set()
+        sql = """SELECT patient, sum(epsilon), sum(delta) FROM charges JOIN releases
+            ON release = name WHERE name != ? GROUP BY patient"""
+        spent = {patient: sums for patient, *sums in ledger.query(sql, self._name)}
+        return {
+            patient
+            for patient in patients
+            for epsilon, delta in [spent.get(patient, (0.0, 0.0))]
+            if epsilon + release.epsilon > limits.epsilon_budget * ROUNDING
+            or delta + release.delta > limits.max_delta * ROUNDING
+        }
+
+    def _list_charged(self, ledger: Transaction) -> set[int]:
+        rows = ledger.query("SELECT patient FROM charges WHERE release = ?", self._name)
+        return {patient for (patient,) in rows}
+
+    def _charge(self, ledger: Transaction, patients: Iterable[int]) -> None:
+        release = self._release
+        sql = """INSERT INTO releases (name, epsilon, delta, mechanism) VALUES (?1, ?2, ?3, ?4)
+            ON CONFLICT DO UPDATE
+            SET epsilon = max(epsilon, ?2), delta = max(delta, ?3), mechanism = ?4"""
+        ledger.write(sql, [(self._name, release.epsilon, release.delta, release.mechanism)])
+        _add_charges(ledger, self._name, patients)
+
+    def _read_progress(self, ledger: Transaction) -> tuple[str, int]:
+        rows = ledger.query("SELECT mechanism, steps FROM releases WHERE name = ?", self._name)
+        return rows[0] if rows else ("", 0)
+
+    def _store_state(self, ledger: Transaction, state: bytes) -> None:
+        ledger.write("REPLACE INTO states VALUES (?, ?)", [(self._own_name, state)])
+
+    def _note_selection(self, selection: Selection, least: int) -> None:
+        self._note_held_back(
+            {
+                f"new, until they make a group of {least} with no rare class": selection.waiting,
+                "published before with other images or labels": selection.changed,
+                "so that no withdrawn or changed patient shows": selection.covering,
+            }
+        )
+
+    def _note_held_back(self, counts: dict[str, int]) -> None:
+        reasons = "; ".join(f"{count} {reason}" for reason, count in counts.items() if count)
+        total = format_count(sum(counts.values()), "patient")
+        note = reasons and f"{self._twin} holds back {total}: {reasons}"
+        if note and note != self._last_note:
+            self.notes.append(note)
+        self._last_note = note
+
+
+def _add_charges(ledger: Transaction, release: str, patients: Iterable[int]) -> None:
+    rows = [(patient, release) for patient in {*patients}]
+    ledger.write("INSERT OR IGNORE INTO charges VALUES (?, ?)", rows)
+
+
+def _read_groups(ledger: Transaction) -> tuple[PatientGroup, ...]:
+    groups: dict[int, list[ReleasedPatient]] = defaultdict(list)
+    for part, patient, images, labels in ledger.query("SELECT * FROM members ORDER BY rowid"):
+        keys = tuple(map(bytes.fromhex, images.split()))
+        groups[part].append(ReleasedPatient(patient, keys, tuple(json.loads(labels))))
+    return tuple(map(tuple, groups.values()))
+
+
+def _write_groups(ledger: Transaction, groups: Sequence[PatientGroup]) -> None:
+    rows = [
+        (part, one.patient, " ".join(key.hex() for key in one.images), json.dumps(one.labels))
+        for part, group in enumerate(groups)
+        for one in group
+    ]
+    ledger.write("DELETE FROM members", [()])
+    ledger.write("INSERT INTO members VALUES (?, ?, ?, ?)", rows)

@@ -1,0 +1,212 @@
+"""The site's ledger charges patients, and no operation on files gives their budget back."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.patients import make_identity
+from p2pftl.live.membership.site import Site, SiteLimits, create_site, open_site
+from p2pftl.live.privacy.budget import describe_budget
+from p2pftl.live.privacy.ledger_file import make_copy_folder
+from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
+
+LEDGER = "privacy/ledger.sqlite"
+
+
+def make_site(folder: Path) -> Site:
+    twins = {name: {"path": str(folder.parent / name)} for name in "ab"}
+    return create_site(folder, {"name": "north", "via": ["south"], "twins": twins})
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Site:
+    """A new site; its budget is 8."""
+    return make_site(tmp_path / "site")
+
+
+def make_cohort(patients: Iterable[int], name: str = "patient", scan: str = "scan") -> Cohort:
+    numbers = np.array([*patients])
+    identities = tuple(make_identity([f"{name} {k}"], [f"{scan} {k}".encode()]) for k in numbers)
+    return Cohort(
+        np.zeros((len(numbers), 1, 1), np.uint8), numbers % 2, "grey", identities=identities
+    )
+
+
+def open_ledger(site: Site, federation: str, twin: str = "a", **release: Any) -> TwinLedger:
+    release = {"epsilon": 5, "delta": 1e-5, "is_batched": True} | release
+    return TwinLedger(site, Release(federation, ("x", "y"), **release), TrainingPatients(), twin)
+
+
+def release(site: Site, federation: str, cohort: Cohort, **options: Any) -> int:
+    """Book all patients who can be, and return their number."""
+    ledger = open_ledger(site, federation, **options)
+    rows = ledger.find_unreleased(cohort)
+    assert ledger.book(cohort, rows, federation.encode())
+    return int(rows.sum())
+
+
+def train(site: Site, federation: str, cohort: Cohort, **options: Any) -> TwinLedger:
+    ledger = open_ledger(site, federation, is_batched=False, **options)
+    ledger.unbooked = TrainingPatients.of_cohort(cohort)
+    ledger.book_training()
+    return ledger
+
+
+def read_error(action: Callable[[], object]) -> P2pftlError:
+    with pytest.raises(P2pftlError) as caught:
+        action()
+    return caught.value
+
+
+def test_a_patient_is_in_one_batch_of_a_federation_whichever_twin_has_them(site: Site) -> None:
+    assert release(site, "one", make_cohort(range(6)), epsilon=1) == 6
+    assert release(site, "one", make_cohort(range(9)), epsilon=1) == 3
+    assert release(site, "one", make_cohort(range(10)), epsilon=1, twin="b") == 1
+
+
+@pytest.mark.parametrize(
+    ("cost", "federations"),
+    [({"epsilon": 3}, 2), ({"epsilon": 8 / 3}, 3), ({"epsilon": 1, "delta": 6e-5}, 1)],
+)
+def test_epsilon_and_delta_add_up_over_federations(
+    site: Site, cost: dict[str, float], federations: int
+) -> None:
+    found = [release(site, str(k), make_cohort([0]), **cost) for k in range(4)]
+    assert found == [1] * federations + [0] * (4 - federations)
+
+
+def test_a_patient_is_recognised_by_name_or_image_and_through_both(site: Site) -> None:
+    release(site, "one", make_cohort(range(4)))
+    assert release(site, "two", make_cohort(range(4), scan="follow-up")) == 0
+    assert release(site, "two", make_cohort(reversed(range(5)), name="new"), twin="b") == 1
+    assert release(site, "two", make_cohort(range(4), name="new", scan="third")) == 0
+    content = (site.folder / LEDGER).read_bytes()
+    assert b"scan" not in content
+    assert make_cohort([0]).identities[0].patient[0][:8] not in content
+
+
+def test_two_patients_who_turn_out_to_be_one_have_the_charges_of_both(site: Site) -> None:
+    release(site, "one", make_cohort([0]), epsilon=3)
+    release(site, "two", make_cohort([0], name="alias", scan="other"), epsilon=3)
+    assert release(site, "three", make_cohort([0], scan="other"), epsilon=3) == 0
+
+
+def test_of_twins_that_book_at_once_one_wins_and_the_others_write_nothing(site: Site) -> None:
+    cohort, rows = make_cohort(range(20)), np.ones(20, bool)
+    ledgers = [open_ledger(site, str(k // 2), "ab"[k % 2]) for k in range(6)]
+    with ThreadPoolExecutor(6) as pool:
+        won = [*pool.map(lambda ledger: ledger.book(cohort, rows, b"sent"), ledgers)]
+    assert sum(won) == 1
+    assert [ledger.read_state() for ledger in ledgers] == [b"sent" * one for one in won]
+
+
+def test_training_and_batches_share_the_budget_and_the_final_epsilon_counts(site: Site) -> None:
+    ledger = train(site, "one", make_cohort(range(4)))
+    assert release(site, "two", make_cohort(range(4))) == 0
+    for federation, twin in (("two", "a"), ("one", "b")):
+        error = read_error(lambda: train(site, federation, make_cohort([3, 9]), twin=twin))  # noqa: B023
+        assert error.code == codes.SITE_LIMIT
+    ledger.settle(2.5)
+    assert release(site, "two", make_cohort(range(4))) == 4
+    assert "4 patients spent up to 7.5" in describe_budget(site)
+
+
+def test_a_release_without_noise_leaves_no_budget(site: Site) -> None:
+    lenient = replace(site, config=replace(site.config, limits=SiteLimits(allow_non_private=True)))
+    train(lenient, "one", make_cohort(range(4)), epsilon=np.inf, delta=0.0).settle(1.0)
+    assert release(lenient, "two", make_cohort(range(2))) == 2
+    assert release(site, "three", make_cohort(range(6)), epsilon=0.1) == 2
+
+
+@pytest.mark.parametrize("damage", ["delete", "folder", "empty", "half", "tail", "other site"])
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_a_lost_ledger_is_noticed(site: Site, damage: str, has_copy: bool) -> None:
+    release(site, "one", make_cohort(range(4)))
+    file, copy = site.folder / LEDGER, make_copy_folder(site) / "ledger.sqlite"
+    content = file.read_bytes()
+    if damage == "other site":
+        release(other := make_site(site.folder.with_name("other")), "one", make_cohort([9]))
+        shutil.copy(other.folder / LEDGER, file)
+    elif damage in ("delete", "folder"):
+        file.unlink() if damage == "delete" else shutil.rmtree(file.parent)
+    else:
+        file.write_bytes(content[: {"empty": 0, "half": len(content) // 2, "tail": -9}[damage]])
+    if not has_copy:
+        copy.unlink()
+    error = read_error(lambda: release(site, "two", make_cohort(range(4))))
+    assert error.code == read_error(lambda: describe_budget(site)).code
+    assert (error.code, str(copy) in error.fix) == (codes.DAMAGED_PRIVACY_BUDGET, has_copy)
+    if has_copy:
+        file.parent.mkdir(exist_ok=True)
+        shutil.copy(copy, file)
+        assert release(site, "two", make_cohort(range(4))) == 0
+
+
+@pytest.mark.parametrize("has_ledger", [True, False])
+def test_an_old_backup_or_a_clone_gives_no_budget_back(site: Site, has_ledger: bool) -> None:
+    if has_ledger:
+        release(site, "early", make_cohort([99]))
+    backup = open_site(shutil.copytree(site.folder, site.folder.with_name("backup")))
+    release(site, "one", make_cohort(range(4)))
+    assert open_ledger(backup, "one").read_state() == b"one"
+    assert release(backup, "two", make_cohort(range(6))) == 2
+    assert release(site, "three", make_cohort(range(6))) == 0
+
+
+def test_a_site_moves_to_another_machine_but_cannot_run_on_two(
+    site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    release(site, "one", make_cohort(range(4)))
+    moved = open_site(shutil.copytree(site.folder, tmp_path / "moved"))
+    with monkeypatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path / "machine"))
+        assert release(moved, "two", make_cohort(range(6))) == 2
+    release(site, "three", make_cohort([7]))
+    assert read_error(lambda: describe_budget(moved)).code == codes.DAMAGED_PRIVACY_BUDGET
+
+
+def test_a_copy_within_the_site_folder_is_refused(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("XDG_STATE_HOME")
+    monkeypatch.setenv("HOME", str(site.folder))
+    assert read_error(lambda: release(site, "one", make_cohort([0]))).code == codes.INVALID_SITE
+
+
+@pytest.mark.parametrize(("folder", "left_at_b"), [("a", 2), ("moved since", 0)])
+def test_the_accounts_of_version_0_2_count(site: Site, folder: str, left_at_b: int) -> None:
+    name = hashlib.sha256(bytes(site.folder.resolve().with_name(folder))).hexdigest()[:16]
+    (file := site.folder / f"privacy/{name}.json").parent.mkdir()
+    file.write_text(json.dumps({"abcd a": 4.0, "never started": 0.0}))
+    open_ledger(site, "one").import_old_accounts(TrainingPatients.of_cohort(make_cohort(range(4))))
+    assert release(site, "one", make_cohort([8, 9]), twin="b") == left_at_b
+    file.unlink()
+    assert release(site, "one", make_cohort(range(5))) == 1
+    assert release(site, "two", make_cohort(range(4)), epsilon=4) == 4
+
+
+def test_exact_statistics_keep_their_groups_over_federations_twins_and_names(site: Site) -> None:
+    def publish(ledger: TwinLedger, cohort: Cohort, least: int = 10) -> int:
+        return int(ledger.select_exact(cohort, np.ones(len(cohort), bool), least).sum())
+
+    assert publish(open_ledger(site, "one"), make_cohort(range(40)), least=1) == 40
+    ledger = open_ledger(site, "two", "b")
+    renamed = make_cohort(range(1, 43), name="renamed")
+    assert publish(ledger, renamed) == publish(ledger, renamed) == 30
+    (note,) = ledger.notes
+    assert [word for word in note.split() if word.isdigit()] == ["12", "3", "10", "9"]
+    assert publish(ledger, make_cohort(range(40), scan="converted")) == 0
+    assert publish(open_ledger(site, "one"), make_cohort(range(40))) == 40
