@@ -14,10 +14,6 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 import numpy as np
-
-from p2pftl.core.events import MessageSent
-from p2pftl.core.params import ParameterLayout
-from p2pftl.topology.topologies import Complete
 from p2pftl.twin.secure_aggregation.pairwise import (
     SecureAggregation,
     View,
@@ -26,6 +22,10 @@ from p2pftl.twin.secure_aggregation.pairwise import (
     encode_fixed_point,
     pad_values,
 )
+
+from p2pftl.core.events import MessageSent
+from p2pftl.core.params import ParameterLayout
+from p2pftl.topology.topologies import Complete
 from p2pftl.twin.security.keys import KeyStore
 from tests.toys import Pull, play, toy
 

@@ -1,14 +1,13 @@
-# Eight twins learn from each other, and none ever gets another's model: only sums of at least three (secure aggregation).
+# Eight twins learn one model, and none ever gets another's: only sums of at least three (secure aggregation).
 # One twin is away for a while and one crashes. Synthetic data. docs/how-to/privacy.md says what that protects, and what it does not.
-# `p2pftl plan` shows the rank audit: this graph gives nothing away, that of `--variant sparse` does.
 name: secagg
 seed: 1
 rounds: 8
 
-topology: {use: complete, twins: 8}
+method: gossip_exact
+topology: {use: exponential, twins: 8}
 links: {latency: 0.1, loss: 0.02}
 secure_aggregation: {k: 3}
-aggregator: weighted_mean
 pace: {use: synchronous, deadline: 3}
 
 data: {use: synthetic_ct, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.3}
@@ -23,4 +22,4 @@ incidents:
 
 variants:
   plain: {secure_aggregation: null}
-  sparse: {topology: {use: exponential, twins: 8}}
+  fedavg: {method: fedavg}

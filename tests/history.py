@@ -86,7 +86,8 @@ def _check_merges(outcome: Outcome, run: Toy) -> None:
         if isinstance(event, events.MessageReceived):
             received[event.twin].add(event.sender)
         if isinstance(event, events.Merged):
-            assert event.weights.keys() <= received[event.twin]
+            # The members of a secure sum need not be neighbours.
+            assert event.weights.keys() <= received[event.twin] or run.settings.secure_aggregation
             assert event.staleness >= 0
             edges.update(
                 {

@@ -52,7 +52,7 @@ from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.exchange_policy import ExchangePolicy
 from p2pftl.twin.io import Peer
 from p2pftl.twin.plain_exchange import PlainExchange
-from p2pftl.twin.secure_exchange import SecureExchange
+from p2pftl.twin.secure_aggregation.cloud import CloudSum, SecureCloud
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from p2pftl.twin.twin import Twin
@@ -322,15 +322,14 @@ class Toy:
         if self.settings.exchange:
             assert isinstance(self.settings.exchange, ExchangePolicy)
             return self.settings.exchange.build(twin, round_trip)
-        if not self.settings.secure_aggregation:
-            return PlainExchange(twin)
-        return SecureExchange(twin, round_trip)
+        return CloudSum(twin) if self.settings.secure_aggregation else PlainExchange(twin)
 
     def __call__(self, name: str) -> Peer:
         if name == CLOUD:
             task = self.task(self.settings.everyone[0], self.settings.seed, self.rate)
             keys = self.keys.get_keys(CLOUD)
-            return Cloud(
+            build = SecureCloud if self.settings.secure_aggregation else Cloud
+            return build(
                 self.coordinator, self.settings, self.world.topology, keys, task.layout, task
             )
         about = {

@@ -208,9 +208,9 @@ def confirm(
 ) -> int:
     """Admit a site that the organiser has added; a running node follows at once."""
     from p2pftl.live.membership.cards import check_cards
-    from p2pftl.live.membership.consent import check_fingerprint, check_secure_sums
+    from p2pftl.live.membership.consent import check_fingerprint
 
-    site, consent = _find_federation(folder, federation)
+    _, consent = _find_federation(folder, federation)
     members = consent.load_members()
     if name in members.cards:
         print_text(f"{name} is a member already")
@@ -224,7 +224,6 @@ def confirm(
         raise UsageError(codes.NOT_A_MEMBER, f"the organiser has not added {name}", fix=fix)
     new = members.pending[name]
     check_cards(members.listed.cards, consent.terms.outline.receivers)
-    check_secure_sums(consent.terms, [new], site)
     rows = [
         ("new member", f"{name}: {new.describe()}"),
         ("gets", "models and statuses as the terms say"),
@@ -453,7 +452,8 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
                 *place, twin,
                 (one.state if site.present or one.state == "done" else "absent")
                 + f", scanner {one.scanner}" * (one.scanner in OUT_OF_SERVICE),
-                f"{one.round}" + f"/{rounds}" * bool(rounds), format_seconds(one.busy_seconds),
+                f"{one.round}" + f"/{rounds}" * bool(rounds),
+                format_seconds(one.busy_seconds) if one.busy_seconds else "-",
                 format_bytes(one.bytes_sent),
                 ", ".join(f"{count} {code}" for code, count in one.refused.items()) or "0",
             )

@@ -30,7 +30,7 @@ from p2pftl.twin.security.keys import KeyStore
 
 SIMULATED_KEYS = ("incidents", "attacks", "links", "device", "arrivals", "local_baseline")
 ASYNCHRONOUS_DEADLINE = 60.0  # s; nobody waits, so it only says when a site counts as absent
-ROUND_TRIPS_PER_DEADLINE = 6  # three roll calls of secure aggregation fit into one deadline
+ROUND_TRIPS_PER_DEADLINE = 6
 OUTLINED_ROUNDS = 1000
 
 
@@ -114,7 +114,7 @@ def outline_plan(plan: Plan) -> Outline:
         task=get_policy_name(scenario.task),
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
         disclosure=_describe_disclosure(scenario),
-        secure_sum=(secure.k, float(secure.weight_ratio)) if secure else None,
+        secure_sum=secure.k if secure else None,
         new_studies=scenario.live.new_studies,
     )
 
@@ -184,10 +184,8 @@ def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "pace", problem, "set live.round_seconds to about the slowest site's round"
     if cloud and isinstance(cloud.coordinator, PreparableCoordinator):
         yield "cloud", "this cloud needs data of its own", "use another cloud"
-    has_dp_sgd = scenario.privacy and scenario.knowledge is None
     for key, is_used, reason in (
-        ("privacy", has_dp_sgd, "the budget of DP-SGD is planned for fixed data and rounds"),
-        ("secure_aggregation", scenario.secure_aggregation, "its audit covers fixed rounds"),
+        ("privacy", scenario.uses_dp_sgd, "DP-SGD plans its budget for fixed data and rounds"),
         ("fine_tune", scenario.fine_tune, "there are no last rounds to fine-tune in"),
         ("pace", not lockstep, "twins must begin and end each cycle together"),
     ):

@@ -40,7 +40,7 @@ def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
     assert site.config.pacs is not None
     for is_wrong, problem, fix in (
         (
-            scenario.privacy and scenario.knowledge is None,
+            scenario.uses_dp_sgd,
             "the budget of DP-SGD is planned for fixed data",
             "give the twin a path, or ask the organiser for method: gossip_lda",
         ),

@@ -463,7 +463,8 @@ class _SiteRun:
         site, plan = self.admission.site, self.plan.twins.get(name, self.plan.dataless)
         keys = KeyFolder(self.admission.members.make_key_ring(), folder=site.keys_folder)
         accumulator = StatusAccumulator(
-            tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else ()
+            tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else (),
+            is_private=plan.scenario.releases_private_statistics,
         )
         for event in earlier:
             if event.twin == name:

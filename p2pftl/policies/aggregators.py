@@ -22,7 +22,6 @@ class WeightedMean(Aggregator):
     """
 
     is_mean: ClassVar[bool] = True
-    linear: ClassVar[bool] = True
 
     def merge(
         self, own: SharedModel, updates: Sequence[WeightedUpdate]

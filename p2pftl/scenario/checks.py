@@ -28,7 +28,6 @@ from p2pftl.policies.attacks.script import find_attack_conflicts
 from p2pftl.scanner.simulator.section import find_fault_conflicts
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_weights_conflicts, find_window_conflicts
-from p2pftl.scenario.rank_audit import find_small_neighbourhoods
 from p2pftl.scenario.robustness import find_rule_conflicts
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection, DataSection
@@ -90,7 +89,6 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from find_attack_conflicts(scenario, topology.names)
     yield from _caused_by("topology", find_rule_conflicts(scenario, topology))
     yield from _check_twin_names(scenario, topology.names)
-    yield from find_small_neighbourhoods(scenario, topology)
     yield from _check_incidents(scenario, topology, text)
 
 

@@ -8,13 +8,13 @@ from p2pftl.core.events.facts import Cost
 from p2pftl.core.params import ParameterLayout, count_elements
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.scenario.federation import Federation
-from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.exchange_policy import ExchangePolicy
+from p2pftl.topology.graph import CLOUD, Graph
+from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus
 from p2pftl.twin.messaging import find_round_partners
-from p2pftl.twin.secure_aggregation.pairwise import MEMBER_FORMAT, NONCE_BYTES
-from p2pftl.twin.transport.messages import SECURE_KINDS, MessageHeader, pack_message_header
+from p2pftl.twin.transport.messages import MessageHeader, pack_message_header
 
 SAMPLED_ROUNDS = 16
 
@@ -24,14 +24,12 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     rounds, cloud = federation.scenario.rounds, federation.settings.cloud
     exchanges = rounds - federation.scenario.fine_tune
     lockstep = federation.settings.pace.lockstep
+    secure = federation.settings.secure_aggregation
     message_size, header_size = _measure_message(federation, layout, "update")
     messages_per_round = _count_messages_per_round(federation)
     if federation.scenario.exchange and messages_per_round:
         return _predict_exchange_cost(federation, layout, federation.scenario.exchange, header_size)
     transit = 0.0
-    if federation.settings.secure_aggregation:  # the message above is the announcement
-        # padded values have 64 bits each
-        message_size += 8 * count_shared(federation, layout, rounds - 1) + 8
     if messages_per_round:
         transit = max(
             (_predict_transit(federation, a, b, message_size) for a, b in _list_pairs(federation)),
@@ -40,13 +38,6 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     training = _predict_longest_training(federation, layout)
     messages = messages_per_round * exchanges
     size = messages * message_size
-    if federation.settings.secure_aggregation:  # four small messages go before each large one
-        view = MEMBER_FORMAT.size * messages_per_round / len(federation.topology.names)
-        size += messages * (len(SECURE_KINDS) * header_size + NONCE_BYTES + view)
-        messages *= 1 + len(SECURE_KINDS)
-        transit += len(SECURE_KINDS) * max(
-            _predict_transit(federation, a, b, header_size) for a, b in _list_pairs(federation)
-        )
     seconds = training * rounds + transit * (exchanges if lockstep else 1)
     if cloud:
         uploads = exchanges // cloud.every
@@ -57,6 +48,10 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
         )
         cloud_messages = 2 * uploads * len(federation.topology.names)
         messages, size = messages + cloud_messages, size + cloud_messages * upload_size
+        if secure:  # an offer and a roster come first, and masked values have 64 bits
+            messages += cloud_messages
+            size += cloud_messages * (header_size + (upload_size - header_size) / 2)
+            message_size, round_trip = 2 * upload_size - header_size, 2 * round_trip
         seconds += uploads * (max(0.0, round_trip - transit) if lockstep else round_trip)
     seconds = max(seconds, (rounds - 1) * federation.settings.round_seconds)
     return {
@@ -75,10 +70,15 @@ def _predict_exchange_cost(
     values = np.zeros(count_shared(federation, layout, rounds - 1), np.float32)
     payload = federation.settings.codec.encode(values).nbytes
     graph = federation.topology.union_graph()
-    cost = exchange.predict_cost(graph, rounds - federation.scenario.fine_tune, payload)
-    size, messages = header_size + payload, cost.full_messages + cost.small_messages
+    exchanges = rounds - federation.scenario.fine_tune
+    cost = exchange.predict_cost(graph, exchanges, payload)
+    size = header_size + payload
+    if federation.settings.secure_aggregation:
+        is_once = exchange.releases_once
+        cost, size = _predict_secure_sum(graph, exchanges, is_once=is_once), size + payload
+    messages = cost.full_messages + cost.small_messages
     seconds = rounds * _predict_longest_training(federation, layout)
-    for hops, length in ((cost.hops, size), (cost.small_hops, header_size)):
+    for hops, length in ((cost.hops, header_size + payload), (cost.small_hops, header_size)):
         seconds += hops * max(
             _predict_transit(federation, *ab, length) for ab in _list_pairs(federation)
         )
@@ -92,6 +92,18 @@ def _predict_exchange_cost(
         "exchange": cost.description,
         "notes": [*cost.notes, *filter(None, [warning])],
     }
+
+
+def _predict_secure_sum(graph: Graph, rounds: int, *, is_once: bool) -> ExchangeCost:
+    """Predict a secure sum along a tree; a message of masked values counts as two full ones."""
+    tree, sums = SpanningTree().predict_cost(graph, 1, 0), 1 if is_once else rounds
+    return ExchangeCost(
+        full_messages=1.5 * tree.full_messages * sums,
+        small_messages=(tree.small_messages + tree.full_messages / 2) * rounds,
+        hops=1.5 * tree.hops * sums,
+        small_hops=(tree.small_hops + tree.hops) * rounds,
+        description=f"a secure sum, up and down a spanning tree of depth {tree.hops / 2:g}",
+    )
 
 
 def predict_evaluation_interval(federation: Federation, layout: ParameterLayout) -> float:
@@ -118,7 +130,7 @@ def _measure_message(federation: Federation, layout: ParameterLayout, kind: str)
     settings = federation.settings
     training_plan = federation.transfer.plan(federation.scenario.rounds - 1, layout)
     shared = layout.ranges(training_plan.shared)
-    codec = settings.codecs[kind]
+    codec = settings.codec if settings.secure_aggregation else settings.codecs[kind]
     payload = codec.encode(np.zeros(count_elements(shared), np.float32))
     first = federation.topology.names[0]
     header = MessageHeader(

@@ -152,20 +152,19 @@ class Federation:
             pace=scenario.pace,
             partners=scenario.partners,
             knowledge=scenario.knowledge,
-            update_filter=scenario.update_filter,
+            update_filter=scenario.update_filter and not scenario.secure_aggregation,
             cloud=CloudSettings(cloud.every, cloud.wait, cloud.deadline) if cloud else None,
             evaluate=scenario.evaluate.every,
             seconds_per_sample=scenario.training.seconds_per_sample,
             save_predictions=self._saves_predictions(),
             metrics=scenario.measured,
             # no noise covers the validation patients, which would choose the best model
-            keep_best=scenario.models != "none" and scenario.privacy is None,
+            keep_best=scenario.models != "none" and not scenario.uses_dp_sgd,
             fine_tune=scenario.fine_tune,
             secure_aggregation=scenario.secure_aggregation,
             exchange=scenario.exchange,
             corrected=scenario.training if scenario.training.drift_correction else None,
             round_seconds=scenario.live.round_seconds,
-            saved_every=scenario.checkpoint.every,
             max_samples={name: studies * len(shard.train) for name, shard in self.shards.items()},
         )
 
@@ -272,7 +271,7 @@ class Federation:
         if self.positive_class is None:
             return None
         # no noise covers the validation patients
-        threshold = section.threshold or (DEFAULT_THRESHOLD if self.scenario.privacy else None)
+        threshold = section.threshold or (DEFAULT_THRESHOLD if self.scenario.uses_dp_sgd else None)
         return ThresholdRule(self.positive_class[0], threshold, section.sensitivity)
 
 
@@ -346,6 +345,8 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
     if not scenario.exchanges:
         training = replace(scenario.training, drift_correction=0.0)
         scenario = replace(scenario, secure_aggregation=None, training=training)
+    if scenario.releases_private_statistics and not scenario.exchanges:  # nothing is released
+        scenario = replace(scenario, privacy=None)
     if scenario.exchanges or not has_extra_parameters(scenario.knowledge):
         return scenario
     return replace(scenario, knowledge=scenario.knowledge.without_exchange())

@@ -19,7 +19,7 @@ POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "exchange", "aggreg
 DEFINING_KEYS = (*POLICY_KEYS, "pooled")
 """Keys by which `identify_method` tells methods apart."""
 
-_GOSSIP_ONLY_KEYS = ("exchange", "aggregator", "secure_aggregation")
+_GOSSIP_ONLY_KEYS = ("exchange", "aggregator")
 _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
 _OPTIONAL_TRAINING_KEYS = ("steps", "loss", "own_prior", "drift_correction")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")

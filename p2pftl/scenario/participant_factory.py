@@ -22,6 +22,7 @@ from p2pftl.data.cohort import Cohort, DataSource, Identity, Sample, Shard, numb
 from p2pftl.data.previews import write_preview
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
+from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.policies.attacks.attacker import Attacker
@@ -36,7 +37,7 @@ from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.io import Peer
 from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.privacy_budget import PrivacyBudget
-from p2pftl.twin.secure_exchange import SecureExchange
+from p2pftl.twin.secure_aggregation.cloud import CloudSum, SecureCloud
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.twin import Twin
@@ -69,7 +70,8 @@ class ParticipantFactory:
         left_out_samples: test samples of the sites that nobody trains on
         held_out_twins: twins that receive models but train and send none
         target_scale: mean and standard deviation of the first target of all training images
-        privacy: noise and steps of each twin, empty without differential privacy
+        privacy: noise and steps of each twin, empty without DP-SGD
+        projection: see `TwinSetup`
         round_trip: longest time for a small message to a twin and back, s; None for that of the
             simulated links
         open_ledger: returns the ledger of a twin at a live site; None for one in memory
@@ -92,6 +94,7 @@ class ParticipantFactory:
     held_out_twins: frozenset[str] = frozenset()
     target_scale: tuple[float, float] = (0.0, 1.0)
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
+    projection: Projection | None = None
     round_trip: float | None = None
     open_ledger: Callable[[str], ReleaseLedger] | None = None
     identities: Mapping[Sample, Identity] = field(default_factory=dict, repr=False)
@@ -118,7 +121,8 @@ class ParticipantFactory:
         if coordinator.forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
         topology, keys = self.world.topology, self.keys.get_keys(CLOUD)
-        return Cloud(coordinator, self.settings, topology, keys, self.layout, task, initial)
+        build = SecureCloud if self.settings.secure_aggregation else Cloud
+        return build(coordinator, self.settings, topology, keys, self.layout, task, initial)
 
     def _can_score_cloud(self) -> bool:
         """Return whether the cloud's model is complete, and all twins have one test."""
@@ -235,8 +239,8 @@ class ParticipantFactory:
         def bound_round_trip(peer: str) -> float:
             return self.round_trip or self.world.bound_round_trip(twin.name, peer)
 
-        if self.settings.secure_aggregation:
-            return SecureExchange(twin, bound_round_trip)
+        if self.settings.secure_aggregation and self.settings.cloud:
+            return CloudSum(twin)
         if self.scenario.exchange:
             return self.scenario.exchange.build(twin, bound_round_trip)
         return PlainExchange(twin)
@@ -272,6 +276,7 @@ class ParticipantFactory:
             own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
             exact_rounds=self.settings.rounds - self.settings.fine_tune if is_exact else 0,
             ledger=ledger or SimulatedLedger(),
+            projection=self.projection,
         )
         return scenario.task.build_task(setup)
 

@@ -24,7 +24,9 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import Compute
-from p2pftl.learning.distillation.extension import strip_extra_layout
+from p2pftl.learning.distillation.extension import extend_layout, strip_extra_layout
+from p2pftl.learning.lda.class_statistics import get_last_weight_shape
+from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.tasks.model_info import NetworkFacts, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
@@ -33,8 +35,8 @@ from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared, predict_cost
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
-from p2pftl.scenario.privacy import TwinPrivacy, describe_privacy, plan_privacy
-from p2pftl.scenario.rank_audit import describe_secure_aggregation
+from p2pftl.scenario.privacy import TwinPrivacy, describe_privacy, describe_release, plan_privacy
+from p2pftl.scenario.public_images import compute_projection, read_projection, read_public_images
 from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.layout import compute_positions
@@ -57,6 +59,8 @@ class Plan(Federation):
         normalisation: `mean` and `std` of the network's input per channel, if it has any
         has_constants: whether the network has frozen parameters or constant buffers
         devices: facts about the device of each twin, empty without devices
+        projection: of the embeddings for private class statistics; None without those, and in a
+            preview
     """
 
     layout: ParameterLayout
@@ -64,10 +68,11 @@ class Plan(Federation):
     normalisation: Mapping[str, Any]
     devices: Mapping[str, Any]
     has_constants: bool = False
+    projection: Projection | None = None
 
     @cached_property
     def privacy(self) -> Mapping[str, TwinPrivacy]:
-        """Noise and steps of each twin that trains; empty without the section `privacy`."""
+        """Noise and steps of each twin that trains; empty without DP-SGD."""
         shards = {name: s for name, s in self.shards.items() if name not in self.held_out_twins}
         return plan_privacy(self.scenario, self.layout, shards, self.world)
 
@@ -108,6 +113,7 @@ class Plan(Federation):
             held_out_twins=self.held_out_twins,
             target_scale=self.target_scale,
             privacy=self.privacy,
+            projection=self.projection,
         )
 
     @property
@@ -125,8 +131,8 @@ class Plan(Federation):
     def without_exchange(self) -> Plan:
         """Return the plan of the local-only baseline: the same twins, without any exchange."""
         scenario = drop_unused_settings(replace(self.scenario, partners=NoPartners(), cloud=None))
-        layout = self.layout if scenario.knowledge else strip_extra_layout(self.layout)
-        return replace(self, scenario=scenario, layout=layout)
+        layout = extend_layout(strip_extra_layout(self.layout), scenario.model, scenario.knowledge)
+        return replace(self, scenario=scenario, layout=layout, projection=None)
 
     def facts(self) -> StoredFacts:
         """Return the facts about the run that `p2pftl plan` prints and the report shows."""
@@ -139,6 +145,9 @@ class Plan(Federation):
             and not scenario.at_site  # it knows only its own
         )
         source: StoredFacts = {"source": self.source_facts} if self.source_facts else {}
+        secure: StoredFacts = {}
+        if scenario.secure_aggregation:
+            secure = {"secure_aggregation": {"k": scenario.secure_aggregation.k}}
         return {
             "twins": twins,
             "edges": self._list_edges(),
@@ -161,8 +170,9 @@ class Plan(Federation):
             **source,
             **describe_attacks(scenario),
             **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
-            **describe_secure_aggregation(self.settings, self.topology, self.shards),
+            **secure,
             **describe_privacy(self.privacy, self.catalogue.group),
+            **describe_release(self, self.layout),
         }
 
     # ------------------------------------------------------------------ parts of the facts
@@ -341,13 +351,17 @@ def compile_plan(scenario: Scenario) -> Plan:
 
 
 def add_network(
-    federation: Federation, run_with_torch: Callable[[Callable[[], Any]], Any] = call
+    federation: Federation,
+    run_with_torch: Callable[[Callable[[], Any]], Any] = call,
+    *,
+    is_preview: bool = False,
 ) -> Plan:
     """Make the plan of a federation by adding the layout of its network, which needs torch.
 
     Args:
         federation: participants, world and studies of the run
         run_with_torch: calls a function in a process that has torch, by default in this one
+        is_preview: whether the plan is only shown, so that public images are checked but not used
 
     Raises:
         P2pftlError: the network cannot be trained as the scenario says
@@ -371,4 +385,22 @@ def add_network(
     known = {item.name: getattr(federation, item.name) for item in fields(Federation)}
     plan = Plan(**known, **vars(network), devices=devices)
     plan.transfer.plan(scenario.rounds - 1, plan.layout)
-    return plan
+    if not scenario.releases_private_statistics:
+        return plan
+    return replace(plan, projection=_make_projection(plan, run_with_torch, is_preview=is_preview))
+
+
+def _make_projection(
+    plan: Plan, run_with_torch: Callable[[Callable[[], Any]], Any], *, is_preview: bool
+) -> Projection | None:
+    scenario = plan.scenario
+    assert scenario.privacy is not None
+    public = scenario.privacy.public
+    if public and public.endswith(".safetensors"):
+        return read_projection(public, get_last_weight_shape(strip_extra_layout(plan.layout))[1])
+    if is_preview and not public:
+        return None
+    private = {sample.file for sample in plan.catalogue.samples}
+    images = read_public_images(public, scenario.data.source, private)
+    compute = partial(compute_projection, scenario.task, plan.data_shape, scenario.seed, images)
+    return None if is_preview else run_with_torch(compute)

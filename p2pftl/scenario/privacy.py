@@ -1,19 +1,25 @@
-"""Calibrate the DP-SGD noise and privacy budget of twins before a run."""
+"""Calibrate the noise and the privacy budget of twins before a run."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.events.facts import StoredFacts, TwinPrivacyFacts
+from p2pftl.core.events.facts import PrivacyFacts, ReleaseFacts, StoredFacts, TwinPrivacyFacts
 from p2pftl.core.params import ParameterLayout
 from p2pftl.data.cohort import Shard
+from p2pftl.learning.distillation.extension import strip_extra_layout
+from p2pftl.learning.lda.class_statistics import get_last_weight_shape
+from p2pftl.learning.lda.projection import count_axes
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
+from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.simulated_network import SimulatedNetwork
+from p2pftl.twin.secure_aggregation.masking import count_colluders
 
 
 @dataclass(frozen=True)
@@ -43,12 +49,12 @@ def plan_privacy(
     shards: Mapping[str, Shard],
     world: SimulatedNetwork,
 ) -> dict[str, TwinPrivacy]:
-    """Return the noise and the steps of each twin; empty without the section `privacy`.
+    """Return the noise and the steps of each twin; empty without DP-SGD.
 
     Raises:
         ScenarioError: E129 if delta is too large for a twin, or epsilon too small
     """
-    if scenario.privacy is None:
+    if scenario.privacy is None or not scenario.uses_dp_sgd:
         return {}
     plans = [scenario.transfer.plan(round, layout) for round in range(scenario.rounds)]
     planned = {}
@@ -73,14 +79,7 @@ def _choose_mechanism(
 ) -> GaussianMechanism:
     """Return the mechanism whose steps have `batch` images on average."""
     units, rate = group_rows(shard.train, privacy.unit), min(1.0, batch / len(shard.train))
-    if privacy.delta >= 1 / len(units):
-        raise ScenarioError(
-            codes.INVALID_PRIVACY_BUDGET,
-            f"{privacy.delta:g} would allow {name} to publish one of its {len(units)}"
-            f" {privacy.unit}s outright",
-            where="privacy.delta",
-            fix=f"use at most {0.1 / len(units):.0e}",
-        )
+    _check_delta(privacy, name, len(units))
     noise = privacy.noise or find_noise(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:
         problem = f"{name} cannot stay below it in {steps} steps even with noise {MAX_NOISE:g}"
@@ -93,8 +92,46 @@ def _choose_mechanism(
     return GaussianMechanism(privacy, units, rate, noise)
 
 
+def _check_delta(privacy: Privacy, name: str, units: int) -> None:
+    if units and privacy.delta >= 1 / units:
+        raise ScenarioError(
+            codes.INVALID_PRIVACY_BUDGET,
+            f"{privacy.delta:g} would allow {name} to publish one of its {units}"
+            f" {privacy.unit}s outright",
+            where="privacy.delta",
+            fix=f"use at most {0.1 / units:.0e}",
+        )
+
+
+def describe_release(federation: Federation, layout: ParameterLayout) -> StoredFacts:
+    """Return the entry for the facts of the plan; empty without private class statistics.
+
+    Raises:
+        ScenarioError: E129 if delta is too large for a twin, or epsilon too small
+    """
+    scenario, privacy = federation.scenario, federation.scenario.privacy
+    if privacy is None or not scenario.releases_private_statistics:
+        return {}
+    (noise, epsilon), twins = privacy.plan_release(), dict[str, TwinPrivacyFacts]()
+    for name, shard in federation.shards.items():
+        units = len(group_rows(shard.train, privacy.unit))
+        _check_delta(privacy, name, units)
+        twins[name] = {
+            "units": units, "sampling_rate": 1.0, "noise": noise, "steps": 1, "epsilon": epsilon,
+        }  # fmt: skip
+    sites = len(federation.topology.names)
+    honest = max(1, sites - count_colluders(sites)) if scenario.secure_aggregation else 1
+    release: ReleaseFacts = {
+        "axes": count_axes(get_last_weight_shape(strip_extra_layout(layout))[1]),
+        "has_public_images": privacy.public is not None,
+        "is_shared": scenario.secure_aggregation is not None,
+        "total_noise": round(noise * math.sqrt(sites / honest), 3),
+    }
+    return {"privacy": _describe(privacy, federation.catalogue.group, twins) | {"release": release}}
+
+
 def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> StoredFacts:
-    """Return the entry for the facts of the plan; empty without the section `privacy`.
+    """Return the entry for the facts of the plan; empty without DP-SGD.
 
     Args:
         group: `Catalogue.group`; where patients are not known, only that is protected
@@ -112,13 +149,15 @@ def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> StoredFa
         }
         for name, twin in planned.items()
     }
+    return {"privacy": _describe(privacy, group, twins)}
+
+
+def _describe(privacy: Privacy, group: str, twins: Mapping[str, TwinPrivacyFacts]) -> PrivacyFacts:
     return {
-        "dp_sgd": {
-            "budget": privacy.epsilon,
-            "delta": privacy.delta,
-            "clip": privacy.clip,
-            "unit": group if privacy.unit == "patient" else privacy.unit,
-            "randomness": privacy.randomness,
-            "twins": twins,
-        }
+        "budget": privacy.epsilon,
+        "delta": privacy.delta,
+        "clip": privacy.clip,
+        "unit": group if privacy.unit == "patient" else privacy.unit,
+        "randomness": privacy.randomness,
+        "twins": twins,
     }

@@ -58,7 +58,7 @@ from p2pftl.twin.interfaces import (
     Pace,
     Partners,
 )
-from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.security.section import SecuritySection
 
 SCHEMA_VERSION = 1
@@ -133,8 +133,7 @@ class Scenario:
         update_filter: whether twins and cloud reject anomalous updates before aggregation,
             such as inverted or huge ones
         cloud: an optional server that merges the models of the twins, null for none
-        secure_aggregation: reveal to a twin only the sum of its neighbours' models,
-            null for none
+        secure_aggregation: reveal only the sum of the sites' values, null for none
         links: latency, bandwidth and faults of the links between twins
         live: when a live run starts, and the least duration of a round
         security: whether messages are encrypted
@@ -244,11 +243,15 @@ class Scenario:
     )
 
     def __post_init__(self) -> None:
-        """Tell the network how large its inputs are, and the recipe how long the run is."""
+        """Pass on the size of the images, the length of the run, and the privacy of releases."""
         source = self.data.source
         model = replace(self.model, volume_slices=source.volume_slices, image_size=source.size)
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
+        if self.knowledge is not None:
+            privacy = self.privacy if self.sends_statistics_once else None
+            knowledge = self.knowledge.with_privacy(privacy, self.live.new_studies or 1)
+            object.__setattr__(self, "knowledge", knowledge)
 
     def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return the scanner of a twin, which knows the added kernels."""
@@ -263,6 +266,21 @@ class Scenario:
     def exchanges(self) -> bool:
         """Whether twins send anything, to neighbours or to a cloud."""
         return self.gossips or self.cloud is not None
+
+    @property
+    def sends_statistics_once(self) -> bool:
+        """Whether the exchange releases the statistics of each patient once, and no model."""
+        return self.exchange is not None and self.exchange.releases_once
+
+    @property
+    def uses_dp_sgd(self) -> bool:
+        """Whether twins train with noise, so that their models are private."""
+        return self.privacy is not None and not self.sends_statistics_once
+
+    @property
+    def releases_private_statistics(self) -> bool:
+        """Whether only statistics with noise leave a twin; its model is not private."""
+        return self.privacy is not None and self.sends_statistics_once
 
     @property
     def day_s(self) -> float:

@@ -95,7 +95,7 @@ class EvaluateSection(Component):
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if self.threshold is not None and self.sensitivity is not None:
             yield Conflict("evaluate.sensitivity", "evaluate.threshold is given too", "keep one")
-        if scenario.privacy and (self.sensitivity or self.threshold == "youden"):
+        if scenario.uses_dp_sgd and (self.sensitivity or self.threshold == "youden"):
             key = "evaluate.sensitivity" if self.sensitivity else "evaluate.threshold"
             problem = "no noise covers the validation patients, which would choose the threshold"
             yield Conflict(key, problem, "give a number as evaluate.threshold")

@@ -20,6 +20,7 @@ from p2pftl.simulation.event_queue import (
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
+from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.transport.messages import ROUND_KINDS, Message
 from p2pftl.twin.twin import Twin
 
@@ -70,6 +71,8 @@ class SimulatedParticipant:
         """The dataclasses in its checkpoint."""
         twin = self.twin
         parts = (*twin.exchange.state_types, *twin.attack_hooks.state_types) if twin else ()
+        if isinstance(self.peer, Cloud):
+            parts = self.peer.state_types
         own = ParticipantCheckpoint, EventQueueState, Envelope, *LEDGER_TYPES
         return *own, *CHECKPOINT_TYPES, *parts
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 from statistics import median_low
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -48,7 +49,12 @@ class Cloud:
         task: scores the cloud's own model on the common test images; None if it has none that is
             complete without the private parts of a twin
         initial: parameters that all twins start from, for the update filter; None to do without
+
+    Attributes:
+        state_types: see `Exchange`
     """
+
+    state_types: ClassVar[tuple[type, ...]] = ()
 
     def __init__(
         self,
@@ -95,7 +101,7 @@ class Cloud:
             case io.Received():
                 self._receive(now, event)
             case io.Deadline(number):
-                self._send_answers(now, number)
+                self.close_round(now, number)
             case io.MembersChanged():
                 self._answer_if_complete(now)
         outputs, self._outputs = self._outputs, []
@@ -141,11 +147,18 @@ class Cloud:
 
     def _receive(self, t: float, received: io.Received) -> None:
         event, update = self.endpoint.receive(
-            self.mailbox, received, t, self._check_upload, self.completed
+            self.mailbox, received, t, self.check_message, self.completed
         )
         self._outputs.append(event)
-        if update is None:
-            return
+        if update is not None:
+            self.take_message(t, update)
+
+    def emit(self, output: io.Output) -> None:
+        """Add an output to those of the current input."""
+        self._outputs.append(output)
+
+    def take_message(self, t: float, update: ReceivedUpdate) -> None:
+        """Keep an upload that has passed `check_message`."""
         if not self.uploads:
             closes = t + self.cloud_settings.deadline
             self._outputs.append(io.SetTimer(closes, io.Deadline(self.completed)))
@@ -155,13 +168,15 @@ class Cloud:
 
     def _answer_if_complete(self, t: float) -> None:
         if all(name in self.uploads for name in self.settings.everyone if self.keys.knows(name)):
-            self._send_answers(t, self.completed)
+            self.close_round(t, self.completed)
 
-    def _check_upload(self, update: ReceivedUpdate) -> None:
+    def check_message(self, update: ReceivedUpdate) -> None:
+        """Raise a MessageError for a message that the cloud cannot use."""
         if isinstance(self.coordinator, CheckingCoordinator) and not update.header.withheld:
             self.coordinator.check_upload(_convert_to_upload(update), self.layout)
 
-    def _send_answers(self, t: float, round: int) -> None:
+    def close_round(self, t: float, round: int) -> None:
+        """Answer the uploads so far, unless `round` is over."""
         if round != self.completed or not self.uploads:
             return
         uploads = {
@@ -175,15 +190,19 @@ class Cloud:
         if not uploads:
             self.uploads = {}
             return
-        without_upload = self.uploads.keys() - uploads.keys()
         if self._are_late(uploads):
             models = {
                 name: gather_ranges(self.model, upload.ranges) for name, upload in uploads.items()
             }
-            self._send_models(t, models, without_upload)
+            self._send_models(t, models, self.uploads.keys() - uploads.keys())
             self.uploads = {}
             return
-        coordinator = self.coordinator.discount_attackers(offered - len(uploads))
+        self.merge_uploads(t, uploads, offered - len(uploads))
+
+    def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
+        """Aggregate uploads and answer all twins; the update filter has `refused` so many more."""
+        round, without_upload = self.completed, self.uploads.keys() - uploads.keys()
+        coordinator = self.coordinator.discount_attackers(refused)
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
         except (
@@ -273,22 +292,23 @@ class Cloud:
             source = first if receiver in without_upload else receiver
             ranges = self.uploads[source].header.ranges
             payload = self.settings.codecs["answer"].encode(models[source])
-            self._send_model(t, receiver, ranges, payload)
+            self.send_reply(t, receiver, "answer", ranges, payload)
 
-    def _send_model(
-        self, t: float, receiver: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
+    def send_reply(
+        self, t: float, receiver: str, kind: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
     ) -> None:
+        """Send a twin a message that refers to its waiting upload."""
         self.seq += 1
         upload = self.uploads[receiver]
         header = MessageHeader(
             run=self.settings.run,
-            kind="answer",
+            kind=kind,
             sender=CLOUD,
             incarnation=self.incarnation,
             receiver=receiver,
             round=upload.header.round,
             seq=self.seq,
-            codec=type(self.settings.codecs["answer"]).__name__,
+            codec=type(self.settings.codecs[kind]).__name__,
             layout=self.layout.digest,
             ranges=ranges,
             samples=upload.header.samples,

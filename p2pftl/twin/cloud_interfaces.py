@@ -96,6 +96,8 @@ class Coordinator(Component, ABC):
         forms_clusters: True if it keeps several models; the update filter then lets the uploads of
             a minority through
         is_mean: see `Aggregator`
+        needs_only_mean: True if it answers the same when each upload is replaced by their mean, as
+            under secure aggregation; each class must say so itself, it is not inherited
 
     Example:
         >>> from dataclasses import dataclass
@@ -115,6 +117,7 @@ class Coordinator(Component, ABC):
 
     forms_clusters: ClassVar[bool] = False
     is_mean: ClassVar[bool] = False
+    needs_only_mean: ClassVar[bool] = False
 
     @property
     def robust_rule(self) -> Aggregator | None:

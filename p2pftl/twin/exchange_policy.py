@@ -44,6 +44,8 @@ class ExchangePolicy(Component, ABC):
     Attributes:
         filters_updates: False if `update_filter` has no effect on it
         is_exact_mean: True if each round ends with the mean of all twins that are present
+        has_secure_sum: True if `build` returns a secure sum when the twin's settings ask for one
+        releases_once: True if it sends no model, but the statistics of each patient once
         under_attack: note that the plan shows if the scenario has attacks
         disclosure: what its messages reveal, for the consent of a live site's operator
 
@@ -66,6 +68,8 @@ class ExchangePolicy(Component, ABC):
 
     filters_updates: ClassVar[bool] = True
     is_exact_mean: ClassVar[bool] = False
+    has_secure_sum: ClassVar[bool] = False
+    releases_once: ClassVar[bool] = False
     under_attack: ClassVar[str] = ""
     disclosure: ClassVar[str] = ""
 

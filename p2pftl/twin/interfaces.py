@@ -78,11 +78,8 @@ class Aggregator(Component, ABC):
         merges: False if the own parameters never change
         zero_initialized: names of state arrays that hold a step and no parameters, as a momentum
             does: their elements start from 0 where they are shared for the first time
-        linear: True if `merge` returns the sum of the received vectors times the returned weights,
-            and the own vector times the rest, with weights that depend on no vector. Only then can
-            it merge under secure aggregation; each class must say so itself, it is not inherited.
         is_mean: True if `merge` returns a mean in which the own model counts like the others, as
-            the drift correction needs; it is not inherited either
+            the drift correction needs; each class must say so itself, it is not inherited
 
     Example:
         >>> from dataclasses import dataclass, replace
@@ -107,7 +104,6 @@ class Aggregator(Component, ABC):
     requires_every_update: ClassVar[bool] = False
     merges: ClassVar[bool] = True
     zero_initialized: ClassVar[frozenset[str]] = frozenset()
-    linear: ClassVar[bool] = False
     is_mean: ClassVar[bool] = False
 
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:

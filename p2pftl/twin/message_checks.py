@@ -7,7 +7,7 @@ from p2pftl.core.errors import MessageError
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
-from p2pftl.twin.transport.messages import MessageHeader
+from p2pftl.twin.transport.messages import FROM_CLOUD, TO_CLOUD, MessageHeader
 from p2pftl.twin.transport.round_proofs import RoundProofs
 
 
@@ -26,7 +26,7 @@ def check_claims(
     """
     header = update.header
     _check_role(header)
-    if header.kind == "answer":
+    if header.sender == CLOUD:
         if (header.model, header.models) != (0, 1):
             raise MessageError(codes.IMPLAUSIBLE_HEADER, "an answer must hold exactly one model")
         if settings.pace.lockstep and header.last_merged > proofs.highest:
@@ -47,11 +47,11 @@ def check_claims(
 
 
 def _check_role(header: MessageHeader) -> None:
-    if (header.kind == "answer") != (header.sender == CLOUD):
+    if (header.kind in FROM_CLOUD) != (header.sender == CLOUD):
         raise MessageError(
             codes.FORBIDDEN_MESSAGE_KIND, "only the cloud answers, and it does nothing else"
         )
-    if (header.kind == "upload") != (header.receiver == CLOUD):
+    if (header.kind in TO_CLOUD) != (header.receiver == CLOUD):
         raise MessageError(
             codes.FORBIDDEN_MESSAGE_KIND, "uploads are for the cloud, and nothing else is"
         )

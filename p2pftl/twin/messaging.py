@@ -39,6 +39,7 @@ class RoundState:
         receives_only: whether the twin sends no update but merges those it receives
         late: whether the partners went on without the twin, so that it merges their messages one
             way
+        has_trained: whether local training has taken a step
     """
 
     number: int
@@ -59,6 +60,7 @@ class RoundState:
     withheld: bool = False
     receives_only: bool = False
     late: bool = False
+    has_trained: bool = False
 
     @property
     def sends_nothing(self) -> bool:

@@ -20,8 +20,8 @@ from p2pftl.twin.interfaces import (
     Partners,
     RawCodec,
 )
-from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
-from p2pftl.twin.transport.messages import SECURE_KINDS, MessageExpectation
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.transport.messages import CLOUD_SUM_KINDS, TREE_SUM_KINDS, MessageExpectation
 
 
 @dataclass(frozen=True)
@@ -54,10 +54,9 @@ class ProtocolSettings:
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
         keep_best: whether each twin keeps its best model besides the current one
-        secure_aggregation: pairwise pads on all values that twins send, None without
+        secure_aggregation: reveals only sums of the twins' values, None without
         exchange: carries values beyond the neighbours, None to merge those of the neighbours
         corrected: the recipe of local training if it has a drift correction, else None
-        saved_every: number of rounds from one saved state of a twin to the next
         round_seconds: least time from the start of one round to that of the next, s
         max_samples: most training samples that each twin can have; no limit for others
         cycle: in a federation without a last round, the rounds between two pauses; else 0
@@ -85,7 +84,6 @@ class ProtocolSettings:
     secure_aggregation: SecureAggregation | None = None
     exchange: ExchangeCodecs | None = None
     corrected: TrainingConfig | None = None
-    saved_every: int = 1
     round_seconds: float = 0.0
     max_samples: Mapping[str, int] = field(default_factory=dict)
     cycle: int = 0
@@ -122,8 +120,10 @@ class ProtocolSettings:
 
     @cached_property
     def codecs(self) -> Mapping[str, Codec]:
+        if self.secure_aggregation and self.cloud:
+            return dict.fromkeys(("upload", *CLOUD_SUM_KINDS), RawCodec()) | {"answer": self.codec}
         if self.secure_aggregation:
-            return dict.fromkeys(("update", *SECURE_KINDS), RawCodec())
+            return dict.fromkeys(("update", *TREE_SUM_KINDS), RawCodec())
         if self.exchange:
             return self.exchange.list_codecs(self.codec)
         return dict.fromkeys(("update", "upload", "answer"), self.codec)

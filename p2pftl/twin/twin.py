@@ -99,7 +99,7 @@ class Twin:
     """Train a model on the data of one scanner and exchange it with other twins.
 
     Args:
-        exchange: makes the twin's exchange: plain gossip or secure aggregation
+        exchange: makes the twin's exchange, such as plain gossip
         attack_hooks: makes an attacker's hooks, None for an honest twin
         device_link: the scanner and its studies, None for a fixed data set without a device
         description: fields of the event TwinReady that describe the data and the scanner
@@ -192,6 +192,7 @@ class Twin:
             case _ if self.phase is RoundPhase.RETIRED:
                 pass
             case io.Start():
+                self.exchange.start()
                 self._announce(now)
             case io.RoundDue():
                 self._start_round(now)
@@ -331,7 +332,7 @@ class Twin:
 
     def _upload_to_cloud(self, t: float, wait: float) -> None:
         current, payload = self.get_round(), NO_PAYLOAD
-        if not current.receives_only:
+        if self.exchange.prepare_upload() and not current.receives_only:
             vector = self.attack_hooks.present_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, self.shared_model.age, 1.0)
@@ -370,13 +371,10 @@ class Twin:
             return
         if result is None:  # no training samples, or no privacy left
             return
-        self.model = self.model.replace_vector(result.vector, self.task.layout)
+        self.set_vector(result.vector)
         self.optimizer_state = result.optimizer_state
-        self.shared_model = replace(
-            self.shared_model,
-            vector=gather_ranges(result.vector, self.shared_ranges),
-            age=self.shared_model.age + result.steps,
-        )
+        self.get_round().has_trained = result.steps > 0
+        self.shared_model = replace(self.shared_model, age=self.shared_model.age + result.steps)
         # After skipped rounds the model is old, and its gap to the others is no drift.
         if self.drift and result.is_shifted and number == self.completed:
             self.drift = replace(self.drift, latest=Trained(self.shared_model.vector, number, t))
@@ -507,7 +505,7 @@ class Twin:
             self._own_receipts.append(io.Receipt(number, header.sent_at))
         else:
             send = self.endpoint.send(header, payload, patience, carried)
-            if self.current_round:  # secure aggregation goes on after the last round
+            if self.current_round:  # an exchange may reply after the last round
                 self.current_round.bytes_sent += send.size
             self.emit(send)
         return number
@@ -549,6 +547,12 @@ class Twin:
         vector = clip_variances(merged.vector, self.task.layout, self.shared_ranges)
         self.shared_model = replace(merged, vector=vector)
         self.model = self.model.replace_ranges(self.shared_ranges, vector)
+
+    def set_vector(self, vector: Vector) -> None:
+        """Replace all parameters, also those that are not shared."""
+        self.model = self.model.replace_vector(vector, self.task.layout)
+        shared = gather_ranges(vector, self.shared_ranges)
+        self.shared_model = replace(self.shared_model, vector=shared)
 
     def change_shared_ranges(self, ranges: Ranges) -> None:
         """Share the elements `ranges` of the model from now on."""
@@ -659,7 +663,6 @@ class Twin:
                 another schema
         """
         self._restore_state(TwinState.from_bytes(saved), incarnation)
-        self.exchange.note_crash()
 
     def save_checkpoint(self) -> TwinCheckpoint:
         """Return the complete state, for `load_checkpoint`.

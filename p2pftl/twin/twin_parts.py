@@ -72,9 +72,13 @@ class Exchange(ABC, Generic[State]):
         """React to a deadline while `is_aggregating`."""
         return
 
-    def note_crash(self) -> None:
-        """Take note that the twin was restored, and may repeat rounds."""
+    def start(self) -> None:
+        """Take note that the twin starts, or is revived; its ledger may hold earlier releases."""
         return
+
+    def prepare_upload(self) -> bool:
+        """Take note that an upload to the cloud is due; return whether it may hold the values."""
+        return True
 
 
 class ScannerLink(Protocol[State]):

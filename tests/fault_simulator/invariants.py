@@ -126,7 +126,8 @@ def _find_cut_crossings(outcome: Outcome, scenario: FaultScenario) -> Iterator[s
 
 def _find_wrong_sizes(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find rounds whose size is not that of their messages."""
-    if scenario.toy.settings.exchange:  # it also answers between two rounds
+    settings = scenario.toy.settings
+    if settings.exchange or settings.secure_aggregation:  # it also answers between two rounds
         return
     sent: dict[str, int] = defaultdict(int)
     for event in outcome.events:
@@ -181,6 +182,8 @@ def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[
     if not toy.settings.exchange:
         return
     deadline = toy.settings.pace.closing_time(0.0, all_received=False)
+    if toy.settings.secure_aggregation and toy.world.default_link.jitter > deadline:
+        return  # four passes over the tree, repeated, can take that long on such links
     limit = DEADLINES_PER_TWIN * len(toy.names) * deadline
     trained_at: dict[str, float] = {}
     for event in outcome.events:

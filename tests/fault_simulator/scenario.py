@@ -42,10 +42,15 @@ from p2pftl.topology.incidents import (
 from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.timeline import check_incidents
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
+from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
 from tests.policies.own_policies import OneWay
 from tests.toys import Toy
+
+FIRST_SECURE_SEED = 1_000_000
+"""From this seed on, every scenario has a secure sum."""
 
 
 @dataclass(frozen=True)
@@ -88,6 +93,7 @@ class FaultScenario:
             "topology": f"{world.topology.kind}, {len(settings.everyone)} twins",
             "rounds": settings.rounds,
             "exchange": settings.exchange,
+            "secure aggregation": settings.secure_aggregation,
             "drift correction": settings.corrected and settings.corrected.drift_correction,
             "aggregator": settings.aggregator,
             "codec": settings.codec,
@@ -113,6 +119,8 @@ def draw_scenario(seed: int) -> FaultScenario:
     """Return the scenario of `seed`: always the same."""
     generator = make_generator(seed, "simulation")
     topology = _draw_topology(generator, seed)
+    while seed >= FIRST_SECURE_SEED and not _fits_secure_sum(topology):
+        topology = _draw_topology(generator, seed)
     rounds = int(generator.integers(2, 9))
     policies = _draw_policies(generator)
     cloud = None
@@ -142,6 +150,8 @@ def draw_scenario(seed: int) -> FaultScenario:
     deaths = int(generator.integers(1, 7)) if generator.random() < 0.4 else 0
     unrevivable = _choose_some(generator, toy.names, 0.1) if deaths else ()
     toy = _draw_exact(make_generator(seed, "exact"), toy)
+    if seed >= FIRST_SECURE_SEED:
+        toy = _draw_secure(make_generator(seed, "secure"), toy)
     return FaultScenario(
         seed,
         toy,
@@ -171,6 +181,28 @@ def _draw_exact(generator: np.random.Generator, toy: Toy) -> Toy:
     if settings.aggregator == WeightedMean() and generator.random() < 0.5:
         settings = replace(settings, corrected=TrainingConfig(decay=0.9, drift_correction=0.5))
     return replace(toy, settings=settings, task=UnequalTask if settings.exchange else toy.task)
+
+
+def _fits_secure_sum(topology: Topology) -> bool:
+    return topology.static and not topology.directed and len(topology.names) > 2
+
+
+def _draw_secure(generator: np.random.Generator, toy: Toy) -> Toy:
+    """Give a run a secure sum: at its cloud, or of models or batches along a tree."""
+    cloud, names = toy.settings.cloud, toy.settings.everyone
+    settings = replace(
+        toy.settings,
+        secure_aggregation=SecureAggregation(_choose(generator, [2, 3, 3])),
+        exchange=None if cloud else _choose(generator, [SpanningTree(), BatchSums()]),
+        cloud=cloud and replace(cloud, wait=3 * cloud.deadline),
+        partners=NoPartners() if cloud else AllNeighbours(),
+        aggregator=WeightedMean(),
+        codec=Dense(),
+        mixing=Metropolis(),
+        pace=Synchronous(float(generator.uniform(0.05, 8))),
+        max_samples={name: UnequalTask(name).samples for name in names},
+    )
+    return replace(toy, settings=settings, task=UnequalTask, coordinator=FedAvg())
 
 
 def _draw_topology(generator: np.random.Generator, seed: int) -> Topology:

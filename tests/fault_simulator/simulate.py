@@ -15,6 +15,7 @@ import numpy as np
 from p2pftl.core.events import Event
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.runner.early_stopping import EarlyStopping
+from p2pftl.learning.privacy.ledger import LedgerContent
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.held_events import MAX_HELD_EVENTS, incident_events
 from p2pftl.simulation.scheduler import Scheduler
@@ -25,6 +26,7 @@ from tests.fault_simulator.invariants import check_events
 from tests.fault_simulator.mass import sum_mass
 from tests.fault_simulator.merges import MergeLog
 from tests.fault_simulator.scenario import FaultScenario, draw_scenario
+from tests.fault_simulator.secure_sums import SumLog
 from tests.fault_simulator.swarm import SimulatedProcesses
 from tests.fault_simulator.trees import TreeLog
 from tests.fault_simulator.violation import InvariantViolation
@@ -40,6 +42,13 @@ class MemoryStore(CheckpointStore):
     """Keeps the states from which participants are revived in memory."""
 
     states: dict[str, bytes] = field(default_factory=dict)
+    ledgers: dict[str, LedgerContent] = field(default_factory=dict)
+
+    def save_ledger(self, name: str, content: LedgerContent) -> None:
+        self.ledgers[name] = content
+
+    def load_ledger(self, name: str) -> LedgerContent:
+        return self.ledgers[name]
 
     def save(self, name: str, state: bytes | memoryview) -> None:
         self.states[name] = bytes(state)
@@ -55,6 +64,7 @@ class WatchedBuilder:
     toy: Toy
     logs: dict[str, MergeLog]
     trees: TreeLog
+    sums: SumLog
 
     @property
     def world(self) -> SimulatedNetwork:
@@ -68,6 +78,7 @@ class WatchedBuilder:
         if isinstance(peer, Twin):
             self.logs.setdefault(name, MergeLog(peer)).watch(peer)
             self.trees.watch(peer)
+            self.sums.watch(peer)
         return peer
 
 
@@ -92,7 +103,7 @@ class Simulation:
         self._generator = make_generator(scenario.seed, "order", order)
         self._deaths = scenario.deaths
         self._logs: dict[str, MergeLog] = {}
-        self._trees = TreeLog()
+        self._trees, self._sums = TreeLog(), SumLog()
         self._swarm: SimulatedProcesses
         self._scheduler: Scheduler
         self._early_stopping: EarlyStopping | None = None
@@ -124,7 +135,7 @@ class Simulation:
         toy = self.scenario.toy
         self._swarm = SimulatedProcesses(self._generator, self._deaths, self.scenario.unrevivable)
         first_steps = self._swarm.start(
-            WatchedBuilder(toy, self._logs, self._trees),
+            WatchedBuilder(toy, self._logs, self._trees, self._sums),
             [(name,) for name in checkpoint.files] if checkpoint else self.scenario.processes,
             MemoryStore(Path(), self.scenario.saved_every),
             checkpoint,
@@ -154,7 +165,9 @@ class Simulation:
         files = self._swarm.save_checkpoint(folder)
         checkpoint = Checkpoint(folder, files, self._scheduler.save_state())
         events, logs = list(self.events), {name: log.copy() for name, log in self._logs.items()}
+        sums = self._sums.save()
         self._record(islice(self._scheduler, int(self._generator.integers(50))))
+        self._sums.restore(sums)
         self.events, self._logs, self._deaths = events, logs, self._swarm.deaths
         self._start(checkpoint)
 

@@ -16,8 +16,10 @@ from p2pftl.simulation.event_queue import EventQueue, EventQueueState
 from p2pftl.simulation.lookahead import SafeTimes
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.interfaces import SharedModel
+from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
 from tests.fault_simulator.__main__ import explain_seed
+from tests.fault_simulator.scenario import FIRST_SECURE_SEED
 from tests.fault_simulator.simulate import check_seed
 
 FOUND = {
@@ -48,7 +50,27 @@ def test_all_invariants_hold_in_many_random_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 1000) if (failure := check_seed(seed))]
 
 
+@pytest.mark.parametrize("offset", [14, 29, 33, 37])
+def test_secure_sums_hold_in_scenarios_with_faults(offset: int) -> None:
+    assert check_seed(FIRST_SECURE_SEED + offset) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 400, 100))
+def test_secure_sums_hold_in_many_random_scenarios(first: int) -> None:
+    assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
+
+
 # ---------------------------------------------------------------------- faults of ours are found
+
+
+@pytest.mark.slow
+def test_a_twin_that_forgets_its_answer_in_a_crash_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Contributor, "restore", lambda self: None)
+    failures = filter(None, map(check_seed, range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 200)))
+    assert re.search("two sums|same masks", next(failures).problem)
 
 
 def _lose_share(self: PushSum, own: SharedModel, fanout: int, failed: int) -> Any:

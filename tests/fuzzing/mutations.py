@@ -17,7 +17,7 @@ from p2pftl.twin.transport.messages import (
     HEADER_INTEGER_RANGES,
     MAX_HEADER_NUMBER,
     ROUND_KINDS,
-    SECURE_KINDS,
+    TREE_SUM_KINDS,
     Message,
     MessageHeader,
     hash_payload,
@@ -103,7 +103,7 @@ def _draw_field(
         )
     if name == "sha256":
         return generator.bytes(32)
-    known = (*ROUND_KINDS, *SECURE_KINDS) if name == "kind" else sorted(settings.peers)
+    known = (*ROUND_KINDS, *TREE_SUM_KINDS) if name == "kind" else sorted(settings.peers)
     return choose(generator, (*known, "", "\x1b[2J"))
 
 

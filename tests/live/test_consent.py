@@ -252,14 +252,19 @@ def test_the_folder_of_other_terms_is_never_continued(desk: Path) -> None:
     assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_a_site_with_k_twins_does_not_satisfy_secure_aggregation(desk: Path) -> None:
+def test_a_sum_of_two_sites_does_not_satisfy_secure_aggregation(desk: Path) -> None:
+    set_limits(desk, require_secure_aggregation=True)
+    assert federate(desk, method="gossip_exact", secure_aggregation={"k": 2}).exit_code == 0
+    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
+    assert federate(desk, method="gossip_exact", secure_aggregation={}).exit_code == 0
+    assert check(desk).exit_code == 0
+
+
+def test_federate_counts_sites_and_not_twins_for_a_secure_sum(desk: Path) -> None:
     options = ("--twin=ct-02=ct", "--twin=ct-03=ct", "--via=north", "--site=both")
     assert p2pftl(desk / "south", "site", "init", "south", *options).exit_code == 0
-    set_limits(desk, require_secure_aggregation=True)
-    assert federate(desk, secure_aggregation={"k": 2}, sites="north south").exit_code == 0
-    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
-    assert federate(desk, secure_aggregation={"k": 2}, sites="north west").exit_code == 0
-    assert check(desk).exit_code == 0
+    result = federate(desk, method="gossip_exact", secure_aggregation={}, sites="north south")
+    assert read_error(result).startswith(codes.INVALID_SECURE_GROUP)
 
 
 def test_federate_needs_no_path_to_data(desk: Path) -> None:

@@ -38,7 +38,6 @@ def test_a_twin_works_to_the_end_of_a_cycle_that_anyone_has_begun(
     "changes",
     [
         {"privacy": {"epsilon": 6}, "transfer": "head"},
-        {"secure_aggregation": {"k": 2}},
         {"fine_tune": 1},
     ],
     ids=lambda changes: next(iter(changes)),

@@ -16,10 +16,12 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.live.node import host
 from p2pftl.live.node.host import HostDied
+from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete
-from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.live.nodes import LiveToy, Sites, wait_until
@@ -29,7 +31,12 @@ CLOCKS = {"ct-01": 86_400.0, "ct-02": 90_000.0, "ct-03": 0.0}  # 0, +1 h and -24
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {"task": Large},
     "cloud": {"cloud": CloudSettings(every=2, wait=30.0, deadline=20.0)},
-    "secure": {"secure_aggregation": SecureAggregation(k=2)},
+    "secure": {"secure_aggregation": SecureAggregation(), "exchange": SpanningTree()},
+    "secure cloud": {
+        "secure_aggregation": SecureAggregation(),
+        "partners": NoPartners(),
+        "cloud": CloudSettings(every=1, wait=50.0, deadline=20.0),
+    },
 }
 
 
@@ -62,7 +69,6 @@ class Stuck(Pull):
 
 
 def make_toy(**options: Any) -> Toy:
-    # The latency only sets how long a roll call may take; no machine is so busy.
     defaults = {"rounds": 6, "rate": 0.2, "link": Link(latency=2.0)}
     return toy(Complete(twins=3).build(1), **(defaults | options))
 
@@ -82,8 +88,8 @@ def test_nodes_with_wrong_clocks_give_the_models_of_the_simulator(
     live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
     assert live.play() == simulate(run, tmp_path)
     assert not live.of(events.MessageRefused)
-    assert len(live.of(events.SecureSumCompleted)) == 18 * (kind == "secure")
-    assert len(live.of(events.CloudMerged)) == 3 * (kind == "cloud")
+    assert len(live.of(events.SecureSumCompleted)) == 18 * ("secure" in kind)
+    assert len(live.of(events.CloudMerged)) == {"cloud": 3, "secure cloud": 6}.get(kind, 0)
 
 
 def test_sites_that_only_dial_out_learn_through_a_relay(tmp_path: Path) -> None:
@@ -100,7 +106,7 @@ def test_sites_that_only_dial_out_learn_through_a_relay(tmp_path: Path) -> None:
     "options",
     [
         {"task": Slow, "rounds": 2, "pace": Synchronous(deadline=1.0)},
-        {"task": Unequal, "rounds": 3, "secure_aggregation": SecureAggregation(k=2)},
+        {"task": Unequal, "rounds": 3, **KINDS["secure"]},
     ],
     ids=["longer than the deadline", "unequal with secure aggregation"],
 )

@@ -33,7 +33,9 @@ from tests.runs import keep_fast
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
     "cloud": {"method": "fedavg"},
-    "secure": {"secure_aggregation": {"k": 2}},
+    "secure": {"method": "gossip_exact", "secure_aggregation": {}},
+    "secure cloud": {"method": "fedavg", "secure_aggregation": {}},
+    "secure lda": {"method": "gossip_lda", "secure_aggregation": {}},
     "lda": {"transfer": "head", "knowledge": "lda"},
     "gossip_lda": {"method": "gossip_lda"},
     "robust": {"method": "gossip_robust", "training": {"batch": 4}},
@@ -108,7 +110,7 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
     assert result.exit_code == 0, result.output
     (folder,) = tmp_path.glob("north/site/lung-*")
     log = [event for _, event in read_events(folder / "events.msgpack")]
-    assert log[0].facts["dp_sgd"]["randomness"] == "system"
+    assert log[0].facts["privacy"]["randomness"] == "system"
     assert [len(event.weights) for event in log if isinstance(event, events.Merged)] == [2] * 6
     assert 'scores": []' in (folder / "sent/statuses.jsonl").read_text().splitlines()[-1]
     assert "ct1" in p2pftl(tmp_path, "cache", "--site=north/site").output

@@ -20,8 +20,6 @@ class OneWay(RandomNeighbours):
 class SampleWeighted(WeightedMean):
     """Weigh models by the samples that their senders claim, not by the mixing policy."""
 
-    linear: ClassVar[bool] = True
-
     def merge(
         self, own: SharedModel, updates: Sequence[WeightedUpdate]
     ) -> tuple[SharedModel, dict[str, float]]:

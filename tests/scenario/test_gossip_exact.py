@@ -31,7 +31,6 @@ CORRECTED = {"training": {"drift_correction": 0.5}}
     [
         (TREE, "pace", "asynchronous"),
         (TREE, "cloud", "fedavg"),
-        (TREE, "secure_aggregation", {"k": 2}),
         (TREE, "aggregator", "median"),
         (TREE, "mixing", "uniform"),
         (TREE, "codec", "int8"),

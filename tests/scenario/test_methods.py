@@ -172,7 +172,6 @@ def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> No
     ("keys", "caveat"),
     [
         ({"aggregator": {"use": "median", "attackers": 1}}, "aggregator"),
-        ({"secure_aggregation": {}}, "secure_aggregation"),
         ({"transfer": "fedprox"}, "transfer"),
     ],
 )
@@ -290,8 +289,8 @@ def test_method_defaults_yield_to_given_keys(
 @pytest.mark.parametrize(
     ("keys", "named"),
     [
-        ({"method": "fedavg", "secure_aggregation": {}}, "secure_aggregation"),
-        ({"method": "gossip_lda", "privacy": {"epsilon": 3}}, "privacy"),
+        ({"method": "gossip", "secure_aggregation": {}}, "secure_aggregation"),
+        ({"method": "scaffold", "privacy": {"epsilon": 3}}, "privacy"),
         ({"method": "hybrid", "aggregator": "push_sum"}, "aggregator"),
         ({"method": "gossip_robust", "training": {"steps": 5, "epochs": 2}}, "training.steps"),
         ({"method": "universal"}, "method"),

@@ -1,4 +1,4 @@
-"""Secure aggregation in a scenario: refusals, the rank audit, and the counts of a run."""
+"""Secure aggregation in a scenario: refusals, and the counts of a run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import MessageSent, RunPlanned, SecureSumAborted, SecureSumCompleted
 from p2pftl.experiments.runner.exchange_check import ExchangeCheck
-from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.scenario.checks import find_conflicts
 from p2pftl.scenario.load import load_scenario
 from tests.runs import finished, here, write_scenario
@@ -23,7 +23,7 @@ SECURE: dict[str, Any] = {
     "rounds": 2,
     "topology": {"use": "complete", "twins": 4},
     "secure_aggregation": {},
-    "aggregator": "weighted_mean",
+    "method": "gossip_exact",
     "data": {"use": "synthetic_ct", "patients": 24, "slices": 1, "size": 128},
     "training": {"batch": 4, "steps": 1},
     "transfer": "head",
@@ -34,18 +34,14 @@ SECURE: dict[str, Any] = {
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"aggregator": "push_sum"}, "E128.*push_sum .*use aggregator: weighted_mean"),
-        ({"knowledge": "distil"}, "E128 .* knowledge: "),
-        ({"codec": "int8"}, "E128.*use codec: dense"),
-        ({"cloud": {"use": "fedavg"}}, "E128 .* cloud: "),
-        ({"cloud": {"use": "fedavg"}, "partners": "none"}, "E128 .* cloud: "),
-        ({"pace": "asynchronous"}, "E128.*use pace: synchronous"),
-        (
-            {"topology": {"use": "ring", "twins": 12}},
-            "E131.*ct-01 has 2.*4 more.*secure_aggregation.k: 2",
-        ),
-        ({"topology": {"use": "star", "twins": 4}}, "E131.*but ct-02 has 1, ct-03 has 1"),
-        ({"topology": {"use": "star", "twins": 131}}, "E131"),
+        ({"method": "gossip"}, "E128.*secure_aggregation.*gossip_lda, gossip_exact or fedavg"),
+        ({"method": "hybrid"}, "E128.*secure_aggregation"),
+        ({"method": "clustered"}, "E128.*clustered needs each twin's model"),
+        ({"method": "fedavg", "knowledge": "lda"}, "E128.*knowledge.*several sums"),
+        ({"method": "fedavg", "codec": "int8"}, "E128.*codec"),
+        ({"method": "fedavg", "pace": "asynchronous"}, "E128.*use pace: synchronous"),
+        ({"method": "gossip_lda", "topology": {"use": "epidemic", "twins": 4}}, "E128.*topology"),
+        ({"secure_aggregation": {"k": 5}}, "E131.*needs 5 sites, but only 4"),
     ],
 )
 def test_what_would_show_single_models_is_refused(
@@ -55,14 +51,15 @@ def test_what_would_show_single_models_is_refused(
         load_scenario(write_scenario(tmp_path, SECURE, **change))
 
 
-def test_an_aggregator_does_not_inherit_being_linear(tmp_path: Path) -> None:
+def test_a_server_strategy_does_not_inherit_that_it_needs_only_the_mean(tmp_path: Path) -> None:
     @dataclass(frozen=True)
-    class Clipped(WeightedMean):
+    class Clipped(FedAvg):
         pass
 
-    scenario = load_scenario(write_scenario(tmp_path, SECURE, knowledge="lda", transfer="full"))
-    conflicts = find_conflicts(replace(scenario, aggregator=Clipped()), {})
-    assert [conflict.path for conflict in conflicts] == ["aggregator"]
+    scenario = load_scenario(write_scenario(tmp_path, SECURE, method="fedavg"))
+    assert scenario.cloud is not None
+    changed = replace(scenario, cloud=replace(scenario.cloud, coordinator=Clipped()))
+    assert [conflict.path for conflict in find_conflicts(changed, {})] == ["cloud"]
 
 
 def test_a_run_that_aborts_nearly_all_sums_is_degraded() -> None:
@@ -70,26 +67,29 @@ def test_a_run_that_aborts_nearly_all_sums_is_degraded() -> None:
     check(SecureSumCompleted(t=0, round=0, members=3))
     for _ in range(9):
         assert not check.reasons
-        check(SecureSumAborted(t=0, round=0, reason="unequal weights", silent=()))
-    assert check.reasons[0].startswith("9 of 10 sums aborted (9 unequal weights)")
+        check(SecureSumAborted(t=0, round=0, reason="a member fell silent", silent=()))
+    assert "9 times, as a member fell silent" in check.reasons[0]
 
 
-def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(tmp_path: Path) -> None:
-    leave = [{"kind": "leave", "twin": "ct-04", "at": 0.6}]
-    ran = here(write_scenario(tmp_path, SECURE, incidents=leave), out=tmp_path / "run")
-    assert ran.code == 0
-    assert "secure aggregation: 3 of 7 sums aborted (3 too few neighbours)" in ran.out
-    assert "3 of 7 sums aborted" in ran.page
-    assert "no twin can work out" in ran.page.partition("<nav")[0]
-    assert ran.summary["secure_aggregation"]["aborted_by_twin"] == {
-        "ct-01": 1,
-        "ct-02": 1,
-        "ct-03": 1,
+@pytest.mark.parametrize("method", ["gossip_exact", "fedavg", "gossip_lda"])
+@pytest.mark.slow_after_first
+def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(
+    method: str, tmp_path: Path
+) -> None:
+    file = write_scenario(
+        tmp_path, SECURE, method=method, transfer="full" if "lda" not in method else "head"
+    )
+    ran = here(file, out=tmp_path / "run")
+    assert ran.summary["secure_aggregation"] == {
+        "completed": 4 if method == "gossip_lda" else 8,
+        "mean_members": 4,
+        "aborted": {},
+        "aborted_by_twin": {},
     }
-    first_round = [event.bytes for event in ran.of(MessageSent) if event.t < 0.6]
-    predicted = ran.of(RunPlanned)[0].facts["predicted"]
-    assert predicted["messages"] == 2 * len(first_round)
-    assert predicted["bytes"] == pytest.approx(2 * sum(first_round), rel=0.02)
+    assert "is not private" in ran.page.partition("<nav")[0]
+    predicted, sent = ran.of(RunPlanned)[0].facts["predicted"], ran.of(MessageSent)
+    assert predicted["messages"] == pytest.approx(len(sent), rel=0.3)
+    assert predicted["bytes"] == pytest.approx(sum(event.bytes for event in sent), rel=0.05)
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_ray_gives_the_digest_of_a_local_run(tmp_path: Path) -> None:
     topology = {"use": "complete", "twins": 5}
     file = write_scenario(tmp_path, SECURE, rounds=4, topology=topology, incidents=crash)
     local = here(file, out=tmp_path / "local")
-    assert local.summary["secure_aggregation"]["offers_withheld"] == 1
+    assert local.summary["secure_aggregation"]["completed"]
     with TemporaryDirectory() as temporary:
         assert (
             finished(file, out=tmp_path / "ray", temporary=Path(temporary)).digest == local.digest

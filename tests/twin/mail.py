@@ -18,7 +18,7 @@ from p2pftl.twin.transport.messages import (
     MESSAGE_PREFIX,
     MESSAGE_VERSION,
     ROUND_KINDS,
-    SECURE_KINDS,
+    TREE_SUM_KINDS,
     MessageExpectation,
     MessageHeader,
     hash_payload,
@@ -34,7 +34,7 @@ EXPECTED = MessageExpectation(
     "run",
     "ct-01",
     frozenset({"ct-01", "ct-02", "ct-03"}),
-    dict.fromkeys((*ROUND_KINDS, *SECURE_KINDS), Dense()),
+    dict.fromkeys((*ROUND_KINDS, *TREE_SUM_KINDS), Dense()),
     LAYOUT,
 )
 

@@ -17,12 +17,13 @@ from p2pftl.core import events
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.attacks.interfaces import ScriptedAttack
-from p2pftl.policies.attacks.model_poisoning import LittleIsEnough, SignFlip
+from p2pftl.policies.attacks.model_poisoning import SignFlip
+from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import Complete
 from p2pftl.twin import io
-from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.policies.attacks.test_attacker import add_attacks
 from tests.policies.own_policies import OneWay
@@ -33,7 +34,7 @@ VACANT = "ct-05"
 MODES: dict[str, dict[str, Any]] = {
     "plain": {},
     "cloud": {"cloud": CloudSettings(1, 9.0, 4.0)},
-    "secure": {"secure_aggregation": SecureAggregation()},
+    "secure": {"secure_aggregation": SecureAggregation(), "exchange": SpanningTree()},
 }
 in_every_mode = pytest.mark.parametrize("mode", MODES)
 
@@ -164,18 +165,17 @@ def test_training_may_take_longer_than_the_deadline(mode: str) -> None:
     assert_as_simulated(mode, training_time=20 * DEADLINE)
 
 
-@pytest.mark.parametrize("attack", [SignFlip(3.0), LittleIsEnough(2)], ids=["flip", "rushing"])
-def test_an_attacker_takes_part_in_secure_sums(attack: Any) -> None:
-    def play_attacked(mode: str, attack: Any) -> Outcome:
-        return Driver(add_attacks(make_run(mode), ScriptedAttack(attack, ("ct-01",)))).play()
-
-    secure = play_attacked("secure", attack)
-    assert [done.members for done in secure.of(events.SecureSumCompleted)] == [3] * 4 * ROUNDS
-    if not attack.rushes:  # a rushing attacker finds no models to forge from
-        plain, honest = play_attacked("plain", attack), Driver(make_run("plain")).play()
-        for name, vector in secure.vectors.items():
-            assert vector == pytest.approx(plain.vectors[name], abs=1e-5)
-            assert np.abs(vector - honest.vectors[name]).max() > 0.1
+def test_an_attacker_poisons_a_secure_sum_as_it_does_a_plain_one() -> None:
+    attack = ScriptedAttack(SignFlip(3.0), ("ct-01",))
+    secure, plain = (
+        Driver(add_attacks(make_run("secure", secure_aggregation=one), attack)).play()
+        for one in (SecureAggregation(), None)
+    )
+    honest = Driver(make_run("secure")).play()
+    assert [done.members for done in secure.of(events.SecureSumCompleted)] == [4] * 4 * ROUNDS
+    for name, vector in secure.vectors.items():
+        assert vector == pytest.approx(plain.vectors[name], abs=1e-5)
+        assert np.abs(vector - honest.vectors[name]).max() > 0.1
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_an_attacker_takes_part_in_secure_sums(attack: Any) -> None:
     [
         *((mode, {}) for mode in MODES),
         ("plain", {"aggregator": PushSum(), "partners": OneWay(4)}),
-        ("secure", {"secure_aggregation": SecureAggregation(k=4)}),
+        ("secure", {"secure_aggregation": SecureAggregation(k=5)}),
     ],
     ids=[*MODES, "directed", "too few for a sum"],
 )

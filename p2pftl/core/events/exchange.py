@@ -77,7 +77,8 @@ class Merged(Event):
     """A twin merged the updates it received into its own model.
 
     Attributes:
-        weights: sender -> weight of its update
+        weights: sender -> weight of its update; a secure sum hides single weights, so its members
+            get equal parts of their total
         staleness: mean age of the updates, virtual seconds
         missing: partners whose update did not arrive in time
     """
@@ -100,6 +101,7 @@ class RecordsMerged(Event):
         excluded: twins whose record is refused, with the reason
         suspects: twins without which the others predict each other much better
         dropped: whether the suspects are left out
+        is_adapted: whether the twin adapts that head to its own patients, so that models differ
     """
 
     round: int
@@ -111,11 +113,12 @@ class RecordsMerged(Event):
     excluded: Mapping[str, str]
     suspects: tuple[str, ...]
     dropped: bool
+    is_adapted: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecureSumCompleted(Event):
-    """Secure aggregation gave a twin the weighted sum of the models of `members` neighbours."""
+    """A twin has got the secure sum of the values of `members` twins."""
 
     round: int
     members: int
@@ -123,25 +126,15 @@ class SecureSumCompleted(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class SecureSumAborted(Event):
-    """Secure aggregation was aborted; the twin keeps its own model.
+    """A secure sum was aborted; the twin keeps its own model.
 
     Attributes:
-        reason: "too few neighbours", "unequal weights", "a member fell silent" or "pads did not
-            cancel"
-        silent: neighbours that did not answer its last request
+        silent: the members for whose sake it was, as far as they are known
     """
 
     round: int
     reason: str
     silent: tuple[str, ...]
-
-
-@dataclass(frozen=True, kw_only=True)
-class OfferWithheld(Event):
-    """A twin stays out of its neighbours' secure aggregation in this round."""
-
-    round: int
-    reason: str
 
 
 @dataclass(frozen=True, kw_only=True)

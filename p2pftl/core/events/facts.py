@@ -137,20 +137,13 @@ class SourceFacts(TypedDict, total=False):
 
 
 class SecureAggregationFacts(TypedDict):
-    """The rank audit of a run; see `p2pftl.scenario.rank_audit.audit_exchange`."""
+    """The secure sum: `k` is the least number of sites in it."""
 
-    exposed: Mapping[str, Mapping[str, int]]
-    rounds: int
-    observers: int
-    twins: int
-    planned_rounds: int
-    k: int | None
-    without_sum: Sequence[str]
-    aborted: float
+    k: int
 
 
 class TwinPrivacyFacts(TypedDict):
-    """DP-SGD at one twin: its protected units, and the epsilon that its `steps` spend."""
+    """A twin's protected units, and the epsilon that its `steps` spend; a release is one step."""
 
     units: int
     sampling_rate: float
@@ -159,14 +152,31 @@ class TwinPrivacyFacts(TypedDict):
     epsilon: float
 
 
+class ReleaseFacts(TypedDict):
+    """The release of private class statistics.
+
+    Attributes:
+        axes: of the projection
+        has_public_images: False if the projection is made from synthetic CT
+        is_shared: whether the sites share the noise under a secure sum
+        total_noise: standard deviation in the sum of all twins, if each is a site
+    """
+
+    axes: int
+    has_public_images: bool
+    is_shared: bool
+    total_noise: float
+
+
 class PrivacySettings(TypedDict):
-    """The section `privacy` of a scenario; `budget` is its `epsilon`."""
+    """The section `privacy` of a scenario; `budget` is its `epsilon`. DP-SGD has no `release`."""
 
     budget: float | None
     delta: float
     clip: float
     unit: str
     randomness: str
+    release: NotRequired[ReleaseFacts]
 
 
 class PrivacyFacts(PrivacySettings):
@@ -208,4 +218,4 @@ class StoredFacts(TypedDict, total=False):
     attack_script: Sequence[str]
     robustness: Mapping[str, Sequence[str]]
     secure_aggregation: SecureAggregationFacts
-    dp_sgd: PrivacyFacts
+    privacy: PrivacyFacts

@@ -65,10 +65,11 @@ class TrainingRejected(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacySpent(Event):
-    """Local training with DP-SGD ended, or was skipped.
+    """Local training with DP-SGD ended or was skipped, or private statistics were released.
 
     Attributes:
-        steps: noisy steps of the twin so far, with those that a crash may have taken
+        steps: noisy steps of the twin so far, with those that a crash may have taken; 1 for
+            statistics, which hold each patient once
         epsilon: what they spend
         exhausted: whether training was skipped, because the budget is too small for it
     """

@@ -90,7 +90,7 @@ def save_final_models(
     knowledge = plan.settings.knowledge
     least = max(min_patients, (knowledge.min_patients if knowledge else None) or 1)
     # No noise covers these statistics, so a private model has none.
-    is_checked = plan.scenario.task.checks_inputs and not plan.scenario.privacy
+    is_checked = plan.scenario.task.checks_inputs and not plan.scenario.uses_dp_sgd
     familiar = partial(record_reference, least, plan.last_round) if is_checked else None
     describe = partial(_describe_model, plan.scenario.task, plan.data_shape, threshold, familiar)
     query = ModelQuery(describe)

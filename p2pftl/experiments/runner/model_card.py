@@ -54,7 +54,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
         classes = scenario.task.list_output_classes(classes, trains=twin not in held_out)
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
-        if scenario.training.own_prior and scenario.privacy is None:  # no noise covers the counts
+        if scenario.training.own_prior and not scenario.uses_dp_sgd:  # no noise covers the counts
             counts = Counter(sample.label for sample in plan.shards[twin].train)
             labels = range(len(classes))[:: -1 if twin in scenario.data.permuted_labels else 1]
             total = counts.total() + len(classes)
@@ -135,7 +135,10 @@ def _list_caveats(plan: Plan) -> list[str]:
             scenario.training.own_prior
         ),
         "its epsilon is that of this site's patients; other sites keep their own account": (
-            scenario.at_site and scenario.privacy is not None
+            scenario.at_site and scenario.uses_dp_sgd
+        ),
+        "it holds its site's own head, without noise: it must not leave that site": (
+            scenario.releases_private_statistics
         ),
         "the run computed in bfloat16": plan.compute.precision == "bf16",
     }

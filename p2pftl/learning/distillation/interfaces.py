@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.config import TrainingConfig
     from p2pftl.learning.interfaces import DistillationLoss
     from p2pftl.learning.networks.flat_module import FlatModule
+    from p2pftl.learning.privacy.settings import Privacy
     from p2pftl.learning.training_loop import Objective
 
 
@@ -79,6 +80,14 @@ class DistillationPolicy(Component, ABC):
     uses_embeddings: ClassVar[bool] = False
     disclosure: ClassVar[str] = ""
     min_patients: int | None = None
+
+    def with_privacy(self, privacy: Privacy | None, new_patients: int) -> DistillationPolicy:
+        """Return the policy for an exchange that releases its statistics once, with `privacy`.
+
+        Args:
+            new_patients: fewest patients of a release after the first
+        """
+        return self
 
     @abstractmethod
     def relative_cost(self, teachers: int) -> float:

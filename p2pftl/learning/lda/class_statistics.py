@@ -103,7 +103,7 @@ def get_shrinkage_target(
 
 
 def sum_log_losses(
-    logits: npt.NDArray[np.float64], labels: npt.NDArray[np.int64]
+    logits: npt.NDArray[np.float64], labels: npt.NDArray[np.int64], *, smooth: bool = False
 ) -> npt.NDArray[np.float64]:
     """Return, by class, the number of images and their log loss at each inverse temperature.
 
@@ -111,15 +111,21 @@ def sum_log_losses(
 
     Args:
         logits: of held-out images, [images, classes]
+        smooth: whether a share of 2 / (n + 2) of the label of each of a class's n images goes to
+            all classes alike (Platt 1999), so that few images that are all right give no certainty
 
     Returns:
         [classes, 1 + len(INVERSE_TEMPERATURES)]
     """
     true = logits[np.arange(len(labels)), labels]
     margins = (logits - true[:, None])[..., None] * INVERSE_TEMPERATURES
-    margins[logits <= ABSENT_CLASS_BIAS] = -np.inf
-    rows = np.column_stack((np.ones(len(labels)), np.logaddexp.reduce(margins, 1)))
-    is_scored = (true > ABSENT_CLASS_BIAS) & ((logits > ABSENT_CLASS_BIAS).sum(1) > 1)
+    is_known = logits > ABSENT_CLASS_BIAS
+    losses = np.logaddexp.reduce(np.where(is_known[..., None], margins, -np.inf), 1)
+    if smooth:
+        shares = 2 / (np.bincount(labels)[labels] + 2) / np.maximum(is_known.sum(1), 1)
+        losses -= shares[:, None] * (margins * is_known[..., None]).sum(1)
+    rows = np.column_stack((np.ones(len(labels)), losses))
+    is_scored = (true > ABSENT_CLASS_BIAS) & (is_known.sum(1) > 1)
     return np.stack([rows[is_scored & (labels == k)].sum(0) for k in range(logits.shape[1])])
 
 
@@ -198,7 +204,7 @@ def remember(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
     return result
 
 
-def unpack_statistics(statistics: Vector, classes: int) -> Moments:
+def unpack_statistics(statistics: npt.NDArray[np.floating], classes: int) -> Moments:
     """Return the parts of the statistics in float64."""
     values: npt.NDArray[np.float64] = statistics.astype(np.float64)
     width = _solve_width(len(values) - classes, classes)

@@ -9,6 +9,7 @@ import logging
 import math
 import warnings
 from functools import cache, lru_cache
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -38,7 +39,7 @@ def compute_epsilon(
     with warnings.catch_warnings():
         # The bound holds for every order, also if one beyond ours would give a tighter one.
         warnings.filterwarnings("ignore", "Optimal order is the", UserWarning)
-        epsilon, _ = _import_rdp().get_privacy_spent(
+        epsilon, _ = import_opacus("rdp").get_privacy_spent(
             orders=RENYI_ORDERS, rdp=divergences, delta=delta
         )
     return max(0.0, float(epsilon)) * (1 + ROUNDING_MARGIN)
@@ -71,20 +72,20 @@ def round_up(epsilon: float) -> float:
 def _compute_divergences(sampling_rate: float, noise_multiplier: float) -> npt.NDArray[np.float64]:
     """Return the Renyi divergence of one step for each of `RENYI_ORDERS`."""
     return np.asarray(
-        _import_rdp().compute_rdp(
+        import_opacus("rdp").compute_rdp(
             q=sampling_rate, noise_multiplier=noise_multiplier, steps=1, orders=RENYI_ORDERS
         )
     )
 
 
 @cache
-def _import_rdp() -> Any:
+def import_opacus(analysis: str) -> Any:
+    """Return a module of `opacus.accountants.analysis`."""
     # Opacus calls `logging.basicConfig`, after which the logs of all libraries would be printed,
     # and some quote patient data. That call does nothing while the root logger has a handler.
     root, placeholder = logging.getLogger(), logging.NullHandler()
     root.addHandler(placeholder)
     try:
-        from opacus.accountants.analysis import rdp
+        return import_module(f"opacus.accountants.analysis.{analysis}")
     finally:
         root.removeHandler(placeholder)
-    return rdp

@@ -31,11 +31,11 @@ class ReleaseLedger(ABC):
 
     @abstractmethod
     def find_unreleased(self, cohort: Cohort) -> RowMask:
-        """Return the images of patients who are in no private release yet, and have budget left."""
+        """Return the images of patients who are in no batch yet, and have budget left."""
 
     @abstractmethod
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
-        """Charge the patients of `rows` one private release and store `state`, in one transaction.
+        """Charge the patients of `rows` one batch and store `state`, in one transaction.
 
         Returns:
             False, and nothing is written, if one of them is no longer unreleased. Another twin of

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
@@ -15,7 +16,8 @@ from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cohort import Sample
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, compute_epsilon
+from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, compute_epsilon, round_up
+from p2pftl.learning.privacy.gaussian import calibrate_noise, compute_release_epsilon
 from p2pftl.learning.transfer import TrainingPlan
 
 PrivacyUnit = Literal["patient", "image"]
@@ -25,7 +27,9 @@ UnitRows = tuple[tuple[int, ...], ...]
 
 @dataclass(frozen=True)
 class Privacy(Component):
-    """Differential privacy for the training data of each twin, by DP-SGD (docs/how-to/privacy.md).
+    """Differential privacy for the training data of each twin (docs/how-to/privacy.md).
+
+    gossip_lda releases the statistics of each patient once, with noise; other methods use DP-SGD.
 
     Attributes:
         epsilon: most that a twin may spend in the whole run; it stops training before it would
@@ -33,10 +37,13 @@ class Privacy(Component):
         noise: standard deviation of the noise, relative to `clip`; null to find for each twin the
             least with which all rounds spend `epsilon`
         delta: probability that the guarantee fails; below 1 / (units of a twin)
-        clip: largest length of the gradient of one unit
+        clip: largest length of the gradient of one unit in DP-SGD
         unit: what is protected: a "patient" with all images, or a single "image" (or volume)
         randomness: source of noise and batches: the "seed", so that a simulation can be repeated,
             or the operating "system", which real patients need
+        public: for gossip_lda, a folder of 500 to 2,000 unlabelled pictures or CT slices that are
+            like the patients' but public, or the projection that `p2pftl federate` made of them;
+            null for synthetic CT
     """
 
     epsilon: Annotated[float, Gt(0), Le(1e6)] | None = None
@@ -45,6 +52,7 @@ class Privacy(Component):
     clip: Annotated[float, Gt(0), Le(1e6)] = 1.0
     unit: PrivacyUnit = "patient"
     randomness: Literal["seed", "system"] = "seed"
+    public: str | None = None
 
     def __post_init__(self) -> None:
         """Check that the amount of noise is given.
@@ -60,9 +68,45 @@ class Privacy(Component):
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         """Yield the settings that would leak patient data past the noise."""
+        if scenario.sends_statistics_once:
+            yield from self._check_release(scenario)
+        else:
+            yield from self._check_training(scenario)
+        if scenario.stop is not None:
+            leak = "validation patients decide when the run ends"
+            yield report_leak("stop", leak, "use stop: null")
+        if scenario.source is not None and scenario.source.overlap:
+            leak = "the source task may train on the same patients"
+            fix = "give it other patients, and leave `overlap` out"
+            yield report_leak("source.overlap", leak, fix)
+
+    def plan_release(self) -> tuple[float, float]:
+        """Return the noise of a single release, and the epsilon that it spends.
+
+        Raises:
+            ScenarioError: E129 if no noise, or the given one, keeps `epsilon`
+        """
+        noise = self.noise or (self.epsilon and calibrate_noise(self.epsilon, self.delta))
+        spent = compute_release_epsilon(noise, self.delta) if noise else math.inf
+        if not noise or math.isinf(spent) or spent > (self.epsilon or spent):
+            problem = f"a release with noise {noise or MAX_NOISE:g} spends more"
+            fix = "leave noise out, or raise it" if self.noise else "raise it"
+            raise ScenarioError(
+                codes.INVALID_PRIVACY_BUDGET, problem, where="privacy.epsilon", fix=fix
+            )
+        return noise, min(round_up(spent), self.epsilon or math.inf)
+
+    def _check_release(self, scenario: Any) -> Iterator[Conflict]:
+        if self.clip != Privacy.clip:
+            yield Conflict("privacy.clip", "gossip_lda clips each patient's statistics to length 1")
+
+    def _check_training(self, scenario: Any) -> Iterator[Conflict]:
+        if self.public is not None:
+            yield Conflict("privacy.public", "only gossip_lda uses public images")
         if scenario.knowledge is not None:
             leak = "it computes statistics, weights or a second model from the patients"
-            yield report_leak("knowledge", f"{leak} without noise", "use knowledge: null")
+            fix = "use knowledge: null, or method: gossip_lda"
+            yield report_leak("knowledge", f"{leak} without noise", fix)
         if scenario.training.loss == "balanced":
             leak = "it weighs every patient by the classes of all others"
             fix = "use cross_entropy, or a loss of your own with fixed weights"
@@ -73,16 +117,11 @@ class Privacy(Component):
             keys = join_names(f"task.{key}" for key in measured)
             yield report_leak("task", leak, f"give {keys} from what is publicly known")
         for key, leak in (
-            ("stop", "validation patients decide when the run ends"),
             ("device", "a twin with a device sends the status of its scanner"),
             ("arrivals", "the number of patients changes during the run"),
         ):
             if getattr(scenario, key) is not None:
                 yield report_leak(key, leak, f"use {key}: null")
-        if scenario.source is not None and scenario.source.overlap:
-            leak = "the source task may train on the same patients"
-            fix = "give it other patients, and leave `overlap` out"
-            yield report_leak("source.overlap", leak, fix)
 
 
 @dataclass(frozen=True)

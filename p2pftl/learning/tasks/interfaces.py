@@ -22,6 +22,7 @@ from p2pftl.data.cohort import Catalogue
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.interfaces import Batch as Batch
+from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.transfer import Full, Transfer
 
@@ -88,6 +89,7 @@ class TwinSetup:
         own_test_rows: rows of the cohort "test" that make up "own_test", in its order
         exact_rounds: number of rounds, from the first, that end with the mean of all twins present
         ledger: what the twin has released
+        projection: of the embeddings for private class statistics, None without those
     """
 
     name: str
@@ -109,6 +111,7 @@ class TwinSetup:
     own_test_rows: tuple[int, ...] = ()
     exact_rounds: int = 0
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
+    projection: Projection | None = None
 
 
 class TaskPolicy(Component, ABC):

@@ -139,7 +139,8 @@ class Members:
         public = {
             name: PublicKeys(seat.signing, seat.exchange) for name, seat in self.seats.items()
         }
-        return KeyRing(public, self.fingerprint)
+        sites = {name: card.site for name, card in self._by_seat.items()}
+        return KeyRing(public, self.fingerprint, sites)
 
 
 def read_card(path: Path) -> Card:

@@ -5,7 +5,6 @@ All of this reads the scenario as plain values, because loading it would run its
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
@@ -15,6 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
 from p2pftl.live.membership.privacy_terms import check_privacy_terms, describe_privacy
@@ -24,7 +24,7 @@ from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.twin.secure_aggregation.pairwise import SecureAggregation
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
 
 LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 """Keys that would write, read or load something at a site, so that no terms may have them."""
@@ -147,35 +147,22 @@ def check_terms(file: FederationFile, site: Site) -> None:
                 )
     if not site.config.twins:
         return
-    check_secure_sums(file.terms, file.list_members().listed.cards, site)
+    check_secure_sums(file.terms, site)
     check_privacy_terms(scenario, site)
 
 
-def check_secure_sums(terms: Terms, cards: Iterable[Card], site: Site) -> None:
-    """Raise E644 if the site requires secure aggregation, and a card could see through it."""
-    if not (site.config.limits.require_secure_aggregation and site.config.twins):
+def check_secure_sums(terms: Terms, site: Site) -> None:
+    """Raise E644 if the site requires secure aggregation, and one site could see through it."""
+    least, wanted = terms.outline.secure_sum, SecureAggregation().k
+    if not site.config.limits.require_secure_aggregation or (least or 0) >= wanted:
         return
-    secure_sum, most = terms.outline.secure_sum, SecureAggregation().weight_ratio
-    if secure_sum is None:
-        problem, fix = "the federation has none", "add secure_aggregation"
-    elif secure_sum[1] > most:
-        problem, fix = (
-            "one model may outweigh the others",
-            f"use a weight_ratio of at most {most:g}",
-        )
-    elif owners := _find_sum_owners(terms, cards, site):
-        problem, fix = f"{owners[0]} has enough twins to single out a model", "raise k"
-    else:
-        return
+    problem, fix = "the federation has none", "add secure_aggregation"
+    if least:
+        problem = f"in a sum of {least} sites each can subtract its own value"
+        fix = f"raise secure_aggregation.k to {wanted}"
     problem = f"this site requires secure aggregation, and {problem}"
     where = str(site.folder / "site.yaml")
     raise UsageError(codes.SITE_LIMIT, problem, where=where, fix=f"ask the organiser to {fix}")
-
-
-def _find_sum_owners(terms: Terms, cards: Iterable[Card], site: Site) -> list[str]:
-    """Return the other sites that can hold a sum's receiver and all its members but one."""
-    k = terms.outline.secure_sum[0] if terms.outline.secure_sum else math.inf
-    return [card.site for card in cards if len(card.seats) >= k and card.site != site.config.name]
 
 
 def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
@@ -236,17 +223,15 @@ def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
         if outline.disclosure and site.config.limits.min_patients == 1:
             yield "the difference of two versions of a twin's statistics can show a single patient"
     if outline.secure_sum:
-        yield "a member with two twins can bypass secure aggregation and see a single model"
+        others = format_count(outline.secure_sum - 1, "other site")
+        yield f"{others} can together undo the secure sum, and see what this site has added"
 
 
 def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> Iterator[str]:
     outline, seen = file.terms.outline, "encrypted for them"
     if outline.secure_sum:
-        seen = "in sums of at least {} models, with weights up to {:g} to 1".format(
-            *outline.secure_sum
-        )
-        if owners := _find_sum_owners(file.terms, cards, site):
-            seen += f"; {', '.join(owners)} can subtract its own twins and see them singly"
+        others = format_count(outline.secure_sum - 1, "other site")
+        seen = f"masked, so that only their sum with those of at least {others} is revealed"
     what = "numbers in a message" if outline.disclosure else "model parameters per round"
     for name in site.config.seats:
         receivers = ", ".join(outline.receivers[name]) or "nobody"

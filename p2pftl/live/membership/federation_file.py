@@ -20,7 +20,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import MemberList, Members, check_cards
-from p2pftl.live.membership.records import RELEASE, Amount, Count, Key, Name, Signed, StrictModel
+from p2pftl.live.membership.records import RELEASE, Count, Key, Name, Signed, StrictModel
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 
 FEDERATION_SUFFIX = ".federation"
@@ -45,7 +45,7 @@ class Outline(StrictModel):
         knowledge: name of the knowledge policy, "" for none
         disclosure: what the method reveals besides the models that neighbours see
         new_studies: see `LiveSection`; with it, `rounds` are those of one cycle
-        secure_sum: `k` and `weight_ratio` of secure aggregation, None without
+        secure_sum: least number of sites in a secure sum, None without secure aggregation
     """
 
     rounds: Count
@@ -56,7 +56,7 @@ class Outline(StrictModel):
     task: str = ""
     knowledge: str = ""
     disclosure: tuple[str, ...] = ()
-    secure_sum: tuple[Count, Amount] | None = None
+    secure_sum: Count | None = None
     new_studies: Count | None = None
 
     @property

@@ -80,8 +80,7 @@ class SiteLimits:
         max_epsilon: most privacy that a patient may lose in all federations together; null for 8,
             or with `allow_non_private` for no limit. A number always demands differential privacy
         max_delta: largest sum of a patient's deltas, while epsilon is limited
-        require_secure_aggregation: whether to refuse terms without secure aggregation; a member
-            with two twins can bypass it
+        require_secure_aggregation: whether to refuse terms without a secure sum of three sites
         min_patients: fewest patients in class statistics, and in the difference of two versions
         share_scores: whether the other sites see the test scores of this site
     """

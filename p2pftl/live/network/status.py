@@ -41,7 +41,7 @@ class TwinStatus(StrictModel):
         round: number of completed rounds
         goal: number of rounds at which it will pause next, if there is no last round
         scanner: lifecycle state of its scanner, "" if it mirrors none
-        train: number of training samples
+        train: number of training samples, 0 if it stays at its site
         busy_seconds: mean time per round for training and evaluation
         partners: whose updates it merged last
         rates: bytes per second to each partner, measured during the rounds

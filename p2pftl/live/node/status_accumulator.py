@@ -17,10 +17,12 @@ class StatusAccumulator:
 
     Attributes:
         scored_keys: metrics to share; none if the site keeps its scores to itself
+        is_private: whether nothing may leave that is computed from patients without noise: no
+            count, score, time of computation or hash of a model
     """
 
-    def __init__(self, scored_keys: tuple[str, ...] = ()) -> None:
-        self.scored_keys = scored_keys
+    def __init__(self, scored_keys: tuple[str, ...] = (), *, is_private: bool = False) -> None:
+        self.scored_keys, self.is_private = scored_keys, is_private
         self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
         self._test_images = 0
         self._heard: Counter[str] = Counter()
@@ -57,9 +59,10 @@ class StatusAccumulator:
 
     def make_status(self, **others: Any) -> TwinStatus:
         """Return the status, with the `others` of its fields that no event gives."""
-        return TwinStatus(
-            **self.fields, heard=dict(self._heard), refused=dict(self._refused), **others
-        )
+        fields = self.fields | others
+        if self.is_private:
+            fields |= {"train": 0, "busy_seconds": 0.0, "model": "", "scores": ()}
+        return TwinStatus(**fields, heard=dict(self._heard), refused=dict(self._refused))
 
     def _convert_scores(self, event: events.Scored) -> Scores:
         values = {key: event.metrics.get(key) for key in self.scored_keys}

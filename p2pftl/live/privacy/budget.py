@@ -23,10 +23,11 @@ def plan_release(plan: Plan, twin: str, fingerprint: bytes) -> Release:
     scenario, privacy = plan.scenario, plan.scenario.privacy
     release = Release(format_fingerprint(fingerprint), plan.catalogue.classes)
     if privacy is None:
-        return release
+        is_summed = scenario.secure_aggregation is not None
+        return replace(release, is_batched=is_summed and scenario.sends_statistics_once)
     if privacy.unit == "patient" and plan.catalogue.group == "patient":
         release = replace(release, epsilon=privacy.epsilon or math.inf, delta=privacy.delta)
-    if scenario.knowledge is not None:
+    if scenario.releases_private_statistics:
         return replace(release, is_batched=True)
     mechanism = plan.privacy[twin].mechanism
     return replace(release, mechanism=f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}")

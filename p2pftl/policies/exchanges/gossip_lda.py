@@ -10,21 +10,24 @@ a server.
 
 A second, small record of each twin holds the log loss on its held-out patients, from which all
 twins choose one temperature. The round's own message is empty, and only keeps twins in step.
+
+With differential privacy a record is the sum of the twin's releases, and the second holds no loss.
+With secure aggregation there are no records: see `lda_batches.py`.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal, cast
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 import numpy as np
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector, count_elements, weighted_sum
-from p2pftl.core.plugins.requirements import Requires
+from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     apply_temperature,
@@ -33,14 +36,24 @@ from p2pftl.learning.lda.class_statistics import (
 from p2pftl.learning.lda.statistics_checks import StatisticsCheckResult, judge_statistics
 from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.exchanges.lda_batches import (
+    StatisticsSummand,
+    adopt_total,
+    book_batch,
+    compute_batch,
+    find_batch,
+)
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.policies.exchanges.tree_parts import rank_twins
+from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
-from p2pftl.twin.interfaces import Codec, RawCodec, SharedModel
+from p2pftl.twin.interfaces import Codec, RawCodec
+from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.transport.value_checks import MAX_VALUE
 from p2pftl.twin.twin import NO_PAYLOAD, Twin
 from p2pftl.twin.twin_parts import Exchange
 
@@ -67,6 +80,8 @@ class Records(ExchangePolicy):
     suspects: Literal["name", "drop"] = "name"
 
     filters_updates: ClassVar[bool] = False
+    has_secure_sum: ClassVar[bool] = True
+    releases_once: ClassVar[bool] = True
     under_attack: ClassVar[str] = (
         "impossible records are excluded; suspects are left out only with exchange.suspects: drop"
     )
@@ -100,7 +115,6 @@ class Records(ExchangePolicy):
         ),
         Requires("fine_tune", 0, "the head of the records is computed, not trained"),
         Requires("cloud", None, "records travel between twins, without a server"),
-        Requires("secure_aggregation", None, "every twin sees every record"),
         Requires(
             "aggregator",
             WeightedMean(),
@@ -112,7 +126,16 @@ class Records(ExchangePolicy):
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
         return dict.fromkeys(("update", *KINDS), RawCodec())
 
-    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> RecordExchange:
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if self.suspects == "drop" and (scenario.privacy or scenario.secure_aggregation):
+            problem = "single records cannot be checked behind noise or a secure sum"
+            yield Conflict("exchange.suspects", problem)
+
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
+        if twin.settings.secure_aggregation:
+            return TreeSum(twin, StatisticsSummand(twin), rank_twins(twin.topology.graph()))
+        if isinstance(twin.task, PrivateLdaTask):
+            return PrivateRecordExchange(twin, round_trip, drops_suspects=False)
         return RecordExchange(twin, round_trip, drops_suspects=self.suspects == "drop")
 
     def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
@@ -307,14 +330,19 @@ class RecordExchange(Exchange[RecordExchangeState]):
         twin, basis = self.twin, self._hash_statistics()
         if self._is_calibrated(twin.name, basis):
             return False
-        verdict, total = self._pool_statistics()
-        values = np.zeros(self._classes * (1 + len(INVERSE_TEMPERATURES)), np.float32)
-        # While it withholds new studies, its record is not that of its present images.
-        if (weight := verdict.weights.get(twin.name)) and not twin.get_round().withheld:
-            number, data = twin.get_round().number, twin.get_data()
-            values = self.task.measure_losses(twin.vector, number, data, total, weight).ravel()
+        values = self._measure_losses()
+        if values is None:
+            values = np.zeros(self._classes * (1 + len(INVERSE_TEMPERATURES)), np.float32)
         self._publish(now, CALIBRATION, np.concatenate((basis, values)))
         return True
+
+    def _measure_losses(self) -> Vector | None:
+        twin, (verdict, total) = self.twin, self._pool_statistics()
+        # While it withholds new studies, its record is not that of its present images.
+        if not (weight := verdict.weights.get(twin.name)) or twin.get_round().withheld:
+            return None
+        number, data = twin.get_round().number, twin.get_data()
+        return self.task.measure_losses(twin.vector, number, data, total, weight).ravel()
 
     def _publish(self, now: float, part: int, values: Vector) -> None:
         # With the time in it, a site that is restored from a backup signs no version twice.
@@ -383,12 +411,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         key = tests, [(n, r.stamp, settings.max_samples.get(n)) for n, r in records.items()]
         if self._pooled is None or self._pooled[0] != key:
             published = {name: r for name, r in records.items() if len(r.values)}
-            verdict = judge_statistics(
-                {name: r.values for name, r in published.items()},
-                {name: r.stamp[1] for name, r in published.items()},
-                self.task.make_checks(settings.max_samples),
-                suspects="drop" if self._drops_suspects else "name" if tests else None,
-            )
+            verdict = self._judge(published, names_suspects=tests)
             weights = dict(verdict.weights)
             if self.twin.name in verdict.suspects:  # it may be honest, with an unlike scanner
                 weights[self.twin.name] = 1.0
@@ -401,9 +424,18 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self._pooled = key, verdict, total
         return self._pooled[1:]
 
-    def _merge(self, now: float) -> None:
-        twin, current = self.twin, self.twin.get_round()
-        verdict, total = self._pool_statistics()
+    def _judge(
+        self, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
+    ) -> StatisticsCheckResult:
+        return judge_statistics(
+            {name: r.values for name, r in records.items()},
+            {name: r.stamp[1] for name, r in records.items()},
+            self.task.make_checks(self.twin.settings.max_samples),
+            suspects="drop" if self._drops_suspects else "name" if names_suspects else None,
+        )
+
+    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> tuple[str, float]:
+        """Give the twin its head; return the hash of the shared one, and the temperature."""
         losses = [
             record.values[BASIS_VALUES:].reshape(self._classes, -1)
             for name, record in self.store.select(CALIBRATION).items()
@@ -411,8 +443,13 @@ class RecordExchange(Exchange[RecordExchangeState]):
         ]
         temperature = choose_temperature(losses)
         merged = apply_temperature(total, self._classes, temperature)
-        own = twin.shared_model
-        twin.set_shared_model(SharedModel(merged, own.age, own.mass, own.state, own.samples))
+        self.twin.set_shared_model(replace(self.twin.shared_model, vector=merged))
+        return hashlib.sha256(merged.tobytes()).hexdigest()[:16], temperature
+
+    def _merge(self, now: float) -> None:
+        twin, current = self.twin, self.twin.get_round()
+        verdict, total = self._pool_statistics()
+        head, temperature = self._adopt(verdict, total)
         conflicts = dict.fromkeys(self.store.select(self.store.conflict), EQUIVOCATION)
         records = self.store.select(STATISTICS)
         shares = {name: share for name, share in verdict.shares.items() if name != twin.name}
@@ -427,7 +464,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 t=now,
                 twin=twin.name,
                 round=current.number,
-                head=hashlib.sha256(merged.tobytes()).hexdigest()[:16],
+                head=head,
                 temperature=temperature,
                 used=len(verdict.weights),
                 missing=() if is_alone else tuple(self._list_missing()),
@@ -435,7 +472,43 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 excluded={**verdict.refused, **conflicts},
                 suspects=verdict.suspects,
                 dropped=self._drops_suspects and bool(verdict.suspects),
+                is_adapted=self.task.epsilon is not None,
             )
         )
         self.is_waiting = False
         twin.finish_round(now, len(shares))
+
+
+class PrivateRecordExchange(RecordExchange):
+    """Records with the whole noise in each. The ledger keeps the own one, for after a crash."""
+
+    def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
+        self.twin.get_round().training_samples = 0  # the header must not hold the exact count
+        super().share(now, receivers, vector)
+
+    def _publish_statistics(self, now: float) -> None:
+        twin = self.twin
+        self.store.drop_former_members()
+        own = np.frombuffer(twin.ledger.read_state(), "<f4")
+        if (rows := find_batch(twin)).any():
+            release = compute_batch(twin, rows, noise_share=1.0)
+            grown = (release + own if len(own) else release).astype("<f4")
+            own = grown if book_batch(twin, now, rows, grown.tobytes()) else own
+        self._publish(now, STATISTICS, own)
+
+    def _measure_losses(self) -> None:
+        return None
+
+    def _judge(
+        self, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
+    ) -> StatisticsCheckResult:
+        sound = [name for name, r in records.items() if np.abs(r.values).max() <= MAX_VALUE]
+        return StatisticsCheckResult(
+            weights=dict.fromkeys(sound, 1.0),
+            shares={name: 1 / len(sound) for name in sound},
+            refused=dict.fromkeys(sorted(records.keys() - {*sound}), "its values are not finite"),
+            suspects=(),
+        )
+
+    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> tuple[str, float]:
+        return adopt_total(self.twin, total if verdict.weights else None)

@@ -18,14 +18,17 @@ from p2pftl.core.plugins.requirements import Requires
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
-from p2pftl.policies.exchanges.tree_parts import KINDS, TreeCodec, measure_depths
+from p2pftl.policies.exchanges.tree_parts import KINDS, TreeCodec, measure_depths, rank_twins
 from p2pftl.policies.exchanges.tree_sweep import TreeExchange
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.topology.graph import Graph
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import Codec
+from p2pftl.twin.secure_aggregation.model_mean import ModelSummand
+from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Exchange
 
 
 def _is_fixed_and_undirected(policy: Any) -> bool:
@@ -51,7 +54,6 @@ class SpanningTree(ExchangePolicy):
             "use pace: synchronous, or method: gossip with training.drift_correction: 0.5",
         ),
         Requires("cloud", None, "the tree computes the mean that the cloud would"),
-        Requires("secure_aggregation", None, "a tree shows the model of a leaf to its parent"),
         Requires("aggregator", WeightedMean(), "a tree computes only the mean", "leave it out"),
         Requires("mixing", Metropolis(), "a tree weights twins by their samples", "leave it out"),
         Requires("codec", Dense(), "a tree would add a codec's error at each hop", "leave it out"),
@@ -81,6 +83,7 @@ class SpanningTree(ExchangePolicy):
         ),
     )
     is_exact_mean: ClassVar[bool] = True
+    has_secure_sum: ClassVar[bool] = True
     filters_updates: ClassVar[bool] = False
     under_attack: ClassVar[str] = (
         "nothing protects a tree: no update filter acts, and a relay can forge the mean of all"
@@ -90,7 +93,9 @@ class SpanningTree(ExchangePolicy):
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
         return dict.fromkeys(("update", *KINDS), TreeCodec())
 
-    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> TreeExchange:
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
+        if twin.settings.secure_aggregation:
+            return TreeSum(twin, ModelSummand(twin), rank_twins(twin.topology.graph()))
         return TreeExchange(twin)
 
     def predict_cost(self, graph: Graph, rounds: int, payload_bytes: int) -> ExchangeCost:

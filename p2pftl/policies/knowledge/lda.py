@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,7 +13,8 @@ import numpy.typing as npt
 from annotated_types import Ge, Interval
 
 from p2pftl.core.params import ParameterLayout, Vector, weighted_sum
-from p2pftl.core.plugins.requirements import Requires
+from p2pftl.core.plugins.requirements import Conflict, Requires
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
@@ -22,10 +24,13 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     Teacher,
 )
+from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.class_statistics import (
     ABSENT_CLASS_BIAS,
     CALIBRATION_FOLDS,
     ShrinkageTarget,
+    apply_temperature,
+    choose_temperature,
     compute_class_statistics,
     fit_linear_discriminant,
     get_class_counts,
@@ -34,8 +39,11 @@ from p2pftl.learning.lda.class_statistics import (
     set_head_from_statistics,
     sum_log_losses,
 )
+from p2pftl.learning.lda.private_statistics import get_release_shapes
+from p2pftl.learning.lda.projection import Floats, Projection, count_axes
 from p2pftl.learning.lda.statistics_checks import Checks
-from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
+from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
+from p2pftl.learning.privacy.settings import Privacy, report_leak
 from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import Phase, TrainingPlan
@@ -64,20 +72,31 @@ class LdaHead(ParameterExtension):
         min_patients: fewest patients in a twin's statistics, and in the difference of two versions.
             Above 1, a class with only one or two patients is held back too
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
+        privacy: that of its releases, None for exact statistics; not a key of the file
+        new_patients: fewest patients of a private release after the first; not a key of the file
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] = 0.3
     towards: ShrinkageTarget = "diagonal"
     min_patients: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
+    privacy: Privacy | None = field(default=None, metadata={"key": False})
+    new_patients: int = field(default=1, metadata={"key": False})
 
     prefix = "lda."
     uses_embeddings = has_closed_form_head = True
-    disclosure = (
-        "images per class, and sums of their embeddings and of the embeddings' outer products;"
-        " with fewer images than features these reveal the span of the embeddings, and with one"
-        " image of a class its embedding"
-    )
+
+    @property
+    def disclosure(self) -> str:  # type: ignore[override]
+        sums = (
+            "images per class, and sums of their embeddings and of the embeddings' outer products"
+        )
+        if self.privacy:
+            return f"{sums}: projected, clipped for each {self.privacy.unit}, with noise, and once"
+        return (
+            f"{sums}; with fewer images than features these reveal the span of the embeddings, and"
+            " with one image of a class its embedding"
+        )
 
     @property
     def requires(self) -> tuple[Requires, ...]:
@@ -91,11 +110,30 @@ class LdaHead(ParameterExtension):
             *super().requires,
         )
 
+    def find_conflicts(self, scenario: object) -> Iterator[Conflict]:
+        if self.privacy and self.min_images_per_class > 1:
+            leak = "one patient could decide whether a whole class is sent"
+            yield report_leak("knowledge.min_images_per_class", leak, "leave it out")
+        for key in ("shrink", "towards") if self.privacy else ():
+            if getattr(self, key) != getattr(LdaHead, key):
+                yield Conflict(f"knowledge.{key}", "with privacy the noise decides the shrinkage")
+
+    def with_privacy(self, privacy: Privacy | None, new_patients: int) -> LdaHead:
+        return replace(self, privacy=privacy, new_patients=new_patients if privacy else 1)
+
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
         classes, width = get_last_weight_shape(layout)[:2]
-        names = tuple(self.prefix + name for name in ("sum", "product", "count"))
-        shapes, head = get_statistics_shapes(classes, width), layout.depth - 1
-        return ParameterLayout(names, shapes, ("sum",) * 3, (head,) * 3, layout.channels_last)
+        shapes = get_statistics_shapes(classes, width)
+        if self.privacy:
+            shapes = get_release_shapes(classes, count_axes(width))
+        parts = ("sum", "product", "count", "noise")[: len(shapes)]
+        names, groups = (
+            tuple(self.prefix + part for part in parts),
+            (layout.depth - 1,) * len(parts),
+        )
+        return ParameterLayout(
+            names, shapes, tuple("sum" for _ in parts), groups, layout.channels_last
+        )
 
     def without_exchange(self) -> LdaHead:
         """Keep the head: what it gains is no gain of exchange. Nothing needs to be held back."""
@@ -103,6 +141,8 @@ class LdaHead(ParameterExtension):
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
         """Return `model` with the head that follows from the statistics; unchanged without any."""
+        if self.privacy:  # only the twin can compute its blend, and has put it into the model
+            return model
         return set_head_from_statistics(model, statistics, layout, self.shrink, self.towards)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
@@ -115,6 +155,8 @@ class LdaHead(ParameterExtension):
     def extend_task(
         self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
     ) -> LdaTask:
+        if self.privacy:
+            return PrivateLdaTask(task, self, layout, projection=setup.projection)
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
         is_normalised = spec.embedding == "all" and not spec.volume_slices
         return LdaTask(
@@ -238,6 +280,58 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
                 logits[fold] = np.where(counts > 0, embeddings[fold] @ head.T + bias, logits[fold])
         return (weight * sum_log_losses(logits, labels)).astype(np.float32)
 
+    @property
+    def epsilon(self) -> float | None:
+        """What a release costs each of its patients; None if it has no noise."""
+        return None
+
+    def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
+        """Return which of the training images that are in no release yet make up the next."""
+        return self.select_rows(images) & unreleased
+
+    def compute_batch(
+        self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
+    ) -> Floats:
+        """Return the release of the training images `rows`.
+
+        Args:
+            noise_share: share of the variance of the noise, if there is any, that this twin adds
+        """
+        embeddings, labels = self.embed_split(vector, "train", round, data)
+        statistics = compute_class_statistics(embeddings[rows], labels[rows], self.task.classes)
+        return statistics.astype(np.float64)
+
+    def apply_total(
+        self, vector: Vector, round: int, data: CurrentData, total: Vector | None
+    ) -> tuple[Vector, float]:
+        """Return the vector whose head is that of the sum of all releases, and its temperature.
+
+        The twin's own validation images choose the temperature, since no other site can check or
+        be sent a loss. Without a `total` the head is that of its own images.
+        """
+        model, classes = self.split_vector(vector)[0], self.task.classes
+        if total is None:
+            total = compute_class_statistics(
+                *self.embed_split(vector, "train", round, data), classes
+            )
+        temperature = self.calibrate(np.concatenate((model, total)), round, data)
+        return np.concatenate((model, apply_temperature(total, classes, temperature))), temperature
+
+    def calibrate(self, vector: Vector, round: int, data: CurrentData) -> float:
+        """Return the temperature of a model for the twin's validation images."""
+        logits, labels = self.compute_logits(vector, "validation", data, round)
+        losses = sum_log_losses(logits.double().cpu().numpy(), labels, smooth=True)
+        return choose_temperature([losses.astype(np.float32)])
+
+    def embed_split(
+        self, vector: Vector, split: str, round: int, data: CurrentData
+    ) -> tuple[Floats, npt.NDArray[np.int64]]:
+        """Return embeddings [images, width] and labels [images] of a split, which may be empty."""
+        cohort, model = self.task.cohort(split, data), self.split_vector(vector)[0]
+        if not len(cohort):
+            return np.empty((0, get_last_weight_shape(self.task.layout)[1])), cohort.labels
+        return self.task.embed_images(model, cohort, round), cohort.labels
+
     def make_checks(self, max_samples: Mapping[str, int]) -> Checks:
         """Return the checks of other twins' statistics, given the most images of each."""
         policy = self.policy
@@ -254,3 +348,91 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         if not len(cohort):
             return np.zeros(self.layout.size - len(model), np.float32)
         return self.compute_own_statistics(model, cohort, round)
+
+
+@dataclass(frozen=True)
+class PrivateLdaTask(LdaTask):
+    """Release class statistics with noise, and blend their head with the twin's own.
+
+    The vector is [model with the blended head | sum of all releases]. No exact statistic is in its
+    shared part; the blended head has no noise, and stays at its site. See `private_statistics`.
+
+    Attributes:
+        projection: None in a task that only describes a run
+    """
+
+    projection: Projection | None = field(default=None, kw_only=True)
+
+    @property
+    def privacy(self) -> Privacy:
+        assert self.policy.privacy is not None
+        return self.policy.privacy
+
+    @property
+    def epsilon(self) -> float:
+        return self.privacy.plan_release()[1]
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Compute the embeddings into the cache; the head changes when releases are merged."""
+        self.privacy.plan_release()  # its first call imports Opacus, for which nobody should wait
+        loss = float(self.score(vector, "train", data, round)["loss"])
+        return LocalTrainingResult(vector, loss, 0, 0, 0.0)
+
+    def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
+        # Each batch brings the whole noise again, so later ones wait for more patients.
+        least = max(self.policy.min_patients, 1 if unreleased.all() else self.policy.new_patients)
+        return unreleased & (len(np.unique(images.get_patients()[unreleased])) >= least)
+
+    def compute_batch(
+        self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
+    ) -> Floats:
+        assert self.projection is not None
+        privacy, task = self.privacy, self.task
+        embeddings, labels = self.embed_split(vector, "train", round, data)
+        owners = task.cohort("train", data).get_patients()
+        if privacy.unit == "image":
+            owners = np.arange(len(labels))
+        units = private.project_to_sphere(embeddings[rows], self.projection)
+        clipped = private.sum_clipped(units, labels[rows], owners[rows], task.classes)
+        is_seeded = privacy.randomness == "seed"
+        generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
+        noise = privacy.plan_release()[0] * math.sqrt(noise_share)
+        return private.make_release(clipped, noise, generator)
+
+    def fit_shared_head(self, total: Vector, embeddings: Floats) -> private.LinearHead:
+        """Return the head of a sum of releases alone, scaled for the twin's `embeddings`."""
+        assert self.projection is not None
+        axes = self.projection.matrix.shape[1]
+        head = private.fit_shared_head(total.astype(np.float64), self.task.classes, axes)
+        return private.unproject_head(head, self.projection, embeddings)
+
+    def apply_total(
+        self, vector: Vector, round: int, data: CurrentData, total: Vector | None
+    ) -> tuple[Vector, float]:
+        """Return the vector with the blend of the shared head and the twin's own."""
+        embeddings, labels = self.embed_split(vector, "train", round, data)
+        is_finite = np.isfinite(embeddings).all(1)
+        embeddings, labels = embeddings[is_finite], labels[is_finite]
+        with np.errstate(all="ignore"):
+            own = private.fit_own_head(embeddings, labels, self.task.classes)
+            shared = None if total is None else self.fit_shared_head(total, embeddings)
+        heads = [head for head in (shared, own) if head and np.isfinite(head[0]).all()]
+        if not heads:
+            return vector, 1.0
+        weight, bias = private.blend_heads(heads, embeddings, labels)
+        start, rest = self.task.layout.spans[-2][0], self.split_vector(vector)[1]
+
+        def assemble(temperature: float) -> Vector:
+            head = np.append(weight, bias) / temperature
+            parts = vector[:start], head, rest if total is None else total
+            return np.concatenate(parts, dtype=np.float32)
+
+        temperature = self.calibrate(assemble(1.0), round, data)
+        return assemble(temperature), temperature

@@ -21,6 +21,7 @@ class FedAvg(Coordinator):
     """
 
     is_mean: ClassVar[bool] = True
+    needs_only_mean: ClassVar[bool] = True
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

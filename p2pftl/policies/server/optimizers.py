@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -36,6 +36,8 @@ class FedAvgM(Coordinator):
 
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.9
     lr: Annotated[float, Gt(0)] = 1.0
+
+    needs_only_mean: ClassVar[bool] = True
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
@@ -66,6 +68,8 @@ class FedAdam(Coordinator):
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9
     beta2: Annotated[float, Ge(0), Lt(1)] = 0.99
     tau: Annotated[float, Gt(0)] = 1e-3
+
+    needs_only_mean: ClassVar[bool] = True
 
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory

@@ -67,7 +67,7 @@ TERMS = {
     "CTDIvol": "dose of a scan, as measured in a standard head or body phantom",
     "p10, p50, p90": "the days within which 10, 50 and 90 % of such tubes fail",
     "waits": "above this heat the scanner pauses to cool",
-    "secure aggregation": "a twin learns the sum of its neighbours' models, and no single one",
+    "secure aggregation": "only the sum of several sites' values is revealed, and no single one",
     "attacker": "a Byzantine twin, which sends false models or messages",
     "variant": "the scenario with some settings changed",
     "bounds": "the local-only baseline, and pooled training with all studies in one place",

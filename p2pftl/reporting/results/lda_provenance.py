@@ -37,6 +37,8 @@ class RecordTracker:
         records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
         # The hash lets the sites of a live run compare their heads.
         head = f"one head ({next(iter(events)).head[:8]})" if heads == 1 else f"{heads} heads"
+        if any(event.is_adapted for event in events):
+            head = head.replace("head", "shared head")
         parts = [f"{who} with {head}, from {records}"]
         if silent := {name for event in events for name in event.silent}:
             parts.append(f"{abbreviate_names(silent)} published nothing")
@@ -65,8 +67,12 @@ class RecordTracker:
         if not self.last:
             return []
         if not any(event.used for event in self.last.values()):
+            if any(event.is_adapted for event in self.last.values()):
+                return ["no statistics were added up, so each twin has only its own head"]
             return ["no record was published, so there is no head; lower min_patients"]
         problem = self.describe_gaps()
+        if any(event.is_adapted for event in self.last.values()):
+            models = {event.head for event in self.last.values()}
         if not problem and len(models) > 1 and not any(e.dropped for e in self.last.values()):
             problem = "the twins ended with different heads, as a record came after a last round"
         fix = "try more rounds, live.round_seconds or a longer pace.deadline"

@@ -83,18 +83,24 @@ class PlanFacts:
     attack_script: Sequence[str] = ()
     robustness: Mapping[str, Sequence[str]] = field(default_factory=dict)
     secure_aggregation: SecureAggregationFacts | None = None
-    dp_sgd: PrivacyFacts | None = None
+    privacy: PrivacyFacts | None = None
     live: LiveFacts | None = None
 
     @classmethod
     def read(cls, facts: Plain) -> PlanFacts:
         """Convert the mapping of an event; keys that a plugin added are ignored."""
         twins = {name: _fill(TwinFacts, twin) for name, twin in facts.get("twins", {}).items()}
-        return _fill(PlanFacts, {**facts, "twins": twins})
+        privacy = facts.get("privacy") or facts.get("dp_sgd")  # its name in version 0.2.0
+        return _fill(PlanFacts, {**facts, "twins": twins, "privacy": privacy})
 
     def get_twin(self, name: str) -> TwinFacts:
         """Return the facts of a twin, empty ones if it is not in the plan."""
         return self.twins.get(name) or TwinFacts()
+
+    @property
+    def keeps_best_model(self) -> bool:
+        """Whether validation patients may choose a model; DP-SGD has no noise for them."""
+        return self.privacy is None or "release" in self.privacy
 
     @property
     def group(self) -> str:

@@ -23,6 +23,12 @@ NOT_COVERED = (
     "the numbers of images, patients and labels; reported losses, metrics and pictures; other runs"
     " on the same patients"
 )
+STAYS_AT_SITE = (
+    "each twin blends the shared head with its own, which has no noise; its model, scores and"
+    " report must stay at its site"
+)
+MIN_PATIENTS_PER_NOISE = 100
+"""Training patients for each unit of noise in the sum; with fewer, no study has shown a gain."""
 
 
 class TwinPrivacySpent(TwinPrivacyFacts):
@@ -39,8 +45,8 @@ class PrivacySummary(PrivacySettings):
 
 
 def summarize_privacy(state: RunState) -> PrivacySummary | None:
-    """Return the entry `privacy` of summary.json; None without DP-SGD."""
-    facts = state.facts.dp_sgd
+    """Return the entry `privacy` of summary.json; None without differential privacy."""
+    facts = state.facts.privacy
     if facts is None:
         return None
     twins: dict[str, TwinPrivacySpent] = {}
@@ -62,9 +68,9 @@ def describe_guarantee(state: RunState) -> dict[str, object]:
     least the planned one, because a model that is saved during a run may be ahead of the events.
     """
     spent = summarize_privacy(state)
-    if spent is None or state.facts.dp_sgd is None:
+    if spent is None or state.facts.privacy is None or "release" in spent:
         return {}
-    planned = state.facts.dp_sgd["twins"]
+    planned = state.facts.privacy["twins"]
     guarantee = {
         "epsilon": max(spent["epsilon"], *(twin["epsilon"] for twin in planned.values())),
         "delta": spent["delta"],
@@ -77,8 +83,10 @@ def describe_guarantee(state: RunState) -> dict[str, object]:
 
 
 def describe_planned_privacy(facts: PrivacyFacts) -> str:
-    """Describe the fact `dp_sgd` of a plan, in a few lines."""
+    """Describe the fact `privacy` of a plan, in a few lines."""
     twins, unit = facts["twins"].values(), facts["unit"]
+    if "release" in facts:
+        return _describe_planned_release(facts)
     per_step = _format_range(twin["units"] * twin["sampling_rate"] for twin in twins)
     budget = f"; no twin spends more than {facts['budget']:g}" if facts["budget"] else ""
     return "\n".join((
@@ -91,16 +99,46 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
     ))  # fmt: skip
 
 
-def list_noise_warnings(facts: PlanFacts) -> list[str]:
-    """Return a warning if, by the facts of a plan, the noise of DP-SGD outweighs the patients.
+def _describe_planned_release(facts: PrivacyFacts) -> str:
+    release, twin = facts["release"], next(iter(facts["twins"].values()), None)
+    images = "public images" if release["has_public_images"] else "synthetic CT"
+    adders = "shared by the sites" if release["is_shared"] else "added whole by each twin"
+    epsilon = twin["epsilon"] if twin else facts["budget"]
+    return "\n".join((
+        f"one release of each {facts['unit']}'s statistics: epsilon {epsilon:g}, delta"
+        f" {facts['delta']:g}",
+        f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum,"
+        f" {adders}",
+        RANDOMNESS[facts["randomness"]],
+        STAYS_AT_SITE,
+    ))  # fmt: skip
 
-    The mean of clipped gradients is at most `clip` long, and only if all patients agree. It is
-    compared with the length of the noise in the shared parameters, in the best weighted mean of all
-    steps of all twins.
-    """
-    if facts.dp_sgd is None or facts.live:  # a site knows only its own patients
+
+def _list_release_warnings(facts: PrivacyFacts) -> list[str]:
+    release, units = facts["release"], sum(twin["units"] for twin in facts["twins"].values())
+    needed = round(MIN_PATIENTS_PER_NOISE * release["total_noise"])
+    if units >= needed:
         return []
-    twins, unit = facts.dp_sgd["twins"].values(), facts.dp_sgd["unit"]
+    secure = "" if release["is_shared"] else "add secure_aggregation, "
+    return [
+        f"{codes.DP_NOISE_TOO_LARGE} {format_count(units, 'training ' + facts['unit'])} are too few"
+        f" for this noise, which needs about {needed}, so joining may be worse than training alone;"
+        f" {secure}use more patients or raise privacy.epsilon (docs/how-to/privacy.md)"
+    ]
+
+
+def list_noise_warnings(facts: PlanFacts) -> list[str]:
+    """Return a warning if, by the facts of a plan, the noise outweighs the patients.
+
+    In DP-SGD the mean of clipped gradients is at most `clip` long, and only if all patients agree.
+    It is compared with the length of the noise in the shared parameters, in the best weighted mean
+    of all steps of all twins.
+    """
+    if facts.privacy is None or facts.live:  # a site knows only its own patients
+        return []
+    if "release" in facts.privacy:
+        return _list_release_warnings(facts.privacy)
+    twins, unit = facts.privacy["twins"].values(), facts.privacy["unit"]
     precision = sum(t["steps"] * (t["units"] * t["sampling_rate"] / t["noise"]) ** 2 for t in twins)
     ratio = math.sqrt(facts.model["shared"] / precision)
     if ratio <= 1:
@@ -117,6 +155,12 @@ def list_noise_warnings(facts: PlanFacts) -> list[str]:
 def describe_spent_privacy(privacy: PrivacySummary) -> str:
     """Describe the entry `privacy` of a summary, in one line."""
     twins = privacy["twins"].values()
+    if "release" in privacy:
+        released = format_count(sum(twin["steps"] > 0 for twin in twins), "twin")
+        return (
+            f"epsilon {privacy['epsilon']:g} per {privacy['unit']}, delta {privacy['delta']:g}, in"
+            f" the statistics that {released} released ({RANDOMNESS[privacy['randomness']]})"
+        )
     exhausted = sum(twin["exhausted"] for twin in twins)
     stopped = f"; {format_count(exhausted, 'twin')} ran out of budget and stopped training"
     return (
@@ -126,10 +170,21 @@ def describe_spent_privacy(privacy: PrivacySummary) -> str:
     )
 
 
+def name_mechanism(facts: PrivacyFacts) -> str:
+    """Name the way in which a run adds noise."""
+    return "private statistics" if "release" in facts else "DP-SGD"
+
+
 def describe_promise(privacy: PrivacySummary, at_site: bool = False) -> str:
     """Say what the entry `privacy` of a summary promises, and of what."""
     simulated = f" ({RANDOMNESS['seed']})" if privacy["randomness"] == "seed" else ""
     unit = privacy["unit"] + " of this site" * at_site
+    if "release" in privacy:
+        return (
+            f"what the twins sent is differentially private for each {unit}, with epsilon"
+            f" {privacy['epsilon']:g}{simulated}. The models and this report are not, and must stay"
+            " at their sites"
+        )
     return (
         f"the models are differentially private for each {unit}, with epsilon"
         f" {privacy['epsilon']:g}{simulated}. This report is not: its scores and pictures have no"

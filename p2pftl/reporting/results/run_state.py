@@ -482,9 +482,7 @@ class RunState:
         for finding in () if event.twin in self.attackers else self.records.add(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
-    def _on_secure_sum(
-        self, event: events.SecureSumCompleted | events.SecureSumAborted | events.OfferWithheld
-    ) -> None:
+    def _on_secure_sum(self, event: events.SecureSumCompleted | events.SecureSumAborted) -> None:
         if note := self.secure_sums.add(event):
             self._add_note(event.t, "warn", note, kind=note)
 
@@ -664,7 +662,6 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,
-    events.OfferWithheld: RunState._on_secure_sum,
     events.Scored: RunState._on_scored,
     events.RoundDone: RunState._on_round_done,
     events.CloudMerged: RunState._on_cloud_merged,

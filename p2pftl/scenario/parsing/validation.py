@@ -61,6 +61,7 @@ T = TypeVar("T")
 
 PATH_KEYS = frozenset(
     {"path", "manifest", "boxes", "annotations", "folder", "file", "config_file", "scenario"}
+    | {"public"}
 )
 
 

@@ -1,4 +1,4 @@
-"""Secure aggregation by pairwise one-time pads, and an audit of what its sums reveal.
+"""The secure sum: masks, the rules of a contributor, and its protocols on a tree and at the cloud.
 
-May import `twin.security`, `twin.interfaces` and `core`.
+docs/concepts/secure-sum.md describes it.
 """

@@ -61,10 +61,20 @@ class KeyRing:
     Attributes:
         run_nonce: random bytes of this run. They are part of every signature and every pairwise
             key, so nothing of another run passes, even with the same scenario and the same keys.
+        sites: the site of each participant; one that is not listed is a site of its own
     """
 
     public: Mapping[str, PublicKeys]
     run_nonce: bytes = field(default_factory=lambda: os.urandom(RUN_NONCE_BYTES))
+    sites: Mapping[str, str] = field(default_factory=dict)
+
+    def get_site(self, name: str) -> str:
+        """Return the site that holds a participant's keys."""
+        return self.sites.get(name, name)
+
+    def count_sites(self, names: Iterable[str]) -> int:
+        """Return the number of sites of those of the participants `names` that have keys."""
+        return len({self.get_site(name) for name in names if name in self.public})
 
 
 class ParticipantKeys:

@@ -33,7 +33,9 @@ MESSAGE_PREFIX = struct.Struct(">4sBHQ")
 MAX_HEADER_BYTES = 4096
 ROUND_KINDS = ("update", "upload", "answer")
 """Kinds of message that are sent once in a round; an exchange may add kinds of its own."""
-SECURE_KINDS = ("roll_call", "present", "view", "padded")  # see protocol/secure_exchange.py
+TREE_SUM_KINDS = ("status", "subtotal", "total")
+CLOUD_SUM_KINDS = ("roster", "aborted", "masked")
+FROM_CLOUD, TO_CLOUD = ("answer", "roster", "aborted"), ("upload", "masked")
 MAX_FINGERPRINT_VALUE = 1e6
 """Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
 MAX_HEADER_NUMBER = 1e12
@@ -70,7 +72,7 @@ DISHONEST_CODES = frozenset(
         codes.INVALID_ROUND,
         codes.NEGATIVE_VARIANCE,
         codes.IMPLAUSIBLE_HEADER,
-        codes.INVALID_SECURE_VIEW,
+        codes.INVALID_ROSTER,
     }
 )
 """Refusals that an honest sender never causes, however bad its link: it signed what was refused.

@@ -217,7 +217,7 @@ def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[s
 
 def _list_privacy(scenario: Scenario, runs: Sequence[RunResult]) -> Iterator[str]:
     if scenario.secure_aggregation:
-        yield f"secure aggregation, sums of at least {scenario.secure_aggregation.k}"
+        yield f"secure aggregation, sums of at least {scenario.secure_aggregation.k} sites"
     if scenario.privacy:
         yield f"epsilon {max(run.epsilon for run in runs):g} per {scenario.privacy.unit}"
 

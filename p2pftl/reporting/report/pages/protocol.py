@@ -18,7 +18,7 @@ from p2pftl.reporting.results.formatting import (
     format_setting,
     format_wall_time,
 )
-from p2pftl.reporting.results.secure_aggregation import list_secure_aggregation_facts
+from p2pftl.reporting.results.secure_aggregation import describe_secure_sum
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table
 
@@ -80,13 +80,21 @@ def tabulate_privacy(spent: privacy.PrivacySummary) -> Table:
     return Table(["twin", f">{spent['unit']}s", ">in a step", ">noise", ">steps", ">epsilon"], rows)
 
 
+def tabulate_releases(spent: privacy.PrivacySummary) -> Table:
+    """Return which twins have released private statistics, from the entry `privacy`."""
+    rows = [
+        (name, twin["units"], "yes" if twin["steps"] else "no", f"{twin['epsilon']:.4g}")
+        for name, twin in spent["twins"].items()
+    ]
+    return Table(["twin", f">training {spent['unit']}s", "released", ">epsilon"], rows)
+
+
 def tabulate_secure_aggregation(run: RunRecord) -> Table:
     """Return what secure aggregation promises, and how many of its sums were completed."""
-    sums = run.state.secure_sums
-    rows = list_secure_aggregation_facts(run.facts.secure_aggregation)
-    rows.insert(1, ("in this run", sums.describe()))
-    if sums.completed:
-        rows.insert(2, ("a sum held", f"{sums.members / sums.completed:.1f} models on average"))
+    rows = [
+        ("promise", describe_secure_sum(run.facts)),
+        ("in this run", run.state.secure_sums.describe()),
+    ]
     return Table(["", ""], rows)
 
 
@@ -125,7 +133,7 @@ def tabulate_message(run: RunRecord) -> Table:
         ("a message, on average", f"{format_bytes(mean)}, {mean / (4 * shared):.3f} of plain"),
     ]
     if facts.secure_aggregation and message:  # its many small messages would flatter the mean
-        rows[-1] = ("a message with padded values", format_bytes(message))
+        rows[-1] = ("a message with masked values", format_bytes(message))
     if header and message:
         share = 100 * header / (message - header)
         rows.append(("its header", f"{format_bytes(header)}, {share:.2f} % of the payload"))

@@ -36,7 +36,7 @@ def tabulate_results(run: RunRecord) -> Table:
     for metric in _list_metrics(run):
         columns[f">{metric.title}"] = _mark_extremes(run, metric)
     columns[f">val. {lead.title}"] = [twin["validation"].get(lead.key) for twin in twins]
-    if "privacy" not in run.summary:
+    if run.facts.keeps_best_model:
         columns[">best model"] = [_format_best_model(twin.get("best")) for twin in twins]
     if run.local_baseline:
         columns[">gain"] = [_format_gain(run, name) for name in names]

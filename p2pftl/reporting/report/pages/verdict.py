@@ -18,7 +18,7 @@ from p2pftl.reporting.results.formatting import (
     format_sentence,
 )
 from p2pftl.reporting.results.privacy import describe_promise
-from p2pftl.reporting.results.secure_aggregation import describe_exposure
+from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
 FEW_TEST_PATIENTS = 30
@@ -195,8 +195,6 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
         yield f"suspected attackers: {suspects}"
     yield from state.records.list_findings()
     yield from state.list_warnings()
-    if (sums := run.facts.secure_aggregation) and sums["exposed"]:
-        yield f"from the sums of secure aggregation {describe_exposure(sums)}"
 
 
 def _list_limits(run: RunRecord) -> Iterator[str]:
@@ -229,8 +227,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield f"With {format_count(test['patients'], f'test {group}')} the figures are uncertain."
     if run.summary.get("attackers"):
         yield "The run was attacked, as scripted; the figures are those of the honest twins."
-    if (sums := run.facts.secure_aggregation) and not sums["exposed"]:
-        yield f"From the sums of secure aggregation {describe_exposure(sums)}."
+    if run.facts.secure_aggregation and not run.facts.privacy:
+        yield format_sentence(NOT_PRIVATE)
     if spent := run.summary.get("privacy"):
         yield format_sentence(describe_promise(spent, bool(run.site)))
     if not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):

@@ -18,7 +18,7 @@ from p2pftl.reporting.results.formatting import (
     format_seconds,
     format_wall_time,
 )
-from p2pftl.reporting.results.privacy import list_noise_warnings
+from p2pftl.reporting.results.privacy import list_noise_warnings, name_mechanism
 from p2pftl.reporting.results.run_state import RunState, TickerNote
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -207,7 +207,7 @@ def describe_run_start(run_state: RunState) -> str:
         + " for each batch of new studies" * run_state.is_endless,
         *(["with a cloud"] if run_state.cloud is not None else []),
         *(["with secure aggregation"] if run_state.facts.secure_aggregation else []),
-        *(["with DP-SGD"] if run_state.facts.dp_sgd else []),
+        *([f"with {name_mechanism(run_state.facts.privacy)}"] if run_state.facts.privacy else []),
         *(["local-only baseline"] if not run_state.facts.exchange else []),
         f"seed {plan.seed}",
         *([describe_live_mode(run_state)] if run_state.is_live else []),

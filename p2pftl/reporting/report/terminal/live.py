@@ -152,8 +152,8 @@ class LiveDisplay:
                 format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
                 f"seed {plan.seed}",
                 *(["local-only baseline"] if not run_state.facts.exchange else []),
-                *(["secure_aggregation"] if run_state.facts.secure_aggregation else []),
-                *([f"epsilon {run_state.epsilon:.3g}"] if run_state.facts.dp_sgd else []),
+                *(["secure sum"] if run_state.facts.secure_aggregation else []),
+                *([f"epsilon {run_state.epsilon:.3g}"] if run_state.facts.privacy else []),
             ]
             if run_state.attackers:
                 words.append(format_count(len(run_state.attackers), "scripted attacker"))

@@ -21,7 +21,7 @@ from p2pftl.reporting.results.formatting import (
 )
 from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.privacy import describe_planned_privacy, list_noise_warnings
-from p2pftl.reporting.results.secure_aggregation import list_secure_aggregation_facts
+from p2pftl.reporting.results.secure_aggregation import describe_secure_sum
 from p2pftl.reporting.results.table import Cell, Table
 
 MAX_PLAN_TWINS = 40
@@ -68,8 +68,6 @@ def print_plan(
     ):
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.robustness.get("warnings", ()))
-    if facts.secure_aggregation and facts.secure_aggregation["exposed"]:
-        warnings.append("secure aggregation does not hide every twin: see the rank audit above")
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
 
@@ -110,9 +108,10 @@ def _list_overview(
     yield "model", _describe_model(facts)
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
     yield "policies", policies
-    if facts.dp_sgd:
-        yield "privacy", describe_planned_privacy(facts.dp_sgd)
-    yield from list_secure_aggregation_facts(facts.secure_aggregation)
+    if facts.privacy:
+        yield "privacy", describe_planned_privacy(facts.privacy)
+    if facts.secure_aggregation:
+        yield "secure sum", describe_secure_sum(facts)
     cloud = facts.cloud
     if cloud is None:
         yield "cloud", "none"

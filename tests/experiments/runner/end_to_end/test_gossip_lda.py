@@ -77,7 +77,7 @@ def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
         {"transfer": "full"},
         {"knowledge": "distil"},
         {"aggregator": "median"},
-        {"secure_aggregation": {}},
+        {"secure_aggregation": {}, "exchange": {"suspects": "drop"}},
         {"codec": "half"},
         {"pace": "asynchronous"},
         {"partners": "pairs"},

@@ -1,0 +1,53 @@
+"""A projection of embeddings onto few axes, made from public images alone. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+import safetensors.numpy
+
+Floats = npt.NDArray[np.float64]
+
+MAX_AXES = 128
+WHITENING_POWER = 0.25  # of the eigenvalues; 0.5 would whiten fully, and amplify weak axes
+
+
+@dataclass(frozen=True, eq=False)
+class Projection:
+    """The map z = (x - mean) matrix, with `mean` [width] and `matrix` [width, axes]."""
+
+    mean: Floats
+    matrix: Floats
+
+    def apply(self, embeddings: Floats) -> Floats:
+        """Return z [images, axes] for embeddings [images, width]."""
+        return (embeddings - self.mean) @ self.matrix
+
+    def to_bytes(self) -> bytes:
+        """Return the projection as a safetensors file."""
+        return safetensors.numpy.save(
+            {name: np.ascontiguousarray(part) for name, part in vars(self).items()}
+        )
+
+
+def count_axes(width: int) -> int:
+    """Return the number of axes of the projection of embeddings of this width."""
+    return min(width, MAX_AXES)
+
+
+def fit_projection(public: Floats) -> Projection:
+    """Return the leading principal axes of the standardised embeddings [images, width].
+
+    The images are mapped to a root mean square length of 1.
+    """
+    mean, deviation = public.mean(0), public.std(0)
+    # An element that hardly varies in the public images may vary in the private ones.
+    deviation = deviation + 0.1 * deviation.mean()
+    values, vectors = np.linalg.eigh(np.atleast_2d(np.cov(((public - mean) / deviation).T)))
+    axes = count_axes(len(mean))
+    values = np.maximum(values[-axes:], 1e-6 * values[-1])
+    matrix = vectors[:, -axes:] / values**WHITENING_POWER / deviation[:, None]
+    length = np.sqrt(np.square((public - mean) @ matrix).sum(1).mean())
+    return Projection(mean, matrix / length)

@@ -1,0 +1,77 @@
+"""The Gaussian mechanism for a single release of sensitivity 1.
+
+Opacus calibrates it, and OpenDP draws the noise. Both take seconds to import, so they are imported
+when they are needed.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, import_opacus
+
+GRID = 2.0**-24
+"""Values and noise are multiples of this, so that no floating-point artefact shows a value."""
+NOISE_MARGIN = 1.001
+"""Covers rounding to the grid, and the gap between discrete and continuous noise.
+
+Rounding n values adds at most sqrt(n) GRID to the sensitivity: under 1e-4 for a million values.
+"""
+MAX_EPSILON = 200.0  # exp(epsilon) must not overflow; no noise above MIN_NOISE spends more
+
+
+@lru_cache(maxsize=64)
+def calibrate_noise(epsilon: float, delta: float) -> float | None:
+    """Return the standard deviation with which one release is (epsilon, delta)-private.
+
+    It is that of the analytic Gaussian mechanism (Balle and Wang 2018, theorem 8) times
+    `NOISE_MARGIN`, and at least `MIN_NOISE`. None if even `MAX_NOISE` is too little.
+    """
+    from scipy.optimize import brentq
+
+    def compute_excess(noise: float) -> float:
+        return _compute_delta(min(epsilon, MAX_EPSILON), noise) - delta
+
+    if compute_excess(MAX_NOISE) > 0:
+        return None
+    if compute_excess(MIN_NOISE) <= 0:
+        return MIN_NOISE
+    return float(np.ceil(1e5 * brentq(compute_excess, MIN_NOISE, MAX_NOISE)) / 1e5)
+
+
+def compute_release_epsilon(noise: float, delta: float) -> float:
+    """Return the epsilon of one release with noise of at least `MIN_NOISE`."""
+    from scipy.optimize import brentq
+
+    if _compute_delta(0.0, noise) <= delta:
+        return 0.0
+    if _compute_delta(MAX_EPSILON, noise) > delta:
+        return np.inf
+    return float(brentq(lambda epsilon: _compute_delta(epsilon, noise) - delta, 0.0, MAX_EPSILON))
+
+
+def add_noise(
+    values: npt.NDArray[np.float64], noise: float, generator: np.random.Generator | None = None
+) -> npt.NDArray[np.float64]:
+    """Return values [n] on the grid, each with Gaussian noise of the standard deviation `noise`.
+
+    Args:
+        generator: for a simulation that can be repeated. With None the noise is secret: an exact
+            discrete Gaussian (Canonne et al. 2020) from a cryptographic generator.
+    """
+    steps = np.rint(values / GRID)
+    if generator is not None:
+        return GRID * (steps + np.rint(generator.normal(0.0, noise / GRID, len(values))))
+    import opendp.prelude as dp
+
+    dp.enable_features("contrib")
+    integers = dp.vector_domain(dp.atom_domain(T="i64"))
+    mechanism = dp.m.make_gaussian(integers, dp.l2_distance(T="f64"), scale=noise / GRID)
+    return GRID * np.array(mechanism(steps.astype(np.int64).tolist()), np.float64)
+
+
+def _compute_delta(epsilon: float, noise: float) -> float:
+    return float(import_opacus("gdp").delta_eps_mu(eps=epsilon, mu=NOISE_MARGIN / noise))

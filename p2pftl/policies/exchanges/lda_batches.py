@@ -1,0 +1,106 @@
+"""Release class statistics in batches: each patient is in one, and the batches add up.
+
+Gossip LDA works so under secure aggregation, and under differential privacy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import ClassVar, cast
+
+import numpy as np
+
+from p2pftl.core import events
+from p2pftl.core.params import Vector, count_elements, weighted_sum
+from p2pftl.learning.privacy.ledger import RowMask
+from p2pftl.policies.knowledge.lda import LdaTask
+from p2pftl.twin.secure_aggregation.contributor import Summand, Total
+from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
+from p2pftl.twin.twin import Twin
+
+
+class StatisticsSummand(Summand):
+    """The class statistics of a twin's patients who are in no release yet."""
+
+    is_cumulative: ClassVar[bool] = True
+
+    def __init__(self, twin: Twin) -> None:
+        self.twin, self.task = twin, cast(LdaTask, twin.task)
+        self._rows: RowMask = np.zeros(0, np.bool_)  # from `compute_value` to `book`
+
+    def count_values(self, round: int) -> int:
+        return count_elements(self.task.layout.ranges(self.task.layout.extra_names))
+
+    def has_value(self) -> bool:
+        return bool(find_batch(self.twin).any())
+
+    def compute_value(self, noise_share: float) -> Values:
+        self._rows = find_batch(self.twin)
+        values = compute_batch(self.twin, self._rows, noise_share)
+        # Private statistics always fit; exact ones of a network that overflows are of no use.
+        twins = len(self.twin.settings.everyone)
+        return values if fits_fixed_point(values, twins) else np.zeros_like(values)
+
+    def book(self, now: float, state: bytes) -> bool:
+        return book_batch(self.twin, now, self._rows, state)
+
+    def summarize(self, total: Values, round: int) -> Vector:
+        return total.astype(np.float32)
+
+    def adopt(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
+        twin = self.twin
+        members = {name for total in totals for name in total.roster.names}
+        total = (
+            weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
+        )
+        head, temperature = adopt_total(twin, total)
+        known = filter(twin.keys.knows, twin.settings.everyone)
+        twin.emit(
+            events.RecordsMerged(
+                t=now, twin=twin.name, round=twin.get_round().number, head=head,
+                temperature=temperature, used=len(members), missing=(),
+                silent=tuple(name for name in known if name not in members), excluded={},
+                suspects=(), dropped=False, is_adapted=True,
+            )
+        )  # fmt: skip
+        return {name: 1 / len(members) for name in sorted(members - {twin.name})}
+
+
+def find_batch(twin: Twin) -> RowMask:
+    """Return the training images that a twin may release now; maybe none."""
+    task = cast(LdaTask, twin.task)
+    cohort = task.task.cohort("train", twin.get_data())
+    if twin.get_round().sends_nothing or not len(cohort):
+        return np.zeros(len(cohort), np.bool_)
+    return task.select_batch(cohort, twin.ledger.find_unreleased(cohort))
+
+
+def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
+    """Return the release of the images `rows`; see `LdaTask.compute_batch`."""
+    task, number = cast(LdaTask, twin.task), twin.get_round().number
+    values = task.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
+    return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
+
+
+def book_batch(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
+    """Book the release of the images `rows`, and report the privacy that it spends."""
+    task = cast(LdaTask, twin.task)
+    if not twin.ledger.book(task.task.cohort("train", twin.get_data()), rows, state):
+        return False
+    if task.epsilon is not None:  # batches have no patient in common, so their epsilons do not add
+        number = twin.get_round().number
+        twin.emit(
+            events.PrivacySpent(
+                t=now, twin=twin.name, round=number, steps=1, epsilon=task.epsilon, exhausted=False
+            )
+        )
+    return True
+
+
+def adopt_total(twin: Twin, total: Vector | None) -> tuple[str, float]:
+    """Give a twin its head for the sum of all releases; return its hash and the temperature."""
+    task, number = cast(LdaTask, twin.task), twin.get_round().number
+    vector, temperature = task.apply_total(twin.vector, number, twin.get_data(), total)
+    twin.set_vector(vector)
+    content = b"" if total is None else total.tobytes()
+    return hashlib.sha256(content).hexdigest()[:16], temperature

@@ -1,0 +1,142 @@
+"""Make the projection of a private `gossip_lda` from public images, or read it from a file."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import safetensors.numpy
+from safetensors import SafetensorError
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cohort import Cohort, DataSource, Shard
+from p2pftl.data.dicom.decoders import SliceDecoder
+from p2pftl.data.dicom.folder import FolderReader
+from p2pftl.data.files import name_file_by_rank, resize_to_square
+from p2pftl.data.findings import Notes
+from p2pftl.data.sources.images import Images, select_images
+from p2pftl.learning.lda.projection import Projection, count_axes, fit_projection
+from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
+from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
+
+KEY = "privacy.public"
+MIN_IMAGES, MAX_IMAGES = 200, 2000
+SYNTHETIC = SyntheticCT(task="lesion_type", patients=24, slices=4, size=256)
+CROPS_PER_SLICE = 10
+SMALLEST_CROP = 1 / 12  # of a slice's side: about the patch around a nodule
+
+
+def read_public_images(folder: str | None, source: DataSource, private: Collection[str]) -> Cohort:
+    """Return up to `MAX_IMAGES` pictures or CT slices of a folder, prepared like those of `source`.
+
+    Args:
+        folder: None for crops of synthetic CT, of all sizes
+        private: the files of the run's patients
+
+    Raises:
+        DataError: E304 for too few images, E306 if one is a patient's, E3xx if one cannot be read
+    """
+    cohort = _read_folder(folder, source, private) if folder else _crop_synthetic(source.size)
+    if source.has_ct_window:
+        cohort = replace(cohort, window=vars(source)["window"])
+    if slices := source.volume_slices:
+        cohort = replace(cohort, pixels=cohort.pixels[:, None].repeat(slices, 1))
+    return cohort
+
+
+def compute_projection(task: TaskPolicy, data: DataShape, seed: int, public: Cohort) -> Projection:
+    """Return the projection for the initial network of a run. Imports torch.
+
+    Raises:
+        DataError: E304 if the network gives all public images the same embedding
+    """
+    from p2pftl.learning.distillation.losses import compute_embeddings
+    from p2pftl.learning.feature_cache import CachedFeatures
+    from p2pftl.learning.tasks.network_learner import NO_CACHE
+
+    network = task.build_inference_network(data, seed)
+    assert network is not None
+    embeddings = compute_embeddings(CachedFeatures(network, NO_CACHE), network.to_vector(), public)
+    if not (np.isfinite(embeddings).all() and np.ptp(embeddings, axis=0).any()):
+        problem, fix = "the network cannot tell the public images apart", "use varied images"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where=KEY, fix=fix)
+    return fit_projection(embeddings)
+
+
+def read_projection(file: str, width: int) -> Projection:
+    """Read what `Projection.to_bytes` wrote for embeddings of this width.
+
+    Raises:
+        DataError: E127 if the file holds something else
+    """
+    shapes = {"mean": (width,), "matrix": (width, count_axes(width))}
+    try:
+        parts = safetensors.numpy.load_file(file)
+    except (OSError, TypeError, SafetensorError):
+        parts = {}
+    if {name: part.shape for name, part in parts.items()} != shapes or not all(
+        np.isfinite(part).all() for part in parts.values()
+    ):
+        problem = f"is no projection of embeddings of width {width}"
+        raise DataError(codes.INVALID_WEIGHTS, problem, where=KEY, fix="name a folder of images")
+    return Projection(**{name: part.astype(np.float64) for name, part in parts.items()})
+
+
+def _read_folder(folder: str, source: DataSource, private: Collection[str]) -> Cohort:
+    found = list_unfolded_files(Path(folder))
+    if common := len({str(file.resolve()) for file in found}.intersection(private)):
+        problem = f"{common} of its files belong to the patients, and no noise would cover them"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where=KEY, fix="use other people's images")
+    if pictures := select_images(found, folder, Notes()):
+        cohort = _read_pictures(pictures, folder, source)
+    else:
+        cohort = _read_slices(folder, source.size)
+    if len(cohort) < MIN_IMAGES:
+        problem = f"has {len(cohort)} usable images, and at least {MIN_IMAGES} are needed"
+        fix = "add images, 500 or more are best; or leave it out to use synthetic CT"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where=KEY, fix=fix)
+    return cohort
+
+
+def _read_pictures(files: list[Path], folder: str, source: DataSource) -> Cohort:
+    reader = source if isinstance(source, Images) else Images(size=source.size)
+    listed = [
+        ListedFile(files[row], name_file_by_rank(folder, row + 1, len(files)))
+        for row in _spread_rows(len(files))
+    ]
+    return Cohort(np.array(reader.read_files(listed)[0]), np.zeros(len(listed), np.int64), "grey")
+
+
+def _read_slices(folder: str, size: int) -> Cohort:
+    reader, slices = FolderReader("skip", False), []
+    entries = list(reader.read_headers(reader.list_dicom_files(folder, None)))
+    for entry in (entries[row] for row in _spread_rows(len(entries))):
+        with reader.notes.skipping("slices"):
+            slices.append(SliceDecoder(size).decode(entry.file).arrays["hu"][entry.header.frame])
+    pixels = np.array(slices, np.int16).reshape(-1, size, size)
+    return Cohort(pixels, np.zeros(len(slices), np.int64), "HU")
+
+
+def _spread_rows(count: int) -> list[int]:
+    return [count * row // min(count, MAX_IMAGES) for row in range(min(count, MAX_IMAGES))]
+
+
+def _crop_synthetic(size: int) -> Cohort:
+    """Return square crops about the middle of synthetic slices; they do not depend on the seed."""
+    scanners = {"public": AcquisitionSettings()}
+    shards = {"public": Shard(SYNTHETIC.list_samples(scanners, 0).samples, (), ())}
+    samples = SYNTHETIC.prepare(shards, scanners, 0, lambda done, total: None)["public"].train
+    generator, whole, crops = make_generator(0, "public crops"), SYNTHETIC.size, []
+    for image in SYNTHETIC.read(samples).pixels.repeat(CROPS_PER_SLICE, 0):
+        side = round(whole * SMALLEST_CROP ** generator.random())
+        top, left = np.rint((whole - side) * generator.uniform(0.25, 0.75, 2)).astype(int)
+        crop = image[top : top + side, left : left + side].astype(np.float32)
+        crops.append(np.rint(resize_to_square(crop, size)).astype(np.int16))
+    return Cohort(np.stack(crops), np.zeros(len(crops), np.int64), "HU", SYNTHETIC.window)

@@ -1,0 +1,257 @@
+"""The secure sum at the cloud; docs/concepts/secure-sum.md has the protocol.
+
+upload  ->  I have a model                without values
+roster  <-  these twins are in the sum    repeated to members that are silent
+masked  ->  my masked model
+answer  <-  the mean, or `aborted`
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import numpy as np
+
+from p2pftl.core import codes, events
+from p2pftl.core.errors import MessageError
+from p2pftl.core.params import Ranges, Vector, count_elements
+from p2pftl.topology.graph import CLOUD
+from p2pftl.twin import io
+from p2pftl.twin.checkpoint import CloudCheckpoint, PeerCheckpoint
+from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.cloud_interfaces import Upload
+from p2pftl.twin.plain_exchange import PlainExchange
+from p2pftl.twin.secure_aggregation import wire
+from p2pftl.twin.secure_aggregation.contributor import (
+    CONTRIBUTOR_TYPES,
+    Contributor,
+    ContributorState,
+)
+from p2pftl.twin.secure_aggregation.masking import Roster, Words, decode_total
+from p2pftl.twin.secure_aggregation.model_mean import TAIL, ModelSummand, compute_mean
+from p2pftl.twin.secure_aggregation.wire import Outcome, Wire
+from p2pftl.twin.transport.mailbox import ReceivedUpdate
+from p2pftl.twin.transport.messages import CLOUD_SUM_KINDS
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Exchange
+
+ROSTER, ABORTED, MASKED = CLOUD_SUM_KINDS
+CALLS_PER_DEADLINE = 6
+
+
+@dataclass(frozen=True)
+class CloudSumState:
+    """Saved attributes of a `CloudSum`."""
+
+    contributor: ContributorState
+    delivered: Roster | None
+
+
+class CloudSum(Exchange[CloudSumState]):
+    """Exchange of a twin that gives the cloud only a masked model.
+
+    Attributes:
+        delivered: the roster whose masked value has reached the cloud
+    """
+
+    replies_at_once: ClassVar[bool] = True
+    state_types = (CloudSumState, *CONTRIBUTOR_TYPES)
+
+    def __init__(self, twin: Twin) -> None:
+        self.twin, self.contributor = twin, Contributor(twin, ModelSummand(twin))
+        self.delivered: Roster | None = None
+        self._plain, self._wire = PlainExchange(twin), Wire(twin.settings.everyone)
+
+    def save_state(self) -> CloudSumState:
+        return CloudSumState(self.contributor.state, self.delivered)
+
+    def load_state(self, saved: CloudSumState) -> None:
+        self.contributor.state, self.delivered = saved.contributor, saved.delivered
+
+    def start(self) -> None:
+        self.contributor.restore()
+
+    def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
+        raise AssertionError("a twin with a secure sum at the cloud has no partners")
+
+    def prepare_upload(self) -> bool:
+        self.contributor.drop_expired()
+        self.twin.get_round().receives_only = not self.contributor.offer()
+        return False
+
+    def check(self, update: ReceivedUpdate) -> None:
+        header, current = update.header, self.twin.current_round
+        if header.kind == "answer":
+            return
+        if header.sender != CLOUD or header.withheld:
+            raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "it is no message of a secure sum")
+        if header.kind == ABORTED:
+            self._wire.read_outcome(update.payload.raw)
+        else:
+            self.contributor.check_roster(self._wire.read_roster(update.payload.raw)[0])
+        if current is None or current.upload_number != header.reply_to:
+            raise MessageError(codes.LATE_MESSAGE, "its round is over")
+
+    def receive(self, now: float, update: ReceivedUpdate) -> bool:
+        kind, payload = update.header.kind, update.payload.raw
+        if kind == ROSTER:
+            self._answer_roster(now, self._wire.read_roster(payload)[0])
+        elif kind == ABORTED:
+            self._stop_waiting(now, self._wire.read_outcome(payload))
+        return kind != "answer"
+
+    def confirm(self, receipt: io.Receipt) -> None:
+        if receipt.delivered_at is None:
+            self.delivered = None
+
+    def aggregate(self, now: float) -> None:
+        twin, contribution = self.twin, self.contributor.state.open
+        current = twin.get_round()
+        if current.cloud_answers and contribution:
+            members = len(contribution.roster.members)
+            twin.emit(
+                events.SecureSumCompleted(
+                    t=now, twin=twin.name, round=current.number, members=members
+                )
+            )
+        self._plain.aggregate(now)
+
+    def _stop_waiting(self, now: float, outcome: Outcome) -> None:
+        twin, current = self.twin, self.twin.get_round()
+        if current.cloud_deadline == -math.inf:
+            return
+        current.cloud_deadline = -math.inf
+        twin.emit(outcome.describe_abort(now, twin.name, current.number))
+        twin.emit(io.SetTimer(now, io.Deadline(current.number)))
+
+    def _answer_roster(self, now: float, roster: Roster) -> None:
+        if roster == self.delivered or self.twin.name not in roster.names:
+            return
+        if (words := self.contributor.answer(now, roster)) is not None:
+            self.delivered = roster
+            self.twin.send_message(now, CLOUD, MASKED, self._wire.pack_roster(roster, words))
+
+
+@dataclass
+class PendingSum:
+    """A sum for which the cloud collects masked models.
+
+    Attributes:
+        silent: members whose masked model is missing
+        calls: how often the roster was sent
+    """
+
+    roster: Roster
+    ranges: Ranges
+    total: Words
+    silent: set[str]
+    calls: int = 0
+    call_at: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecureCloudCheckpoint(CloudCheckpoint):
+    """Complete state of a `SecureCloud`."""
+
+    pending: PendingSum | None
+
+
+class SecureCloud(Cloud):
+    """A cloud that sees only the mean model, which its strategy gets as each member's upload."""
+
+    state_types: ClassVar[tuple[type, ...]] = (SecureCloudCheckpoint, PendingSum, Roster)
+    pending: PendingSum | None = None
+
+    def save_checkpoint(self) -> SecureCloudCheckpoint:
+        return SecureCloudCheckpoint(**vars(super().save_checkpoint()), pending=self.pending)
+
+    def load_checkpoint(self, saved: PeerCheckpoint) -> None:
+        assert isinstance(saved, SecureCloudCheckpoint)
+        super().load_checkpoint(saved)
+        self.pending = saved.pending
+
+    def check_message(self, update: ReceivedUpdate) -> None:
+        pending, payload = self.pending, update.payload.raw
+        if update.header.kind != MASKED:
+            if len(payload):
+                raise MessageError(codes.INVALID_PAYLOAD, "values in a message that has none")
+            return
+        roster, body = self._wire.read_roster(payload)
+        if not (pending and roster == pending.roster and update.header.sender in pending.silent):
+            raise MessageError(codes.LATE_MESSAGE, "no sum waits for it")
+        wire.read_array(body, "<u8", len(pending.total))
+
+    def take_message(self, t: float, update: ReceivedUpdate) -> None:
+        pending = self.pending
+        if update.header.kind != MASKED:
+            super().take_message(t, update)
+            return
+        assert pending is not None
+        words = self._wire.read_roster(update.payload.raw)[1].view("<u8")
+        pending.total = pending.total + words
+        pending.silent.remove(update.header.sender)
+        if not pending.silent:
+            self._finish(t, pending)
+
+    def close_round(self, t: float, round: int) -> None:
+        pending = self.pending
+        if pending is None:
+            super().close_round(t, round)
+        elif round == self.completed and t >= pending.call_at:
+            self._call_members(t, pending)
+
+    def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
+        """Fix the roster: the twins that offer the most usual elements."""
+        assert self.settings.secure_aggregation is not None
+        offered = [uploads[name].ranges for name in sorted(uploads)]
+        ranges = max(offered, key=offered.count)
+        names = [n for n in sorted(uploads) if uploads[n].ranges == ranges and self.keys.knows(n)]
+        if self.keys.ring.count_sites(names) < self.settings.secure_aggregation.k:
+            self._abort(t, Outcome(wire.FEW_SITES))
+            return
+        roster = Roster(tuple((name, self.uploads[name].header.round) for name in names))
+        total = np.zeros(count_elements(ranges) + TAIL + 1, np.uint64)
+        self.pending = PendingSum(roster, ranges, total, set(names))
+        self._call_members(t, self.pending)
+
+    @property
+    def _wire(self) -> Wire:
+        return Wire(self.settings.everyone)
+
+    def _call_members(self, t: float, pending: PendingSum) -> None:
+        if pending.calls == CALLS_PER_DEADLINE:
+            self._abort(t, Outcome(wire.SILENT, tuple(sorted(pending.silent))))
+            return
+        payload = self._wire.pack_roster(pending.roster)
+        for name in sorted(pending.silent):
+            self.send_reply(t, name, ROSTER, pending.ranges, payload)
+        pending.calls += 1
+        pending.call_at = t + self.cloud_settings.deadline / CALLS_PER_DEADLINE
+        self.emit(io.SetTimer(pending.call_at, io.Deadline(self.completed)))
+
+    def _finish(self, t: float, pending: PendingSum) -> None:
+        total = decode_total(pending.total)
+        if total is None:
+            self._abort(t, Outcome(wire.UNCANCELLED))
+            return
+        mean = compute_mean(total, self.layout, pending.ranges)[:-TAIL]
+        uploads = {
+            name: Upload(mean, pending.ranges, self.uploads[name].header.samples)
+            for name in pending.roster.names
+        }
+        for name in uploads:  # a member may have begun another round since, with other elements
+            update = self.uploads[name]
+            header = replace(update.header, ranges=pending.ranges)
+            self.uploads[name] = replace(update, header=header)
+        self.pending = None
+        super().merge_uploads(t, uploads)
+
+    def _abort(self, t: float, outcome: Outcome) -> None:
+        payload, ranges = self._wire.pack_outcome(outcome), ((0, self.layout.size),)
+        for name in sorted(self.uploads):
+            self.send_reply(t, name, ABORTED, ranges, payload)
+        self.pending, self.uploads = None, {}
+        self.completed += 1

@@ -1,0 +1,90 @@
+"""The mean of models as a secure sum: [weight x values | samples | 1].
+
+As at the cloud, the weight is the number of training samples; for sums over images it is 1.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import ClassVar
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, count_elements, gather_ranges
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.twin.secure_aggregation.contributor import Summand, Total
+from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
+from p2pftl.twin.twin import Twin
+
+TAIL = 2  # samples and twins
+
+
+class ModelSummand(Summand):
+    """The model that a twin has trained in this round."""
+
+    is_cumulative: ClassVar[bool] = False
+
+    def __init__(self, twin: Twin) -> None:
+        self.twin = twin
+
+    def count_values(self, round: int) -> int:
+        return count_elements(self._find_ranges(round)) + TAIL
+
+    def has_value(self) -> bool:
+        current, vector = self.twin.get_round(), self.twin.shared_model.vector
+        # An untrained model may have been in an earlier sum, whose difference would show it.
+        if current.sends_nothing or current.late or not current.has_trained:
+            return False
+        extremes = np.array([vector.min(initial=0.0), vector.max(initial=0.0)], np.float64)
+        twins = len(self.twin.settings.everyone)
+        return fits_fixed_point(extremes * current.training_samples, twins)
+
+    def compute_value(self, noise_share: float) -> Values:
+        twin, samples = self.twin, self.twin.get_round().training_samples
+        vector = twin.attack_hooks.present_model(twin.shared_model.vector)
+        values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
+        values[:-TAIL] *= samples
+        values[_find_sums(twin.task.layout, twin.shared_ranges)] /= samples
+        # Only an attacker's values can be larger, and nobody would notice.
+        return values if fits_fixed_point(values, 1) else np.zeros_like(values)
+
+    def book(self, now: float, state: bytes) -> bool:
+        self.twin.ledger.write_state(state)
+        return True
+
+    def summarize(self, total: Values, round: int) -> Vector:
+        return compute_mean(total, self.twin.task.layout, self._find_ranges(round))
+
+    def adopt(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
+        twin, current = self.twin, self.twin.get_round()
+        if not totals or totals[0].roster.round != current.number or current.withheld:
+            return {}
+        names, values = totals[0].roster.names, totals[0].values
+        twin.change_shared_ranges(self._find_ranges(current.number))
+        twin.set_shared_model(replace(twin.shared_model, vector=values[:-TAIL]))
+        own = current.training_samples / max(float(values[-TAIL]), 1.0) * (twin.name in names)
+        others = [name for name in names if name != twin.name]
+        return dict.fromkeys(others, max(0.0, 1 - own) / len(others))
+
+    def _find_ranges(self, round: int) -> Ranges:
+        task = self.twin.task
+        return task.layout.ranges(task.workload(round, CurrentData()).shared)
+
+
+def compute_mean(total: Values, layout: ParameterLayout, ranges: Ranges) -> Vector:
+    """Return [mean of the elements `ranges` | samples | twins] from the sum of all values."""
+    samples, twins = np.maximum(total[-TAIL:], 1.0)
+    mean = total / samples
+    mean[_find_sums(layout, ranges)] *= samples / twins
+    mean[-TAIL:] = samples, twins
+    return np.asarray(mean, np.float32)
+
+
+@lru_cache(maxsize=16)
+def _find_sums(layout: ParameterLayout, ranges: Ranges) -> npt.NDArray[np.intp]:
+    """Return the positions of sums over images among the elements `ranges`."""
+    sizes = [stop - start for start, stop in layout.spans]
+    is_sum = np.repeat([kind == "sum" for kind in layout.kinds], sizes)
+    return np.flatnonzero(gather_ranges(is_sum, ranges))

@@ -1,0 +1,34 @@
+"""Choose the roster of a secure sum from the answers to a roll call."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pftl.twin.secure_aggregation.masking import Roster
+from p2pftl.twin.secure_aggregation.wire import FEW_SITES, MAX_ROUND, SILENT, Outcome, RollCall
+from p2pftl.twin.security.keys import KeyRing
+
+
+def join_calls(calls: Sequence[RollCall]) -> RollCall:
+    """Return the answer of several subtrees; of different open rosters it keeps the latest."""
+    opened = [call.open for call in calls if call.open]
+    latest = max(opened, key=lambda roster: (roster.round, roster), default=None)
+    bound = {name for call in calls if latest and call.open == latest for name in call.bound}
+    offers = {name for call in calls for name in call.offers}
+    present = min(sum(call.present for call in calls), MAX_ROUND - 1)
+    return RollCall(tuple(sorted(offers)), latest, tuple(sorted(bound)), present)
+
+
+def choose_roster(call: RollCall, round: int, ring: KeyRing, k: int) -> Roster | Outcome:
+    """Return the open roster if all its members are there, else a new one, or why there is none.
+
+    The members of an open roster keep their values for it, also those that have not answered it.
+    """
+    reserved = set(call.open.names) if call.open else set()
+    absent = reserved - {*call.offers, *call.bound}
+    if call.open and not absent:
+        return call.open
+    names = [name for name in call.offers if name not in reserved and name in ring.public]
+    if ring.count_sites(names) >= k:
+        return Roster(tuple((name, round) for name in names))
+    return Outcome(SILENT, tuple(sorted(absent))) if absent else Outcome(FEW_SITES)

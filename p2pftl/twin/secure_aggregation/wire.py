@@ -1,0 +1,211 @@
+"""Payloads of the secure sum: length of the head u32 | head, msgpack | words or values.
+
+Twins are written as their positions among the names of all twins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import msgpack
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.core.events import SecureSumAborted
+from p2pftl.twin.interfaces import Bytes
+from p2pftl.twin.secure_aggregation.masking import Roster, RosterKey
+
+T = TypeVar("T")
+MAX_ROUND = 2**31
+LAST_ATTEMPT = 3
+
+Wave = tuple[int, str]
+"""Attempt, from 0, and the name of its root; "" while a twin waits for a more central root."""
+NO_WAVE: Wave = (0, "")
+
+
+CALLING, PRESENT, SUMMING, SENT, OVER = range(5)
+"""Stages of an attempt, by what a twin waits for: its neighbours' answers to the roll call, the
+roster, its children's masked values, the total, and nothing."""
+
+FEW_SITES, SILENT, REFUSED, UNCANCELLED = REASONS = (
+    "too few sites have a value",
+    "a member fell silent",
+    "a member has no value for the roster",
+    "the masks did not cancel",
+)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How a round ended: `reason` is one of `REASONS`, or "" if no sum was aborted."""
+
+    reason: str = ""
+    silent: tuple[str, ...] = ()
+
+    def describe_abort(self, t: float, twin: str, round: int) -> SecureSumAborted:
+        """Return the event of a twin that gets no sum."""
+        return SecureSumAborted(t=t, twin=twin, round=round, reason=self.reason, silent=self.silent)
+
+
+@dataclass(frozen=True)
+class RollCall:
+    """The answer of a subtree to the roll call.
+
+    Attributes:
+        offers: twins with a value that was in no sum
+        open: a roster that some have answered, without getting its total
+        bound: the twins that have answered it
+        present: number of its twins, with or without a value
+    """
+
+    offers: tuple[str, ...] = ()
+    open: Roster | None = None
+    bound: tuple[str, ...] = ()
+    present: int = 0
+
+
+@dataclass(frozen=True)
+class Status:
+    """What a twin tells a neighbour about its place in the tree.
+
+    Attributes:
+        is_child: whether the neighbour is its parent
+        asks: whether it wants from the neighbour the totals that it lacks
+        totals: keys of the totals that it has
+    """
+
+    round: int
+    wave: Wave = NO_WAVE
+    stage: int = CALLING
+    is_child: bool = False
+    asks: bool = False
+    totals: tuple[RosterKey, ...] = ()
+    call: RollCall = field(default_factory=RollCall)
+    roster: Roster | None = None
+    outcome: Outcome = field(default_factory=Outcome)
+
+
+class Wire:
+    """Pack and read payloads. Readers raise MessageError E414 for a malformed one.
+
+    Args:
+        everyone: names of all twins, sorted
+    """
+
+    def __init__(self, everyone: Sequence[str]) -> None:
+        self._names = dict(enumerate(everyone))
+        self._places = {name: place for place, name in self._names.items()}
+
+    def pack_status(self, status: Status, body: npt.NDArray[Any] | None = None) -> Bytes:
+        """Return the payload of a status, followed by the masked values of a subtree, if any."""
+        call = status.call
+        head = (
+            status.round, status.wave[0], self._number(filter(None, status.wave[1:])),
+            status.stage, status.is_child, status.asks, status.totals,
+            self._number(call.offers), self._number_roster(call.open), self._number(call.bound),
+            call.present, self._number_roster(status.roster), self._number_outcome(status.outcome),
+        )  # fmt: skip
+        return _join(head, body)
+
+    def read_status(self, payload: Bytes) -> tuple[Status, Bytes]:
+        """Return a status, and the bytes after it."""
+        return _split(payload, self._parse_status)
+
+    def pack_roster(self, roster: Roster, body: npt.NDArray[Any] | None = None) -> Bytes:
+        """Return the payload of a roster, followed by masked values or a total, if any."""
+        return _join(self._number_roster(roster), body)
+
+    def read_roster(self, payload: Bytes) -> tuple[Roster, Bytes]:
+        """Return a roster, and the bytes after it."""
+        return _split(payload, self._parse_roster)
+
+    def pack_outcome(self, outcome: Outcome) -> Bytes:
+        """Return the payload that says why a sum was aborted."""
+        return _join(self._number_outcome(outcome), None)
+
+    def read_outcome(self, payload: Bytes) -> Outcome:
+        """Return what `pack_outcome` packed."""
+        return _split(payload, self._parse_outcome)[0]
+
+    def _number(self, names: Iterable[str]) -> list[int]:
+        return [self._places[name] for name in names]
+
+    def _number_roster(self, roster: Roster | None) -> list[tuple[int, int]]:
+        return [(self._places[name], number) for name, number in roster.members] if roster else []
+
+    def _number_outcome(self, outcome: Outcome) -> tuple[int, list[int]]:
+        return ("", *REASONS).index(outcome.reason), self._number(outcome.silent)
+
+    def _parse_status(self, head: Any) -> Status:
+        number, attempt, root, stage, is_child, asks, totals = head[:7]
+        offers, open, bound, present, roster, outcome = head[7:]
+        if any(type(digest) is not bytes for _, digest in totals):
+            raise TypeError
+        return Status(
+            _parse_number(number, MAX_ROUND),
+            (_parse_number(attempt, LAST_ATTEMPT + 1), (*self._parse_names(root), "")[0]),
+            _parse_number(stage, OVER + 1),
+            bool(is_child),
+            bool(asks),
+            tuple((_parse_number(number, MAX_ROUND), digest) for number, digest in totals),
+            RollCall(
+                self._parse_names(offers),
+                self._parse_roster(open) if open else None,
+                self._parse_names(bound),
+                _parse_number(present, MAX_ROUND),
+            ),
+            self._parse_roster(roster) if roster else None,
+            self._parse_outcome(outcome),
+        )
+
+    def _parse_names(self, places: Any) -> tuple[str, ...]:
+        if list(places) != sorted(set(places)):
+            raise ValueError
+        return tuple(self._names[place] for place in places)
+
+    def _parse_roster(self, entries: Any) -> Roster:
+        places, numbers = zip(*entries, strict=True)
+        rounds = (_parse_number(number, MAX_ROUND) for number in numbers)
+        return Roster(tuple(zip(self._parse_names(places), rounds, strict=True)))
+
+    def _parse_outcome(self, head: Any) -> Outcome:
+        reason, silent = head
+        index = _parse_number(reason, len(REASONS) + 1)
+        return Outcome(("", *REASONS)[index], self._parse_names(silent))
+
+
+def read_array(body: Bytes, dtype: str, size: int) -> npt.NDArray[Any]:
+    """Return the bytes after a head as `size` numbers, or raise E414."""
+    if body.nbytes != size * np.dtype(dtype).itemsize:
+        raise MessageError(codes.INVALID_PAYLOAD, "values of another length than the sum's")
+    return body.view(dtype)
+
+
+def _parse_number(value: object, limit: int) -> int:
+    if type(value) is not int or not 0 <= value < limit:
+        raise ValueError
+    return value
+
+
+def _join(head: object, body: npt.NDArray[Any] | None) -> Bytes:
+    packed = msgpack.packb(head)
+    prefix = len(packed).to_bytes(4, "big") + packed
+    if body is None:
+        return np.frombuffer(prefix, np.uint8)
+    prefix += bytes(-len(prefix) % 8)  # so that the numbers are aligned
+    ordered = body.astype(body.dtype.newbyteorder("<"), copy=False)
+    return np.concatenate((np.frombuffer(prefix, np.uint8), ordered.view(np.uint8)))
+
+
+def _split(payload: Bytes, parse: Callable[[Any], T]) -> tuple[T, Bytes]:
+    end = 4 + int.from_bytes(payload[:4].tobytes(), "big")
+    try:
+        head = parse(msgpack.unpackb(payload[4:end].tobytes(), use_list=False))
+    except (TypeError, ValueError, LookupError, msgpack.UnpackException):
+        raise MessageError(codes.INVALID_PAYLOAD, "no message of a secure sum") from None
+    return head, payload[end + -end % 8 :]

@@ -1,0 +1,245 @@
+"""Test gossip LDA with a secure sum, with differential privacy, and with both."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from p2pftl.core import events
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.lda import private_statistics as private
+from p2pftl.learning.lda.projection import Projection
+from p2pftl.learning.privacy.settings import Privacy
+from p2pftl.policies.exchanges.gossip_lda import Records
+from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
+from p2pftl.policies.pace import Synchronous
+from p2pftl.scanner.synthetic.study_stream import select_rows
+from p2pftl.topology.incidents import Crash, Join, Leave
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Ring, Star
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.secure_aggregation.wire import SILENT
+from p2pftl.twin.transport.messages import read_message_header
+from p2pftl.twin.twin import Twin
+from tests.policies.exchanges.test_gossip_lda import (
+    CLASSES,
+    LAYOUT,
+    WIDTH,
+    Embedded,
+    draw_site,
+    fit_pooled,
+    get_head,
+    get_last,
+)
+from tests.simulation.test_resume import play_with_restarts
+from tests.toys import Outcome, Toy, Wire, conduct, play, toy
+
+PRIVACY = Privacy(epsilon=3)
+PROJECTION = Projection(np.zeros(WIDTH), np.eye(WIDTH))
+KINDS = {"secure": (None, True), "private": (PRIVACY, False), "both": (PRIVACY, True)}
+
+
+@dataclass(frozen=True)
+class Scored(Embedded):
+    """Also has logits, and validates on its training images."""
+
+    name: str = ""
+    seed = 1
+
+    def compute_logits(self, model: Any, *_: object) -> Any:
+        weight, bias = model[:-CLASSES].reshape(CLASSES, WIDTH), model[-CLASSES:]
+        return torch.from_numpy(self.now[0].pixels @ weight.T + bias), self.now[0].labels
+
+
+@dataclass(frozen=True)
+class Sites(Toy):
+    """Twins whose `studies` depend on the round; by default 20 patients with two images each."""
+
+    policy: LdaHead = field(default_factory=LdaHead)
+    studies: Callable[[str, int], Cohort] = lambda name, round: draw_site(name)
+    sites: Mapping[str, str] = field(default_factory=dict)
+
+    def __call__(self, name: str) -> Twin:
+        inner: Any = Scored(partial(self.studies, name), name=name)
+        layout, exchange = extend_layout(LAYOUT, ModelSpec(), self.policy), Records()
+        task = LdaTask(inner, self.policy, layout)
+        if self.policy.privacy:
+            task = PrivateLdaTask(inner, self.policy, layout, projection=PROJECTION)
+        keys = self.keys.get_keys(name)
+        keys.ring = replace(keys.ring, sites=self.sites)
+        return Twin(
+            name, task, self.settings, self.world.topology, keys,
+            exchange=partial(exchange.build, round_trip=partial(self.world.bound_round_trip, name)),
+            description={
+                "train": 40, "validation": 0, "test": 0, "patients": 20, "labels": (), "scanner": {}
+            },
+        )  # fmt: skip
+
+
+def make_sites(kind: str, topology: Any = None, *, own: Any = None, **settings: Any) -> Sites:
+    privacy, is_secure = KINDS[kind]
+    defaults = {
+        "rounds": 3, "pace": Synchronous(5.0), "exchange": Records(), "link": Link(latency=0.1),
+        "secure_aggregation": SecureAggregation() if is_secure else None,
+    }  # fmt: skip
+    run = toy((topology or Star(twins=4)).build(1), **(defaults | settings))
+    return Sites(**vars(run), **{"policy": LdaHead(privacy=privacy)} | (own or {}))
+
+
+def get_total(outcome: Outcome, name: str = "ct-02") -> np.ndarray:
+    return outcome.vectors[name][LAYOUT.size :]
+
+
+def sum_exactly(cohorts: list[Cohort]) -> np.ndarray:
+    parts = [
+        private.sum_clipped(
+            private.project_to_sphere(one.pixels, PROJECTION),
+            one.labels,
+            one.get_patients(),
+            CLASSES,
+        )
+        for one in cohorts
+    ]
+    return np.sum(parts, 0)
+
+
+def count_releases(outcome: Outcome) -> dict[str, int]:
+    names = [event.twin for event in outcome.of(events.PrivacySpent)]
+    return {name: names.count(name) for name in names}
+
+
+def test_a_secure_sum_changes_no_logit(tmp_path: Path) -> None:
+    run = make_sites("secure", Ring(twins=7))
+    outcome, cohorts = play(run, tmp_path), [draw_site(name) for name in run.names]
+    images = np.column_stack((cohorts[0].pixels, np.ones(40)))
+    for name, merged in get_last(outcome).items():
+        head = merged.temperature * get_head(outcome.vectors[name])
+        np.testing.assert_allclose(images @ head.T, images @ fit_pooled(cohorts).T, atol=1e-3)
+    assert [event.members for event in outcome.of(events.SecureSumCompleted)] == [7] * 7
+
+
+@pytest.mark.parametrize(("kind", "honest"), [("private", 1), ("both", 6)])
+def test_the_sum_has_the_planned_noise(kind: str, honest: int, tmp_path: Path) -> None:
+    run = make_sites(kind, Ring(twins=9))
+    outcome = play(run, tmp_path)
+    total, variance = get_total(outcome), PRIVACY.plan_release()[0] ** 2 * 9 / honest
+    noise = total[:-1] - sum_exactly([draw_site(name) for name in run.names])
+    assert total[-1] == pytest.approx(variance, rel=1e-5)
+    assert noise.var() == pytest.approx(variance, rel=0.25)
+    assert count_releases(outcome) == dict.fromkeys(run.names, 1)
+    assert len({event.head for event in get_last(outcome).values()}) == 1
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 9  # their blends
+
+
+@pytest.mark.parametrize("kind", ["private", "both"])
+def test_only_the_release_depends_on_the_patients(kind: str, tmp_path: Path) -> None:
+    """Other patients at ct-02 change no byte of a header but the hash, and no small payload."""
+
+    def list_messages(patients: int) -> list[object]:
+        def studies(name: str, round: int) -> Cohort:
+            return draw_site(name, patients if name == "ct-02" else 20)
+
+        run = make_sites(kind, own={"studies": studies}, seconds_per_sample=0.0)
+        conduct(run, wire := Wire(), tmp_path)
+        seen: list[object] = []
+        for message in (m for m in wire.messages if m.sender == "ct-02"):
+            assert message.payload is not None
+            expectation = run(message.receiver).mailbox.expectation
+            header = read_message_header(message.head, message.payload.data, expectation)
+            seen.append(replace(header, sha256=b""))
+            if header.kind == "record" and len(message.payload) < 1000:  # a calibration
+                assert not message.payload[144:].any()
+            elif header.kind == "status":
+                seen.append(message.payload.tobytes())
+        return seen
+
+    assert list_messages(20) == list_messages(21)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_new_patients_are_released_once_in_batches(kind: str, tmp_path: Path) -> None:
+    def studies(name: str, round: int) -> Cohort:
+        return select_rows(draw_site(name, 40), range(2 * (20 + 4 * round)))
+
+    policy = LdaHead(privacy=KINDS[kind][0], new_patients=10)
+    run = make_sites(kind, own={"studies": studies, "policy": policy}, rounds=6)
+    outcome = play(run, tmp_path)
+    if kind == "secure":
+        head = get_last(outcome)["ct-02"].temperature * get_head(outcome.vectors["ct-02"])
+        np.testing.assert_allclose(head, fit_pooled([studies(n, 5) for n in run.names]), atol=2e-4)
+        return
+    assert {(event.round, event.epsilon) for event in outcome.of(events.PrivacySpent)} == {
+        (0, 3),
+        (3, 3),
+    }
+    total = get_total(outcome)
+    noise = total[:-1] - sum_exactly([studies(name, 3) for name in run.names])
+    assert noise.var() == pytest.approx(total[-1], rel=0.25)
+
+
+@pytest.mark.parametrize("kind", ["private", "both"])
+@pytest.mark.parametrize("at", np.arange(0.75, 1.3, 0.1).round(2))
+@pytest.mark.parametrize("twin", ["ct-01", "ct-04"])
+@pytest.mark.slow_after_first
+def test_a_crash_at_any_moment_repeats_no_release(
+    kind: str, at: float, twin: str, tmp_path: Path
+) -> None:
+    policy = LdaHead(privacy=replace(PRIVACY, randomness="system"))
+    run = make_sites(kind, own={"policy": policy}, incidents=[Crash(twin, float(at), 2.0)])
+    outcome = play(run, tmp_path)
+    assert count_releases(outcome) == dict.fromkeys(run.names, 1)
+    assert {(event.head, event.used) for event in get_last(outcome).values()} == {
+        (get_last(outcome)["ct-02"].head, 4)
+    }
+
+
+def test_an_aborted_sum_completes_when_its_member_returns(tmp_path: Path) -> None:
+    run = make_sites("both", rounds=6, incidents=[Crash("ct-04", 0.95, 12.0)])
+    outcome = play(run, tmp_path)
+    assert outcome.of(events.RecordsMerged)[0].used == 0
+    assert {event.used for event in get_last(outcome).values()} == {4}
+    assert count_releases(outcome) == dict.fromkeys(run.names, 1)
+
+
+def test_the_others_make_no_second_sum_without_a_member_that_left(tmp_path: Path) -> None:
+    outcome = play(make_sites("secure", incidents=[Leave("ct-04", 0.95)]), tmp_path)
+    assert not outcome.of(events.SecureSumCompleted)
+    assert {(e.reason, e.silent) for e in outcome.of(events.SecureSumAborted)} == {
+        (SILENT, ("ct-04",))
+    }
+    own = get_last(outcome)["ct-02"].temperature * get_head(outcome.vectors["ct-02"])
+    np.testing.assert_allclose(own, fit_pooled([draw_site("ct-02")]), atol=2e-4)
+
+
+@pytest.mark.parametrize(("joins_at", "members"), [(7.0, 4), (100.0, 3)])
+def test_a_late_site_is_waited_for_or_else_only_gets_the_sum(
+    joins_at: float, members: int, tmp_path: Path
+) -> None:
+    outcome = play(make_sites("secure", incidents=[Join("ct-04", joins_at)]), tmp_path)
+    assert {name: event.used for name, event in get_last(outcome).items()} == dict.fromkeys(
+        outcome.vectors, members
+    )
+
+
+def test_a_site_with_two_twins_makes_no_sum_with_one_other_site(tmp_path: Path) -> None:
+    sites = {"ct-01": "north", "ct-02": "north"}
+    outcome = play(make_sites("secure", Star(twins=3), own={"sites": sites}), tmp_path)
+    assert not outcome.of(events.SecureSumCompleted)
+    assert max(event.bytes for event in outcome.of(events.MessageSent)) < 1000
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow_after_first
+def test_a_resumed_run_ends_like_one_that_was_not_stopped(kind: str, tmp_path: Path) -> None:
+    run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])
+    resumed = play_with_restarts(run, tmp_path / "resumed", 12)
+    assert resumed.digest == play(run, tmp_path / "whole").digest

@@ -1,0 +1,174 @@
+"""Test fixed point and masks, and the rules of a contributor against a dishonest root."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import combinations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pftl.core import codes
+from p2pftl.core.errors import MessageError
+from p2pftl.policies.exchanges.tree import SpanningTree
+from p2pftl.topology.topologies import Complete
+from p2pftl.twin import io
+from p2pftl.twin.secure_aggregation.contributor import Contributor
+from p2pftl.twin.secure_aggregation.masking import (
+    Roster,
+    compute_noise_share,
+    count_colluders,
+    decode_total,
+    mask_values,
+)
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.secure_aggregation.tree import TreeSum
+from p2pftl.twin.secure_aggregation.wire import Outcome, RollCall, Status, Wire
+from p2pftl.twin.security.keys import KeyStore
+from p2pftl.twin.twin import Twin
+from tests.toys import Toy, toy
+
+NAMES = tuple(f"ct-0{number}" for number in range(1, 6))
+KEYS = KeyStore.generate(NAMES)
+VALUES = dict(zip(NAMES, np.random.default_rng(0).normal(size=(5, 4000)), strict=True))
+
+
+def make_roster(*numbers: int, round: int = 0) -> Roster:
+    return Roster(tuple((f"ct-0{number}", round) for number in numbers))
+
+
+def mask(name: str, roster: Roster, colluders: int = 1) -> np.ndarray:
+    return mask_values(VALUES[name], roster, KEYS.get_keys(name), colluders)
+
+
+def test_masks_cancel_in_the_whole_sum_and_in_no_part_of_it() -> None:
+    roster = make_roster(1, 2, 3, 4, 5)
+    masked = {name: mask(name, roster) for name in NAMES}
+    total = decode_total(np.sum([*masked.values()], 0, np.uint64))
+    assert total is not None
+    np.testing.assert_allclose(total, sum(VALUES.values()), rtol=0, atol=5 * 2.0**-25)
+    for part in (part for size in range(1, 5) for part in combinations(NAMES, size)):
+        words = np.sum([masked[name] for name in part], 0, np.uint64)
+        assert decode_total(words) is None
+        plain = sum(VALUES[name] for name in part)
+        assert abs(np.corrcoef(words[:-1].view(np.int64), plain)[0, 1]) < 0.1
+
+
+@pytest.mark.parametrize(
+    ("roster", "colluders"),
+    [(make_roster(1, 2, 3, 4), 1), (make_roster(1, 2, 3, round=1), 1), (make_roster(1, 2, 3), 2)],
+    ids=["members", "round", "noise"],
+)
+def test_members_who_were_told_different_things_give_no_sum(roster: Roster, colluders: int) -> None:
+    agreed = make_roster(1, 2, 3)
+    words = mask("ct-01", agreed) + mask("ct-02", agreed) + mask("ct-03", roster, colluders)
+    assert decode_total(words) is None
+
+
+@given(st.lists(st.integers(1, 3), min_size=3, max_size=12), st.data())
+def test_noise_shares_of_the_sites_that_do_not_collude_are_the_whole_noise(
+    twins_by_site: list[int], data: st.DataObject
+) -> None:
+    sites = {f"{s}-{t}": str(s) for s, count in enumerate(twins_by_site) for t in range(count)}
+    public = dict.fromkeys(sites, KEYS.ring.public["ct-01"])
+    ring, colluders = (
+        replace(KEYS.ring, public=public, sites=sites),
+        count_colluders(len(twins_by_site)),
+    )
+    chosen = data.draw(st.sets(st.sampled_from(sorted(sites)), min_size=1))
+    roster = Roster(tuple((name, 0) for name in sorted(chosen)))
+    victim, *others = sorted({sites[name] for name in chosen})
+    honest = [name for name in chosen if sites[name] not in others[:colluders]]
+    assert victim in map(sites.get, honest)
+    assert sum(compute_noise_share(roster, name, ring, colluders) for name in honest) > 1 - 1e-9
+
+
+# ---------------------------------------------------------------------- a dishonest root
+
+
+def make_run() -> Toy:
+    graph = Complete(twins=5).build(1)
+    return toy(graph, rate=0.2, exchange=SpanningTree(), secure_aggregation=SecureAggregation())
+
+
+def train(twin: Twin) -> Contributor:
+    """Start a twin, and let it finish the training of its next round."""
+    twin.handle(0.0, io.Start())
+    twin.handle(0.0, io.RoundDue())
+    twin.handle(0.0, io.TrainingEnded(twin.train()))
+    assert isinstance(twin.exchange, TreeSum)
+    return twin.exchange.contributor
+
+
+def build_twin(run: Toy, name: str = "ct-03") -> Twin:
+    twin = run(name)
+    assert isinstance(twin, Twin)
+    return twin
+
+
+def test_a_twin_answers_one_roster_and_repeats_only_that_answer() -> None:
+    contributor = train(build_twin(make_run()))
+    first = contributor.answer(0.0, make_roster(1, 2, 3, 4))
+    assert first is not None
+    assert contributor.answer(0.0, make_roster(1, 2, 3)) is None
+    assert contributor.answer(0.0, make_roster(1, 2, 3, 4, round=1)) is None
+    np.testing.assert_array_equal(contributor.answer(0.0, make_roster(1, 2, 3, 4)), first)
+
+
+def test_a_revived_twin_does_not_give_the_same_model_to_another_roster() -> None:
+    run = make_run()
+    twin, revived, forgetful = (build_twin(run) for _ in range(3))
+    saved = bytes(twin.snapshot())
+    assert train(twin).answer(0.0, make_roster(1, 2, 3, 4)) is not None
+    revived.ledger = twin.ledger
+    for one in (revived, forgetful):
+        one.restore(saved, 2)
+    assert train(revived).answer(0.0, make_roster(1, 2, 3)) is None
+    assert train(forgetful).answer(0.0, make_roster(1, 2, 3)) is not None  # the ledger decides
+
+
+def test_two_twins_of_one_site_count_once() -> None:
+    twin = build_twin(make_run())
+    twin.keys.ring = replace(twin.keys.ring, sites={"ct-01": "north", "ct-02": "north"})
+    contributor = train(twin)
+    with pytest.raises(MessageError, match=codes.INVALID_ROSTER):
+        contributor.check_roster(make_roster(1, 2, 3))
+    assert contributor.answer(0.0, make_roster(1, 2, 3)) is None
+    assert contributor.answer(0.0, make_roster(1, 2, 3, 4)) is not None
+
+
+def test_a_twin_that_has_not_trained_offers_nothing() -> None:
+    twin = build_twin(make_run())
+    for event in (io.Start(), io.RoundDue(), io.TrainingEnded(None)):
+        twin.handle(0.0, event)
+    assert isinstance(twin.exchange, TreeSum)
+    assert twin.exchange.contributor.answer(0.0, make_roster(1, 2, 3)) is None
+
+
+# ---------------------------------------------------------------------- payloads
+
+STATUS = Status(
+    3, (1, "ct-02"), 1, True, True, (make_roster(1, 2, 3).key,),
+    RollCall(("ct-01",), make_roster(2, 3, 5, round=2), ("ct-05",), 2), make_roster(1, 4, 5),
+    Outcome("a member fell silent", ("ct-03",)),
+)  # fmt: skip
+
+
+def test_a_status_and_its_values_survive_the_wire() -> None:
+    words = np.arange(5, dtype=np.uint64)
+    status, body = Wire(NAMES).read_status(Wire(NAMES).pack_status(STATUS, words))
+    assert (status, body.view("<u8").tolist()) == (STATUS, words.tolist())
+
+
+@given(st.data())
+def test_a_damaged_status_is_refused_or_names_only_twins(data: st.DataObject) -> None:
+    payload = Wire(NAMES).pack_status(STATUS).copy()
+    payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
+    try:
+        status, _ = Wire(NAMES).read_status(payload[: data.draw(st.integers(0, 200))])
+    except MessageError as error:
+        assert error.code == codes.INVALID_PAYLOAD  # noqa: PT017
+    else:
+        assert Wire(NAMES).read_status(Wire(NAMES).pack_status(status))[0] == status

@@ -1,0 +1,126 @@
+"""Test the secure sum of models along a tree and at the cloud, without and with dropouts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.core import events
+from p2pftl.policies.exchanges.tree import SpanningTree
+from p2pftl.policies.pace import Synchronous
+from p2pftl.policies.partners import NoPartners
+from p2pftl.policies.server.optimizers import FedAvgM
+from p2pftl.topology.incidents import Crash, Leave, Outage
+from p2pftl.topology.links import Link
+from p2pftl.topology.topologies import Exponential, Line, Star
+from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.secure_aggregation.wire import FEW_SITES, SILENT
+from p2pftl.twin.settings import CloudSettings
+from tests.toys import Large, Outcome, Pull, Toy, Wire, conduct, play, toy
+
+METHODS: dict[str, dict[str, Any]] = {
+    "tree": {"exchange": SpanningTree()},
+    "cloud": {"partners": NoPartners(), "cloud": CloudSettings(1, 9.0, 3.0)},
+}
+with_each_method = pytest.mark.parametrize("method", METHODS)
+
+
+@dataclass(frozen=True)
+class Unequal(Pull):
+    """Twin k has 7 + k samples."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "samples", 7 + int(self.name[3:]))
+
+
+def make_run(method: str, topology: Any = None, *, secure: bool = True, **options: Any) -> Toy:
+    defaults = {
+        "rounds": 3, "rate": 0.2, "task": Unequal, "pace": Synchronous(3.0),
+        "link": Link(latency=0.1), "secure_aggregation": SecureAggregation() if secure else None,
+    }  # fmt: skip
+    return toy((topology or Star(twins=4)).build(1), **(defaults | METHODS[method] | options))
+
+
+def list_sums(outcome: Outcome, twin: str = "ct-02") -> list[object]:
+    """Return the number of members of each of a twin's sums, or why it was aborted."""
+    return [
+        event.members
+        if isinstance(event, events.SecureSumCompleted)
+        else (event.reason, *event.silent)
+        for event in outcome.events
+        if isinstance(event, events.SecureSumCompleted | events.SecureSumAborted)
+        and event.twin == twin
+    ]
+
+
+@pytest.mark.parametrize(
+    ("method", "topology"),
+    [("tree", Line(twins=5)), ("tree", Exponential(twins=8)), ("cloud", None)],
+    ids=["line", "exponential", "cloud"],
+)
+def test_models_are_those_of_a_plain_run(method: str, topology: Any, tmp_path: Path) -> None:
+    secure, plain = (
+        play(replace(make_run(method, topology, secure=on), coordinator=FedAvgM()), tmp_path)
+        for on in (True, False)
+    )
+    assert len({vector.tobytes() for vector in secure.vectors.values()}) == 1
+    np.testing.assert_allclose(secure.vectors["ct-01"], plain.vectors["ct-01"], atol=1e-6)
+    assert list_sums(secure) == [len(secure.vectors)] * 3
+    assert not secure.of(events.MessageRefused)
+
+
+@with_each_method
+def test_no_message_shows_a_single_model_and_bytes_grow_by_half(
+    method: str, tmp_path: Path
+) -> None:
+    sizes = []
+    for secure in (True, False):
+        run, wire = make_run(method, secure=secure, task=Large, rounds=1, rate=0.0), Wire()
+        outcome = conduct(run, wire, tmp_path)
+        model = Large("ct-02").initial_parameters()[-1000:]
+        scaled = np.rint(10 * model.astype(np.float64) * 2**24).astype("<i8")
+        sent = b"".join(m.payload.tobytes() for m in wire.messages if m.payload is not None)
+        assert (model[:4].tobytes() in sent or scaled[:2].tobytes() in sent) != secure
+        sizes.append(sum(event.bytes for event in outcome.of(events.MessageSent)))
+    assert sizes[0] / sizes[1] == pytest.approx(1.5, abs=0.02)
+
+
+@with_each_method
+def test_the_others_finish_without_a_twin_that_left_before_the_roster(
+    method: str, tmp_path: Path
+) -> None:
+    outcome = play(make_run(method, incidents=[Leave("ct-04", 0.1)]), tmp_path)
+    assert list_sums(outcome) == [3, 3, 3]
+
+
+@with_each_method
+def test_a_dropout_after_the_roster_aborts_that_sum_and_is_named(
+    method: str, tmp_path: Path
+) -> None:
+    has_offered = {"tree": 0.75, "cloud": 0.7}[method]
+    outcome = play(make_run(method, incidents=[Leave("ct-04", has_offered)]), tmp_path)
+    assert list_sums(outcome) == [(SILENT, "ct-04"), 3, 3]
+
+
+@with_each_method
+def test_two_sites_get_no_sum_and_keep_their_models(method: str, tmp_path: Path) -> None:
+    incidents = [Leave("ct-03", 0.1), Leave("ct-04", 0.1)]
+    outcome = play(make_run(method, incidents=incidents), tmp_path)
+    assert list_sums(outcome) == [(FEW_SITES,)] * 3
+    assert not any(merged.weights for merged in outcome.of(events.Merged))
+
+
+@with_each_method
+@pytest.mark.parametrize(
+    "incident", [Crash("ct-04", 1.5, 5.0), Outage("ct-04", 1.5, 7.0)], ids=type
+)
+def test_a_twin_that_returns_ends_with_the_common_model(
+    method: str, incident: Any, tmp_path: Path
+) -> None:
+    outcome = play(make_run(method, incidents=[incident], rounds=12), tmp_path)
+    assert list_sums(outcome)[-1] == 4
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
