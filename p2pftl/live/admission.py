@@ -18,6 +18,7 @@ from p2pftl.live.membership.consent import (
     describe_terms,
 )
 from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
+from p2pftl.live.membership.model_inputs import check_model_inputs
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.organiser import get_today
@@ -64,6 +65,7 @@ def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
     file = read_federation(path)
     members, consent = file.list_members(), ConsentStore(site, file.terms)
     check_terms(file, site)
+    check_model_inputs(file, site)
     if consent.is_given:
         consent.refresh(members)
     _check_own_card(site, members, path)

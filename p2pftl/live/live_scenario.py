@@ -14,6 +14,7 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.live.membership.consent import LOCAL_KEYS
+from p2pftl.live.membership.descriptions import describe_data, describe_network, is_body_shared
 from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, Outline
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
@@ -112,6 +113,10 @@ def outline_plan(plan: Plan) -> Outline:
         deadline=float(deadline),
         start_with=scenario.live.start_with,
         task=get_policy_name(scenario.task),
+        data=describe_data(plan),
+        network=describe_network(plan),
+        shares_body=any(is_body_shared(plan, tensors) for tensors in shared),
+        messages=tuple(sorted(settings.codecs)),
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
         disclosure=_describe_disclosure(scenario),
         secure_sum=(secure.k, float(secure.weight_ratio)) if secure else None,

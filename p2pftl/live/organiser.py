@@ -28,6 +28,7 @@ from p2pftl.live.membership.federation_file import (
     read_federation,
     write_federation,
 )
+from p2pftl.live.membership.model_inputs import list_approval_notes
 from p2pftl.live.membership.records import RELEASE, Signed
 from p2pftl.live.membership.site import Site
 from p2pftl.live.site_plan import (
@@ -66,7 +67,7 @@ def create_federation(
         days: number of days for which the federation lasts
 
     Returns:
-        The file, and notes on settings that live mode ignores.
+        The file, and notes on settings that live mode ignores or that sites must approve.
 
     Raises:
         P2pftlError: if the scenario cannot run live, or the cards do not fit it
@@ -90,7 +91,8 @@ def create_federation(
     )
     listed = MemberList(version=1, cards=tuple(cards))
     write_federation(out, terms, files, Signed.sign(listed, site.keys.signing, terms.fingerprint))
-    return read_federation(out), notes
+    file = read_federation(out)
+    return file, notes + list_approval_notes(file)
 
 
 def change_members(
@@ -173,12 +175,9 @@ def _read_file(path: Path) -> bytes:
 
 def _download_weights(scenario: Scenario) -> bytes:
     """Return the torchvision weights that a scenario names, so that no site downloads any."""
-    from safetensors.torch import save
-
-    from p2pftl.learning.networks.weights import download_torchvision_weights
+    from p2pftl.learning.networks.weights import pack_torchvision_weights
 
     if scenario.weights_key != ("model", "weights") or scenario.weights is None:
         problem = "a federation needs the first weights of this task as a file"
         raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix="give a .safetensors file")
-    tensors = download_torchvision_weights(scenario.model, "model.weights")
-    return save({name: tensor.contiguous() for name, tensor in tensors.items()})
+    return pack_torchvision_weights(scenario.model)

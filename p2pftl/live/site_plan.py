@@ -17,6 +17,7 @@ from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.site import get_declared_classes, list_site_samples
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
+from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.live.received import list_received, locate_received
@@ -138,6 +139,9 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
     path, values = folder / TERMS_FOLDER / SCENARIO_ENTRY, file.scenario.value
     values = values | {"compute": values["compute"] | {"device": site.config.device}}
     federations = {"": build_site_federation(load_site_scenario(values, path))}
+    if describe_data(federations[""]) != file.terms.outline.data:  # before any of them is read
+        problem, fix = "its scenario reads other data than its terms state", "do not use this file"
+        raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     for name in site.config.twins:
         try:
             federations[name] = _list_twin(values, path, site, name, keep=True)
@@ -163,7 +167,9 @@ def plan_site(
     """
     dataless = add_network(federations[""], run_with_torch)
     if outline_plan(dataless) != file.terms.outline:
-        problem = "its scenario has other partners, parameters or times than its terms state"
+        problem = (
+            "its scenario has another network, or other partners or times, than its terms state"
+        )
         fix = "check that all sites have the organiser's versions of torch and of the networks"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     twins = {

@@ -184,6 +184,9 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
 def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
     kind, task = _get_data_kind(scenario.data.source), scenario.task
     split = scenario.data.split
+    if scenario.data.source.targets and vars(scenario.data.source).get("classes"):
+        problem = "data.targets is given too, and only its columns would be learnt"
+        yield Conflict("data.classes", problem, "keep one of them")
     if kind in ("targets", "volume_targets", "masks") and split.needs_classes:
         problem = f"{get_policy_name(split)} divides patients by class, and these have none"
         yield Conflict("data.split", problem, "use iid, quantity, scanner or site")

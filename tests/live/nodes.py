@@ -249,6 +249,13 @@ def federate(
     return p2pftl(folder, "federate", "lung.yaml", *cards, "--site=north/site", "--force", *options)
 
 
+def approve(site: Path, *code: str) -> None:
+    """Set `limits.code` of a site."""
+    settings = yaml.safe_load((site / "site.yaml").read_text())
+    settings["limits"]["code"] = [*code]
+    (site / "site.yaml").write_text(yaml.safe_dump(settings))
+
+
 def read_fingerprint(result: Result, title: str = "fingerprint") -> str:
     found = re.search(rf"^{title} (\S+)$", result.output, re.MULTILINE)
     assert found, result.output

@@ -6,6 +6,7 @@ them: move the cursor, hide text, change its order. They are shown as \x1b inste
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable
 from typing import TextIO
@@ -14,11 +15,27 @@ from typing import TextIO
 CONTROL_CHARACTERS = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
+_BLANK_LETTERS = "\u115f\u1160\u3164\uffa0"  # Hangul fillers, which look like spaces
 
 
 def escape_control_characters(text: str) -> str:
     r"""Return `text` with each control character written out, such as \x1b for ESC."""
     return CONTROL_CHARACTERS.sub(lambda match: ascii(match[0])[1:-1], text)
+
+
+def quote_text(text: str) -> str:
+    """Return a foreign text so that it cannot pass for a part of the sentence around it.
+
+    A plain name stays. Anything else stands in double quotes, with escapes for all but letters,
+    digits and printable ASCII.
+    """
+    if re.fullmatch(r"\w[\w./:-]*", text, re.ASCII) and text[-1] not in ".:":
+        return text
+    shown = (
+        char if char.isalnum() and char not in _BLANK_LETTERS else json.dumps(char)[1:-1]
+        for char in text
+    )
+    return f'"{"".join(shown)}"'
 
 
 def print_text(text: str, file: TextIO | None = None) -> None:

@@ -169,6 +169,14 @@ def download_torchvision_weights(spec: ModelSpec, where: str) -> dict[str, Tenso
     return {re.sub(_OLD_DENSENET_NAME, r"\1\2", name): state[name] for name in state}
 
 
+def pack_torchvision_weights(spec: ModelSpec) -> bytes:
+    """Return the torchvision weights that `spec` names as the content of a safetensors file."""
+    from safetensors.torch import save
+
+    tensors = download_torchvision_weights(spec, "model.weights")
+    return save({name: tensor.contiguous() for name, tensor in tensors.items()})
+
+
 def _check_weights_match(
     tensors: Mapping[str, Tensor], body: Mapping[str, tuple[int, ...]], network: str, where: str
 ) -> None:

@@ -16,8 +16,11 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.terminal_text import quote_text
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.model_inputs import describe_model_inputs
+from p2pftl.live.membership.outgoing import list_outgoing_values, list_reconstruction_risks
 from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
@@ -198,7 +201,7 @@ def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
 
 def describe_terms(file: FederationFile, members: Members, site: Site) -> list[tuple[str, str]]:
     """Return title and text of everything that the operator agrees to."""
-    terms, scenario, cards = file.terms, file.scenario.value, members.listed.cards
+    terms, cards = file.terms, members.listed.cards
     rounds = f"{terms.outline.rounds} rounds"
     if studies := terms.outline.new_studies:
         rounds += f" whenever a twin has {studies} new labelled studies"
@@ -210,17 +213,20 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         rows.append(("" if index else "members", text))
     if vacant := terms.outline.receivers.keys() - {name for card in cards for name in card.seats}:
         rows.append(("vacant", f"{', '.join(sorted(vacant))}; a site joins only if you confirm it"))
-    declared = [_look_up(scenario, "data", key) for key in ("classes", "targets", "structures")]
-    names = next((value for value in declared if value and isinstance(value, list | dict)), ())
-    rows.append(("task", f"{terms.outline.task}: {', '.join(map(str, names))}"))
-    if sha256 := _look_up(scenario, "model", "sha256"):
-        name = _look_up(scenario, "model", "use") or _look_up(scenario, "model", "backbone")
-        rows.append(("model", f"{name}, with the weights in this file (SHA-256 {sha256})"))
+    rows.append(("task", terms.outline.task))
+    weights = [*describe_model_inputs(file, site)] or ["none; a built-in network starts at random"]
+    for title, lines in (
+        ("reads", terms.outline.data),
+        ("network", terms.outline.network),
+        ("weights", weights),
+    ):
+        rows += [("" if index else title, line) for index, line in enumerate(lines)]
     if knowledge := terms.outline.knowledge:
         rest = "" if terms.outline.disclosure else ", which may add statistics to the parameters"
         rows.append(("knowledge", knowledge + rest))
     code = [
-        name if name == key else f"{name} (SHA-256 {key})" for name, key in _list_code(file).items()
+        quote_text(name) + f" (SHA-256 {key})" * (name != key)
+        for name, key in _list_code(file).items()
     ]
     rows += [
         ("code", ", ".join(code) or "none besides p2pftl"),
@@ -235,10 +241,7 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
 def _list_risks(file: FederationFile) -> Iterator[str]:
     outline = file.terms.outline
     if not _look_up(file.scenario.value, "privacy", "epsilon"):
-        yield (
-            "the organiser chooses the weights, and can choose them so that images and their"
-            " labels can be reconstructed from what leaves"
-        )
+        yield from list_reconstruction_risks(outline)
     if outline.disclosure:
         yield "the difference of two versions of a twin's statistics can show a single patient"
     if outline.secure_sum:
@@ -262,12 +265,7 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
         least = site.config.limits.min_patients
         yield f"no statistics of a twin with fewer patients than limits.min_patients ({least})"
     if site.config.twins:
-        yield "the number of training images, and progress, speed and errors, to all members"
-        if site.config.scanners:
-            yield "the QA state of each scanner, and figures of its phantom scans, to all members"
-        shares = site.config.limits.share_scores
-        yield "test scores and confusion matrix, to all members" if shares else "no scores"
-        yield "no image file, file name or private key"
+        yield from list_outgoing_values(outline, site.config)
     else:
         yield "this site's status, and the encrypted messages that it keeps for others"
 

@@ -42,6 +42,10 @@ class Outline(StrictModel):
         shared: most parameters that a message holds
         deadline: longest wait for a partner, s
         start_with: see `LiveSection`
+        data: what is read from a site's data, see `describe_data`
+        network: the network that is built, see `describe_network`
+        shares_body: whether received parameters change the layers before the head
+        messages: kinds of message
         knowledge: name of the knowledge policy, "" for none
         disclosure: what the method reveals besides the models that neighbours see
         new_studies: see `LiveSection`; with it, `rounds` are those of one cycle
@@ -54,6 +58,10 @@ class Outline(StrictModel):
     deadline: Annotated[float, Field(gt=0, le=1e9)]
     start_with: Count | None
     task: str = ""
+    data: tuple[str, ...] = ()
+    network: tuple[str, ...] = ()
+    shares_body: bool = False
+    messages: tuple[str, ...] = ()
     knowledge: str = ""
     disclosure: tuple[str, ...] = ()
     secure_sum: tuple[Count, Amount] | None = None

@@ -69,7 +69,8 @@ class SiteLimits:
     """Limits that no federation can lift.
 
     Attributes:
-        code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here
+        code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here; also
+            that of weights, configurations and arguments of a network that are not published
         max_epsilon: most privacy that the patients of one data folder may lose in all federations
             together, null for no limit
         max_delta: largest delta of a federation under `max_epsilon`

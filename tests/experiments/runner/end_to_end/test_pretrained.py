@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import zipfile
 from pathlib import Path
@@ -228,6 +229,7 @@ def test_a_federation_carries_the_weights_and_a_site_takes_no_others(folder: Pat
             other.writestr(name, content[:-4] + bytes(4) if content == weights else content)
     refused = nodes.p2pftl(folder, "run", "other.federation", *options)
     assert nodes.read_error(refused).startswith(codes.INVALID_FEDERATION)
+    nodes.approve(folder / "north/site", *re.findall("[0-9a-f]{64}", made.output))
     result = nodes.p2pftl(folder, "run", "lung.federation", *options)
     assert result.exit_code == 0, result.output
     (file,) = folder.glob("north/site/lung-*/models/ct-02.safetensors")

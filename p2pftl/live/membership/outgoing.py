@@ -1,0 +1,88 @@
+"""Name every value that leaves a site beside the parameters or statistics, for the consent.
+
+A test compares the tables with the records that are sent, so a new field needs its words here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pftl.core.utils.terminal_text import quote_text
+from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.site import SiteConfig
+
+HEADER_VALUES = {
+    "the number of training images": ("samples",),
+    "its weight in the mean": ("age", "mass", "degree"),
+    "round, restarts and times": (
+        "round", "incarnation", "seq", "closes", "last_merged", "sent_at", "reply_to",
+    ),
+    "names and format": (
+        "run", "kind", "sender", "receiver", "codec", "layout", "ranges", "sha256", "model",
+        "models",
+    ),
+}  # fmt: skip
+"""Words for the fields of `MessageHeader`."""
+STATUS_VALUES = {
+    "the number of training images": ("train",),
+    "progress and restarts": (
+        "state", "round", "goal", "incarnation", "version", "process", "leaving",
+    ),
+    "speed and traffic": ("busy_seconds", "bytes_sent", "rates", "partners", "heard"),
+    "counts of error codes": ("refused",),
+    "the privacy spent": ("steps", "epsilon"),
+    "a hash of the final model": ("model",),
+}  # fmt: skip
+"""Words for the fields of `SiteStatus` and `TwinStatus`."""
+SCANNER_VALUES = {
+    "QA state": ("scanner", "lifecycle", "quality"),
+    "noise, resolution and uniformity in phantom scans, slice thickness and kVp": ("fingerprint",),
+    "kernel group": ("kernel_group",),
+}
+"""Words for `TwinStatus.scanner` and the fields of `DeviceStatus`."""
+SCORE_VALUES = {
+    "test scores": ("metrics", "round"),
+    "confusion matrix": ("confusion",),
+    "number of test images": ("images",),
+}
+"""Words for the fields of `Scores`."""
+MESSAGE_VALUES = {
+    "the numbers above": ("update", "upload", "answer"),
+    "sums and means of them, which travel on to all members": ("sum", "mean"),
+    "records with statistics, and with number and log loss of the images of each class, which"
+    " travel on to all members": ("record",),
+    "which records a twin has or lacks": ("inventory", "request"),
+    "which twins take part": ("wave", "over", "roll_call", "present", "view"),
+    "masked shares of a sum": ("padded",),
+}
+"""Words for the kinds of message."""
+
+
+def list_outgoing_values(outline: Outline, config: SiteConfig) -> Iterator[str]:
+    """Yield what the messages and the status of a site with twins tell others."""
+    kinds = {*outline.messages}
+    contents = [words for words, own in MESSAGE_VALUES.items() if kinds & {*own}]
+    contents += [
+        f"whatever the code puts into {quote_text(kind)}"
+        for kind in sorted(kinds.difference(*MESSAGE_VALUES.values()))
+    ]
+    yield f"in messages: {'; '.join(contents)}"
+    yield f"with each message: {'; '.join(HEADER_VALUES)}. A relay sees its names, round and size"
+    yield f"to all members: {'; '.join(STATUS_VALUES)}"
+    if outline.new_studies:
+        yield "to all members: when a twin has gained or lost studies"
+    if config.scanners:
+        yield f"to all members, of each scanner: {'; '.join(SCANNER_VALUES)}"
+    shares = config.limits.share_scores
+    yield f"to all members: {'; '.join(SCORE_VALUES)}" if shares else "no scores on test patients"
+    yield "no image file, file name or private key"
+
+
+def list_reconstruction_risks(outline: Outline) -> Iterator[str]:
+    """Yield who can read images from what leaves, if there is no differential privacy."""
+    yield (
+        "whoever made the weights or the network can have made them so that images and their labels"
+        " can be reconstructed from what leaves"
+    )
+    if outline.shares_body:
+        yield "so can any member, with the parameters that it sends and this site then trains"

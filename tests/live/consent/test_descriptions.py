@@ -1,0 +1,127 @@
+"""The consent says what is really read, built and sent."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core import codes
+from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.core.utils.terminal_text import quote_text
+from p2pftl.live.membership import outgoing
+from p2pftl.live.network.status import Scores, SiteStatus, TwinStatus
+from p2pftl.policies.codecs import Dense
+from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
+from tests.live.consent.steps import agree, forge, make, read_consent
+from tests.live.nodes import SCENARIO, federate, read_error
+
+TWO = {"classes": ["a", "b"]}
+
+
+@pytest.mark.parametrize(
+    ("task", "data", "words"),
+    [
+        ("multilabel", {"use": "images", "targets": ["hiv"]}, ["columns of your table: hiv"]),
+        ("multilabel", {"use": "dicom", "targets": ["hiv"]}, ["columns of your table: hiv"]),
+        ("classification", {"use": "dicom", "label": "manufacturer", **TWO}, ["Manufacturer: a"]),
+        ("classification", {"use": "dicom", "label": "boxes"}, ["your boxes", "lesion"]),
+        ("classification", {"use": "npz", "test": 0.8, **TWO}, ["arrays", "test 0.8"]),
+        (
+            "classification",
+            {"use": "labelled_volumes", "series": {"description": "prostate"}, **TWO},
+            ["column label", "prostate"],
+        ),
+        (
+            "segmentation",
+            {"use": "volumes", "structures": {"liver": "tumou?r"}, "sites": ["ward7"]},
+            ['match ["tumou?r"]', "ward7"],
+        ),
+        ("detection", {"use": "coco_boxes", "classes": ["implant"]}, ["categories implant"]),
+        ("detection", {"use": "dicom_boxes", "folds": 5}, ["VOC", "folds 5"]),
+    ],
+)
+def test_consent_names_what_is_read(
+    desk: Path, task: str, data: dict[str, Any], words: list[str]
+) -> None:
+    make(desk, task=task, data=data, model={})
+    shown = read_consent(desk)["reads"]
+    assert all(word in shown for word in words), shown
+
+
+def test_classes_beside_targets_are_refused(desk: Path) -> None:
+    data = SCENARIO["data"] | {"targets": ["hiv"]}
+    refused = federate(desk, task="multilabel", data=data)
+    assert read_error(refused).startswith(codes.CONFLICTING_SETTINGS)
+    make(desk, task="multilabel", data=data | {"classes": None})
+    forge(desk, {"data": data})
+    assert read_error(agree(desk, "north", "check")).startswith(codes.CONFLICTING_SETTINGS)
+
+
+@pytest.mark.parametrize(
+    "keys", [{"targets": ["hiv"]}, {"test": 0.8}, {"folders": "scanner/class"}], ids=str
+)
+def test_site_reads_nothing_if_the_scenario_reads_other_data_than_shown(
+    desk: Path, keys: dict[str, Any]
+) -> None:
+    make(desk, task="multilabel", data={"use": "images", "targets": ["fever"], "size": 16})
+    forge(desk, {"data": keys})
+    # Reading would give another error, as the site has no table.
+    assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)
+
+
+@pytest.mark.parametrize("keys", [{"embedding": "all"}, {"backbone": "squeezenet1_1"}], ids=str)
+def test_site_refuses_another_network_than_shown(desk: Path, keys: dict[str, Any]) -> None:
+    make(desk)
+    forge(desk, {"model": keys})
+    assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)
+
+
+def test_names_of_the_organiser_cannot_forge_a_line(desk: Path) -> None:
+    names = ["a\nrisks  none", "b, c", '[bold]" \u200f' + "\u3164\u2800" * 150 + "privacy  on"]
+    make(desk, data=SCENARIO["data"] | {"classes": names})
+    rows = read_consent(desk)
+    assert r'"a\nrisks none", "b, c", "[bold]\" \u200f\u3164\u2800' in rows["reads"]
+    assert "".join(rows.values()).isascii()
+    assert "none" not in rows["risks"]
+
+
+def test_quoted_names_stay_readable() -> None:
+    assert [*map(quote_text, ["non-covid", "Größe", "肺", ""])] == [
+        "non-covid", '"Größe"', '"肺"', '""',
+    ]  # fmt: skip
+
+
+def test_consent_warns_of_members_only_if_their_parameters_reach_the_body(desk: Path) -> None:
+    make(desk)
+    assert "any member" in read_consent(desk)["risks"]
+    make(desk, method="gossip_lda", training={})
+    rows = read_consent(desk)
+    assert "any member" not in rows["risks"]
+    assert "reconstructed" in rows["risks"]
+    assert "records" in rows["leaves"]
+
+
+def test_every_value_that_leaves_has_words() -> None:
+    def collect(*tables: Any) -> set[str]:
+        return {name for table in tables for names in table.values() for name in names}
+
+    header = {item.name for record in (MessageHeader, DeviceStatus) for item in fields(record)}
+    in_header = collect(outgoing.HEADER_VALUES, outgoing.SCANNER_VALUES)
+    assert header ^ in_header == {"device_status", "scanner"}
+    status = {*SiteStatus.model_fields, *TwinStatus.model_fields}
+    assert status ^ collect(outgoing.STATUS_VALUES) == {"twins", "scores", "scanner"}
+    assert {*Scores.model_fields} == collect(outgoing.SCORE_VALUES)
+    exchanges = [find_policy("exchange", name)() for name in list_policies("exchange")]
+    kinds = {*ROUND_KINDS, *(kind for one in exchanges for kind in one.list_codecs(Dense()))}
+    assert kinds <= collect(outgoing.MESSAGE_VALUES)
+
+
+def test_messages_of_secure_aggregation_have_words(desk: Path) -> None:
+    make(desk, secure_aggregation={"k": 2})
+    shown = read_consent(desk)["leaves"]
+    assert "masked" in shown
+    assert "whatever the code" not in shown
