@@ -16,6 +16,7 @@ from p2pftl.live.membership.consent import (
     check_fingerprint,
     check_terms,
     describe_terms,
+    list_covered_cards,
 )
 from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
 from p2pftl.live.membership.model_inputs import check_model_inputs
@@ -75,7 +76,7 @@ def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
         typed = ask(describe_terms(file, members, site))
         check_fingerprint(typed, format_fingerprint(file.terms.fingerprint), path.name)
-        consent.confirm(card.fingerprint for card in members.listed.cards)
+        consent.confirm(card.fingerprint for card in list_covered_cards(file.terms, members, site))
     elif site.config.name in members.pending:
         consent.confirm([site.make_card().fingerprint])
     consent.refresh(members)

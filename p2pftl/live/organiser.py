@@ -87,6 +87,7 @@ def create_federation(
         ends=get_today() + timedelta(days),
         salt=os.urandom(32),
         outline=outline,
+        cards=tuple(card.fingerprint for card in cards),
         files={entry: hashlib.sha256(content).hexdigest() for entry, content in files.items()},
     )
     listed = MemberList(version=1, cards=tuple(cards))

@@ -78,6 +78,8 @@ def check_site(admission: Admission) -> Iterator[Finding]:
     for card in admission.members.cards.values():
         if card.url and card.site != site.config.name:
             yield _check_link(admission, card, message_bytes)
+    for name in admission.members.pending:
+        yield Finding(name, f"has a new card; to admit it: p2pftl site confirm {name}", "note")
 
 
 def check_disk(admission: Admission) -> str:

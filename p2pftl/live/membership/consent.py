@@ -199,9 +199,23 @@ def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
             yield path, text
 
 
+def list_covered_cards(terms: Terms, members: Members, site: Site) -> list[Card]:
+    """Return the listed cards that a site confirms with the fingerprint of the terms.
+
+    These are the first members and the site itself. The organiser has signed the others too.
+    """
+    is_organiser = site.keys.derive_public_keys().signing == terms.organiser
+    return [
+        card
+        for card in members.listed.cards
+        if is_organiser or card.fingerprint in terms.cards or card.site == site.config.name
+    ]
+
+
 def describe_terms(file: FederationFile, members: Members, site: Site) -> list[tuple[str, str]]:
     """Return title and text of everything that the operator agrees to."""
     terms, cards = file.terms, members.listed.cards
+    covered = list_covered_cards(terms, members, site)
     rounds = f"{terms.outline.rounds} rounds"
     if studies := terms.outline.new_studies:
         rounds += f" whenever a twin has {studies} new labelled studies"
@@ -210,6 +224,8 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         roles = " (organiser)" * (card.key == terms.organiser)
         roles += " (this site)" * (card.site == site.config.name)
         text = f"{card.site}{roles}: {card.describe()}; card {card.fingerprint}"
+        if card not in covered:
+            text += f"; added later, NOT a member here until: p2pftl site confirm {card.site}"
         rows.append(("" if index else "members", text))
     if vacant := terms.outline.receivers.keys() - {name for card in cards for name in card.seats}:
         rows.append(("vacant", f"{', '.join(sorted(vacant))}; a site joins only if you confirm it"))

@@ -96,6 +96,7 @@ class Terms(StrictModel):
         organiser: key that signs the member list
         ends: last day on which nodes run, UTC
         salt: random, so that no two federations have the same fingerprint
+        cards: fingerprints of the first members' cards; any other card needs a confirmation
         files: SHA-256 of the scenario, of its Python files and of its weights, by entry
     """
 
@@ -105,6 +106,7 @@ class Terms(StrictModel):
     ends: date
     salt: Key
     outline: Outline
+    cards: tuple[Annotated[str, Field(pattern="^[0-9a-f-]{39}$")], ...]
     files: dict[_EntryName, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]]
 
     @property

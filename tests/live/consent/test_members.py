@@ -1,0 +1,76 @@
+"""The fingerprint confirms the first members, and no card that came later."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.live.membership.consent import list_consents
+from p2pftl.live.membership.federation_file import read_federation
+from p2pftl.live.membership.site import open_site
+from tests.live.consent.steps import agree, make, read_consent
+from tests.live.nodes import p2pftl, read_error, read_fingerprint
+
+FOUR_TWINS = {"use": "complete", "twins": 4}
+
+
+def add_site(desk: Path, name: str, twin: str, folder: str) -> str:
+    """Make a site, let the organiser add its card, and return the card's fingerprint."""
+    (desk / folder).mkdir()
+    made = p2pftl(desk / folder, "site", "init", name, f"--twin={twin}=../west/ct", "--via=north")
+    settings = (desk / "west/site/site.yaml").read_text().partition("\nlimits:")[2]
+    file = desk / folder / "site/site.yaml"
+    file.write_text(f"{file.read_text().partition('limits:')[0]}limits:{settings}")
+    update(desk, f"--add={folder}/{name}.card")
+    return read_fingerprint(made, "card")
+
+
+def update(desk: Path, change: str) -> None:
+    result = p2pftl(desk, "federate", "--update=lung.federation", change, "--site=north/site")
+    assert result.exit_code == 0, result.output
+
+
+def list_members(desk: Path, site: str) -> set[str]:
+    return {*list_consents(open_site(desk / site / "site"))[-1].load_members().cards}
+
+
+def test_fingerprint_confirms_no_card_that_was_replaced_or_added_before_consent(desk: Path) -> None:
+    make(desk, topology=FOUR_TWINS)
+    add_site(desk, "west", "ct-03", "false-west")
+    add_site(desk, "broker", "ct-04", "broker")
+    shown = read_consent(desk)["members"]
+    assert "site confirm west" in shown
+    assert "site confirm broker" in shown
+    assert list_members(desk, "south") == {"north", "south"}
+    assert agree(desk).exit_code == 0  # nor does a second start
+    assert list_members(desk, "south") == {"north", "south"}
+
+
+def test_fingerprint_changes_with_the_first_members(desk: Path) -> None:
+    make(desk)
+    terms = read_federation(desk / "lung.federation").terms
+    assert len(terms.cards) == 3
+    assert terms.model_copy(update={"cards": terms.cards[1:]}).fingerprint != terms.fingerprint
+
+
+def test_late_joiner_gets_the_first_members_and_confirms_other_late_ones(desk: Path) -> None:
+    make(desk, topology=FOUR_TWINS, sites="north south")
+    card = add_site(desk, "east", "ct-04", "east")
+    update(desk, "--add=west/west.card")
+    assert "site confirm east" in agree(desk, "west", "check").stdout
+    assert list_members(desk, "west") == {"north", "south", "west"}
+    confirm = "site", "confirm", "east", "--site=west/site", "--accept"
+    assert read_error(p2pftl(desk, *confirm, "0")).startswith(codes.NO_CONSENT)
+    assert p2pftl(desk, *confirm, card).exit_code == 0
+    assert agree(desk, "north").exit_code == 0  # the organiser has agreed by adding them
+    assert list_members(desk, "west") == list_members(desk, "north")
+    assert len(list_members(desk, "north")) == 4
+
+
+def test_first_member_that_was_absent_from_the_consent_cannot_return_unseen(desk: Path) -> None:
+    make(desk)
+    update(desk, "--remove=west")
+    assert "west" not in read_consent(desk)["members"]
+    update(desk, "--add=west/west.card")
+    assert agree(desk).exit_code == 0
+    assert list_members(desk, "south") == {"north", "south"}
