@@ -14,6 +14,7 @@ from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.live.membership.consent import LOCAL_KEYS
+from p2pftl.live.membership.descriptions import describe_data, describe_network, is_body_shared
 from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, Outline
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
@@ -112,6 +113,11 @@ def outline_plan(plan: Plan) -> Outline:
         deadline=float(deadline),
         start_with=scenario.live.start_with,
         task=get_policy_name(scenario.task),
+        data=describe_data(plan),
+        network=describe_network(plan),
+        shares_body=any(is_body_shared(plan, tensors) for tensors in shared),
+        messages=tuple(sorted(settings.codecs)),
+        has_private_statistics=scenario.releases_private_statistics,
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
         disclosure=_describe_disclosure(scenario),
         secure_sum=secure.k if secure else None,
@@ -121,7 +127,8 @@ def outline_plan(plan: Plan) -> Outline:
 
 def _describe_disclosure(scenario: Scenario) -> tuple[str, ...]:
     """Return what the policies say that they reveal, for the operator's consent."""
-    policies = scenario.knowledge, scenario.exchange
+    is_plain = not (scenario.secure_aggregation or scenario.privacy)
+    policies = scenario.knowledge, scenario.exchange if is_plain else None
     return tuple(policy.disclosure for policy in policies if policy and policy.disclosure)
 
 

@@ -17,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, find_policy_files
 from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.live.live_scenario import make_live_values, outline_plan
 from p2pftl.live.membership.cards import Card, MemberList, Members, check_cards
@@ -28,6 +29,7 @@ from p2pftl.live.membership.federation_file import (
     read_federation,
     write_federation,
 )
+from p2pftl.live.membership.model_inputs import list_approval_notes
 from p2pftl.live.membership.records import RELEASE, Signed
 from p2pftl.live.membership.site import Site
 from p2pftl.live.site_plan import (
@@ -42,6 +44,8 @@ from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
+
+PROJECTION_ENTRY = "files/public-projection.safetensors"
 
 
 def load_without_data(path: Path, overrides: Sequence[str]) -> Scenario:
@@ -66,7 +70,7 @@ def create_federation(
         days: number of days for which the federation lasts
 
     Returns:
-        The file, and notes on settings that live mode ignores.
+        The file, and notes on settings that live mode ignores or that sites must approve.
 
     Raises:
         P2pftlError: if the scenario cannot run live, or the cards do not fit it
@@ -77,7 +81,12 @@ def create_federation(
     outline = outline_plan(plan)
     check_cards(cards, outline.receivers)
     values["compute"]["precision"] = plan.compute.precision  # all sites need the same
+    if plan.projection:  # sites need the very same, and none of the public images
+        values["privacy"]["public"] = None
     files = _bundle_files(values, plan.scenario)
+    if plan.projection:
+        values["privacy"]["public"] = PROJECTION_ENTRY
+        files[PROJECTION_ENTRY] = plan.projection.to_bytes()
     files[SCENARIO_ENTRY] = dump_yaml(values).encode()
     terms = Terms(
         name=scenario.name,
@@ -86,11 +95,13 @@ def create_federation(
         ends=get_today() + timedelta(days),
         salt=os.urandom(32),
         outline=outline,
+        cards=tuple(card.fingerprint for card in cards),
         files={entry: hashlib.sha256(content).hexdigest() for entry, content in files.items()},
     )
     listed = MemberList(version=1, cards=tuple(cards))
     write_federation(out, terms, files, Signed.sign(listed, site.keys.signing, terms.fingerprint))
-    return read_federation(out), notes
+    file = read_federation(out)
+    return file, notes + list_approval_notes(file)
 
 
 def change_members(
@@ -165,20 +176,25 @@ def _bundle_files(values: dict[str, Any], scenario: Scenario) -> dict[str, bytes
 
 
 def _read_file(path: Path) -> bytes:
-    """Return the content of a file; a twin's model gets the frozen layers that lie beside it."""
-    if "backbone" in (read_card(path) or ()):
+    """Return the content of a file; a twin's model gets the frozen layers that lie beside it.
+
+    Raises:
+        UsageError: E165 for a model that holds a site's own head
+    """
+    card = read_card(path) or {}
+    if STAYS_AT_SITE in card.get("caveats", ()):
+        problem, fix = STAYS_AT_SITE, "name the weights that its run started from"
+        raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
+    if "backbone" in card:
         return safetensors.numpy.save(read_model_file(path)[1])
     return path.read_bytes()
 
 
 def _download_weights(scenario: Scenario) -> bytes:
     """Return the torchvision weights that a scenario names, so that no site downloads any."""
-    from safetensors.torch import save
-
-    from p2pftl.learning.networks.weights import download_torchvision_weights
+    from p2pftl.learning.networks.weights import pack_torchvision_weights
 
     if scenario.weights_key != ("model", "weights") or scenario.weights is None:
         problem = "a federation needs the first weights of this task as a file"
         raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix="give a .safetensors file")
-    tensors = download_torchvision_weights(scenario.model, "model.weights")
-    return save({name: tensor.contiguous() for name, tensor in tensors.items()})
+    return pack_torchvision_weights(scenario.model)

@@ -47,7 +47,7 @@ class ExchangePolicy(Component, ABC):
         has_secure_sum: True if `build` returns a secure sum when the twin's settings ask for one
         releases_once: True if it sends no model, but the statistics of each patient once
         under_attack: note that the plan shows if the scenario has attacks
-        disclosure: what its messages reveal, for the consent of a live site's operator
+        disclosure: what its messages reveal without noise and secure sum, for a site's consent
 
     Example:
         >>> from dataclasses import dataclass

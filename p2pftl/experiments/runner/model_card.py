@@ -21,6 +21,8 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 
+STAYS_AT_SITE = "it holds its site's own head, without noise: it must not leave that site"
+
 
 def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     """Return twin -> what is known of its card before training.
@@ -137,9 +139,7 @@ def _list_caveats(plan: Plan) -> list[str]:
         "its epsilon is that of this site's patients; other sites keep their own account": (
             scenario.at_site and scenario.uses_dp_sgd
         ),
-        "it holds its site's own head, without noise: it must not leave that site": (
-            scenario.releases_private_statistics
-        ),
+        STAYS_AT_SITE: scenario.releases_private_statistics,
         "the run computed in bfloat16": plan.compute.precision == "bf16",
     }
     script = describe_attacks(scenario).get("attack_script", ())

@@ -14,9 +14,11 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.core.utils.terminal_text import format_count, quote_text
 from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.model_inputs import describe_model_inputs
+from p2pftl.live.membership.outgoing import list_outgoing_values, list_reconstruction_risks
 from p2pftl.live.membership.privacy_terms import check_privacy_terms, describe_privacy
 from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
@@ -173,9 +175,23 @@ def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
             yield path, text
 
 
+def list_covered_cards(terms: Terms, members: Members, site: Site) -> list[Card]:
+    """Return the listed cards that a site confirms with the fingerprint of the terms.
+
+    These are the first members and the site itself. The organiser has signed the others too.
+    """
+    is_organiser = site.keys.derive_public_keys().signing == terms.organiser
+    return [
+        card
+        for card in members.listed.cards
+        if is_organiser or card.fingerprint in terms.cards or card.site == site.config.name
+    ]
+
+
 def describe_terms(file: FederationFile, members: Members, site: Site) -> list[tuple[str, str]]:
     """Return title and text of everything that the operator agrees to."""
-    terms, scenario, cards = file.terms, file.scenario.value, members.listed.cards
+    terms, cards = file.terms, members.listed.cards
+    covered = list_covered_cards(terms, members, site)
     rounds = f"{terms.outline.rounds} rounds"
     if studies := terms.outline.new_studies:
         rounds += f" whenever a twin has {studies} new labelled studies"
@@ -184,24 +200,29 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
         roles = " (organiser)" * (card.key == terms.organiser)
         roles += " (this site)" * (card.site == site.config.name)
         text = f"{card.site}{roles}: {card.describe()}; card {card.fingerprint}"
+        if card not in covered:
+            text += f"; added later, NOT a member here until: p2pftl site confirm {card.site}"
         rows.append(("" if index else "members", text))
     if vacant := terms.outline.receivers.keys() - {name for card in cards for name in card.seats}:
         rows.append(("vacant", f"{', '.join(sorted(vacant))}; a site joins only if you confirm it"))
-    declared = [_look_up(scenario, "data", key) for key in ("classes", "targets", "structures")]
-    names = next((value for value in declared if value and isinstance(value, list | dict)), ())
-    rows.append(("task", f"{terms.outline.task}: {', '.join(map(str, names))}"))
-    if sha256 := _look_up(scenario, "model", "sha256"):
-        name = _look_up(scenario, "model", "use") or _look_up(scenario, "model", "backbone")
-        rows.append(("model", f"{name}, with the weights in this file (SHA-256 {sha256})"))
+    rows.append(("task", terms.outline.task))
+    weights = [*describe_model_inputs(file, site)] or ["none; a built-in network starts at random"]
+    for title, lines in (
+        ("reads", terms.outline.data),
+        ("network", terms.outline.network),
+        ("weights", weights),
+    ):
+        rows += [("" if index else title, line) for index, line in enumerate(lines)]
     if knowledge := terms.outline.knowledge:
         rest = "" if terms.outline.disclosure else ", which may add statistics to the parameters"
         rows.append(("knowledge", knowledge + rest))
     code = [
-        name if name == key else f"{name} (SHA-256 {key})" for name, key in _list_code(file).items()
+        quote_text(name) + f" (SHA-256 {key})" * (name != key)
+        for name, key in _list_code(file).items()
     ]
     rows += [
         ("code", ", ".join(code) or "none besides p2pftl"),
-        ("privacy", describe_privacy(scenario, site)),
+        ("privacy", describe_privacy(file.scenario.value, site)),
     ]
     risks = _list_risks(file, site) if site.config.twins else ()
     for title, texts in (("leaves", _list_outgoing(file, cards, site)), ("risks", risks)):
@@ -212,10 +233,7 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
 def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
     outline = file.terms.outline
     if not _look_up(file.scenario.value, "privacy", "epsilon"):
-        yield (
-            "the organiser chooses the weights, and can choose them so that images and their"
-            " labels can be reconstructed from what leaves"
-        )
+        yield from list_reconstruction_risks(outline)
         yield (
             "without differential privacy, members can test whether an image was among the"
             " training images, also from a secure sum"
@@ -225,6 +243,10 @@ def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
     if outline.secure_sum:
         others = format_count(outline.secure_sum - 1, "other site")
         yield f"{others} can together undo the secure sum, and see what this site has added"
+    if outline.secure_sum and outline.has_private_statistics:
+        yield "the sites share the noise: the guarantee needs that at most a third of them collude"
+    if outline.disclosure and (outline.secure_sum or outline.has_private_statistics):
+        yield "a patient who withdraws stays in the statistics that were released"
 
 
 def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> Iterator[str]:
@@ -244,12 +266,7 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
                 f" limits.min_patients ({site.config.limits.min_patients})"
             )
     if site.config.twins:
-        yield "the number of training images, and progress, speed and errors, to all members"
-        if site.config.scanners:
-            yield "the QA state of each scanner, and figures of its phantom scans, to all members"
-        shares = site.config.limits.share_scores
-        yield "test scores and confusion matrix, to all members" if shares else "no scores"
-        yield "no image file, file name or private key"
+        yield from list_outgoing_values(outline, site.config)
     else:
         yield "this site's status, and the encrypted messages that it keeps for others"
 

@@ -42,6 +42,11 @@ class Outline(StrictModel):
         shared: most parameters that a message holds
         deadline: longest wait for a partner, s
         start_with: see `LiveSection`
+        data: what is read from a site's data, see `describe_data`
+        network: the network that is built, see `describe_network`
+        shares_body: whether received parameters change the layers before the head
+        messages: kinds of message
+        has_private_statistics: whether only class statistics with noise leave, and no exact count
         knowledge: name of the knowledge policy, "" for none
         disclosure: what the method reveals besides the models that neighbours see
         new_studies: see `LiveSection`; with it, `rounds` are those of one cycle
@@ -54,6 +59,11 @@ class Outline(StrictModel):
     deadline: Annotated[float, Field(gt=0, le=1e9)]
     start_with: Count | None
     task: str = ""
+    data: tuple[str, ...] = ()
+    network: tuple[str, ...] = ()
+    shares_body: bool = False
+    messages: tuple[str, ...] = ()
+    has_private_statistics: bool = False
     knowledge: str = ""
     disclosure: tuple[str, ...] = ()
     secure_sum: Count | None = None
@@ -88,6 +98,7 @@ class Terms(StrictModel):
         organiser: key that signs the member list
         ends: last day on which nodes run, UTC
         salt: random, so that no two federations have the same fingerprint
+        cards: fingerprints of the first members' cards; any other card needs a confirmation
         files: SHA-256 of the scenario, of its Python files and of its weights, by entry
     """
 
@@ -97,6 +108,7 @@ class Terms(StrictModel):
     ends: date
     salt: Key
     outline: Outline
+    cards: tuple[Annotated[str, Field(pattern="^[0-9a-f-]{39}$")], ...]
     files: dict[_EntryName, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]]
 
     @property

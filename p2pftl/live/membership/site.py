@@ -37,7 +37,7 @@ DEFAULT_EPSILON_BUDGET = 8.0
 _LIMITS_TEXT = """\
 metrics_port: 0             # Prometheus metrics on 127.0.0.1; 0 for any free port, null for none
 limits:                     # no federation can lift these
-  code: []                  # SHA-256 of each Python file, or MODULE:NAME, that may run here
+  code: []                  # SHA-256 of approved Python files and weights, or MODULE:NAME
   allow_non_private: {allow_non_private:<6} # true lets models leave without differential privacy
   max_epsilon: null         # per patient in all federations; null: 8, or none if non-private
   require_secure_aggregation: false
@@ -75,7 +75,8 @@ class SiteLimits:
     """Limits that no federation can lift.
 
     Attributes:
-        code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here
+        code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here; also
+            that of weights, configurations and arguments of a network that are not published
         allow_non_private: whether anything may leave without differential privacy per patient
         max_epsilon: most privacy that a patient may lose in all federations together; null for 8,
             or with `allow_non_private` for no limit. A number always demands differential privacy

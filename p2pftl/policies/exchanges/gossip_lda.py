@@ -86,7 +86,8 @@ class Records(ExchangePolicy):
         "impossible records are excluded; suspects are left out only with exchange.suspects: drop"
     )
     disclosure: ClassVar[str] = (
-        "these statistics and the log loss on held-out patients, to all members, not only in a sum"
+        "these statistics, and number and log loss of the held-out images of each class, to all"
+        " members, not only in a sum"
     )
     requires: ClassVar[tuple[Requires, ...]] = (
         Requires(
