@@ -25,6 +25,7 @@ from p2pftl.live.membership.consent import ConsentStore, find_paths
 from p2pftl.live.membership.federation_file import (
     SCENARIO_ENTRY,
     FederationFile,
+    Outline,
     Terms,
     read_federation,
     write_federation,
@@ -44,6 +45,7 @@ from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
+from p2pftl.topology.graph import CLOUD
 
 PROJECTION_ENTRY = "files/public-projection.safetensors"
 
@@ -80,6 +82,7 @@ def create_federation(
     plan = add_network(build_site_federation(load_site_scenario(values, path)))
     outline = outline_plan(plan)
     check_cards(cards, outline.receivers)
+    _check_enough_sites(cards, outline)
     values["compute"]["precision"] = plan.compute.precision  # all sites need the same
     if plan.projection:  # sites need the very same, and none of the public images
         values["privacy"]["public"] = None
@@ -140,6 +143,16 @@ def change_members(
 def get_today() -> date:
     """Return the date in UTC; only the end of a federation depends on it."""
     return datetime.now(UTC).date()
+
+
+def _check_enough_sites(cards: Sequence[Card], outline: Outline) -> None:
+    """Raise E131 if there could be no secure sum, even with a new site in each vacant seat."""
+    owners = {seat: card.site for card in cards for seat in card.seats}
+    sites = len({owners.get(name, (name,)) for name in outline.receivers if name != CLOUD})
+    if outline.secure_sum and sites < outline.secure_sum:
+        problem = f"a sum needs {outline.secure_sum} sites, but the twins belong to {sites}"
+        fix = "add a site; the twins of one site count once"
+        raise UsageError(codes.INVALID_SECURE_GROUP, problem, where="secure_aggregation", fix=fix)
 
 
 def _localise_data(values: dict[str, Any]) -> list[str]:

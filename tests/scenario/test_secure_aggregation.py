@@ -40,7 +40,10 @@ SECURE: dict[str, Any] = {
         ({"method": "fedavg", "knowledge": "lda"}, "E128.*knowledge.*several sums"),
         ({"method": "fedavg", "codec": "int8"}, "E128.*codec"),
         ({"method": "fedavg", "pace": "asynchronous"}, "E128.*use pace: synchronous"),
-        ({"method": "gossip_lda", "topology": {"use": "epidemic", "twins": 4}}, "E128.*topology"),
+        (
+            {"method": "gossip_lda", "topology": {"use": "one_peer_exponential", "twins": 4}},
+            "E128.*topology",
+        ),
         ({"secure_aggregation": {"k": 5}}, "E131.*needs 5 sites, but only 4"),
     ],
 )
