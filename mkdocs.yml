@@ -79,6 +79,7 @@ nav:
       - concepts/architecture.md
       - concepts/scenarios.md
       - concepts/methods.md
+      - concepts/secure-sum.md
       - concepts/scanner-twin.md
   - Results:
       - results/index.md

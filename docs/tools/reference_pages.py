@@ -80,12 +80,15 @@ def render_methods() -> str:
     return "\n\n".join(parts) + "\n"
 
 
+CONFLICTS = (codes.CONFLICTING_SETTINGS, codes.PRIVACY_LEAK)
+
+
 def _try_method(method: str, settings: list[str]) -> str:
     document = parse_yaml(BASE, "table")
     try:
         scenario = load_scenario(Path("table"), [f"method={method}", *settings], document=document)
-    except ScenarioError:
-        if method == "gossip":  # it works with everything, so the column is wrong
+    except ScenarioError as error:
+        if error.code not in CONFLICTS:  # the column itself is wrong
             raise
         return "**no**"
     if identify_method(dump_method(scenario)) != method:

@@ -1,0 +1,17 @@
+# gossip_lda with differential privacy for each patient, and noise that the sites share under a secure sum.
+# Synthetic data. docs/how-to/privacy.md says what that protects, and what it costs.
+name: private-lda
+seed: 1
+rounds: 2
+
+method: gossip_lda
+privacy: {epsilon: 3}
+secure_aggregation: {k: 3}
+
+topology: {use: ring, twins: 6}
+data: {use: synthetic_ct, task: consolidation, patients: 96, slices: 3, size: 128}
+local_baseline: true
+
+variants:
+  exact: {privacy: null}
+  whole-noise: {secure_aggregation: null}
