@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
 from p2pftl.core.params import Vector
-from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, find_policy_file
+from p2pftl.core.plugins.policy_files import (
+    CODE_FOLDER,
+    PolicyFile,
+    find_policy_file,
+    provide_policy_file,
+)
 from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
@@ -187,9 +192,12 @@ def load_model(
         card["model"] = {**{key: card["model"][key] for key in kept}, **network}
     size, folder = card["input"]["size"] or 0, _find_code_folder(path)
     try:
-        for file in find_code_files(card, folder):
-            notices.info(f"this model runs code from {file.path} (SHA-256 {file.sha256[:12]}...)")
-        task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
+        with ExitStack() as provided:
+            for file in find_code_files(card, folder):
+                digest = file.sha256[:12]
+                notices.info(f"this model runs code from {file.path} (SHA-256 {digest}...)")
+                provided.enter_context(provide_policy_file(replace(file, is_of_model=True)))
+            task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
     trust = trust or model.backbone == GIVEN_NETWORK  # it calls only what the user has passed

@@ -316,7 +316,7 @@ class FunctionField:
             file, name = find_policy_file(value, get_base_folder(info) or Path())
         except P2pftlError as error:
             raise make_validation_error(error.code, error.problem, error.fix) from None
-        return OwnFunction(NetworkFile(file.path, file.source), name)
+        return OwnFunction(NetworkFile(file.path, file.source, file.is_of_model), name)
 
 
 @dataclass(frozen=True)
