@@ -27,6 +27,8 @@ SuccessExitStatus=3 143
 # The node ends its Ray processes itself.
 KillMode=mixed
 Environment={home}
+# The default of 1024 is too low for a federation with dozens of sites.
+LimitNOFILE=524288
 UMask=0077
 NoNewPrivileges=yes
 PrivateTmp=yes

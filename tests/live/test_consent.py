@@ -118,6 +118,7 @@ def test_consent_needs_the_fingerprint_once_and_does_not_show_it(desk: Path) -> 
     unit = p2pftl(desk, *command).stdout
     assert f"run {desk}/lung.federation --site {desk}/west/site\n" in unit
     assert "ProtectSystem=strict" in unit
+    assert "LimitNOFILE=524288" in unit
 
 
 def test_a_check_passes_at_a_site_that_needs_no_other(desk: Path) -> None:

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.records import Signed, format_fingerprint
-from p2pftl.live.network.peer_server import MAX_CONNECTIONS_PER_SITE
+from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MAX_FILES_PER_PAIR, QUOTA_MESSAGES
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SiteStatus

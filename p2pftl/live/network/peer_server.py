@@ -14,7 +14,6 @@ import asyncio
 import logging
 import os
 import re
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.network.listener import Listener, get_certificate
 from p2pftl.live.network.spool import MessageId, QuotaExceeded
 from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
 from p2pftl.live.network.transport_state import (
@@ -35,8 +35,6 @@ from p2pftl.live.network.transport_state import (
     TransportState,
 )
 
-MAX_CONNECTIONS_PER_SITE = 32
-PATROL_SECONDS = 0.2
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
 _SILENT = logging.getLogger("aiohttp.p2pftl")  # not below ours: its records quote requests
@@ -51,7 +49,7 @@ class PeerServer:
         own = transport_state.members.cards[transport_state.site].certificate
         self._tls = make_tls_context(transport_state.identity, own, is_server=True)
         self._swapping: set[str] = set()
-        self._patrol: asyncio.TimerHandle | None = None
+        self._listener: Listener | None = None
         self._trusted: set[bytes] = set()
         self._removals: dict[bytes, str] = {}  # by certificate: the member list that dropped it
         app = web.Application(middlewares=[self._admit])
@@ -84,8 +82,10 @@ class PeerServer:
         """
         self.trust_members()
         await self._runner.setup()
+        assert self._runner.server is not None
+        self._listener = Listener(self._runner.server, self._tls)
         try:
-            await web.TCPSite(self._runner, host, port, ssl_context=self._tls).start()
+            self._listener.listen(host, port)
         except OSError as error:
             reason = (
                 os.strerror(number).lower() if (number := error.errno or 0) > 0 else "unknown host"
@@ -95,12 +95,11 @@ class PeerServer:
                 "free the port, or set listen: HOST:PORT in site.yaml; below 1024 needs privileges"
             )
             raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
-        self._limit_connections()
 
     async def stop(self) -> None:
         """Close the port and all connections."""
-        if self._patrol:
-            self._patrol.cancel()
+        if self._listener:
+            await self._listener.stop_accepting()
         connections = self._runner.server.connections if self._runner.server else []
         transports = [connection.transport for connection in connections]
         await self._runner.cleanup()
@@ -115,27 +114,11 @@ class PeerServer:
         self._trusted = trusted
         self._tls.load_verify_locations(cadata=b"".join(trusted))
 
-    def _limit_connections(self) -> None:
-        """Close the oldest connections of each site that has too many, now and periodically."""
-        self._patrol = asyncio.get_running_loop().call_later(
-            PATROL_SECONDS, self._limit_connections
-        )
-        by_site: dict[str, list[asyncio.Transport]] = defaultdict(list)
-        for connection in self._runner.server.connections if self._runner.server else ():
-            if connection.transport:
-                card = self._identify(connection.transport)
-                by_site[card.site if card else ""].append(connection.transport)
-        for transports in by_site.values():
-            for transport in transports[:-MAX_CONNECTIONS_PER_SITE]:
-                transport.abort()
-
-    def _identify(self, transport: asyncio.Transport | None) -> Card | None:
-        return self.transport_state.members.identify(_get_certificate(transport))
-
     def _get_caller(self, request: web.Request) -> Card:
-        card = self._identify(request.transport)
+        certificate = get_certificate(request.transport)
+        card = self.transport_state.members.identify(certificate)
         if card is None:  # a removed site gets the organiser's word for it, and no later list
-            raise web.HTTPForbidden(text=self._removals.get(_get_certificate(request.transport)))
+            raise web.HTTPForbidden(text=self._removals.get(certificate))
         return card
 
     @web.middleware
@@ -251,11 +234,6 @@ class PeerServer:
 
 async def _refuse(request: web.Request) -> web.StreamResponse:
     raise web.HTTPNotFound
-
-
-def _get_certificate(transport: asyncio.Transport | None) -> bytes:
-    tls = transport.get_extra_info("ssl_object") if transport else None
-    return tls.getpeercert(binary_form=True) if tls else b""
 
 
 def _parse_id(request: web.Request) -> MessageId:

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import logging
+import socket
+import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
+from socketserver import ThreadingTCPServer
+from typing import Any
 
-from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.connections import WaitingConnections
 from p2pftl.live.membership.records import StrictModel
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.simulation.processes import find_process, is_process_alive
 
+logger = logging.getLogger(__name__)
+
 VIEW_FILE = "status.json"
+SCRAPE_SECONDS = 10.0
 _TWIN_GAUGES = {
     "round": "Completed rounds",
     "incarnation": "Starts of the twin",
@@ -118,6 +128,25 @@ class _Collector:
         yield from (present, age, *gauges.values(), state, score, sent, refused)
 
 
+class _MetricsServer(ThreadingTCPServer):
+    """Replaces the server of prometheus_client, which keeps every silent connection for ever."""
+
+    allow_reuse_address = True
+    request_queue_size = socket.SOMAXCONN
+
+    def __init__(self, port: int, registry: CollectorRegistry) -> None:
+        self.connections = WaitingConnections()
+        super().__init__(("127.0.0.1", port), MetricsHandler.factory(registry))
+
+    def process_request(self, request: Any, client_address: tuple[str, int]) -> None:
+        request.settimeout(SCRAPE_SECONDS)
+        self.connections.add(request, client_address[0])
+        super().process_request(request, client_address)
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        logger.debug("a request for the metrics failed: %s", type(sys.exception()).__name__)
+
+
 @contextmanager
 def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iterator[str]:
     """Serve Prometheus metrics on loopback, and give their URL.
@@ -128,13 +157,16 @@ def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iter
     registry = CollectorRegistry()
     registry.register(_Collector(get_view))
     try:
-        server, thread = start_http_server(port, "127.0.0.1", registry)
+        server = _MetricsServer(port, registry)
     except OSError:
         problem, fix = f"cannot listen on 127.0.0.1:{port}", "change metrics_port in site.yaml"
         raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
+    thread = threading.Thread(target=server.serve_forever, daemon=True)
+    thread.start()
     try:
-        yield f"http://127.0.0.1:{server.server_port}/metrics"
+        yield f"http://127.0.0.1:{server.server_address[1]}/metrics"
     finally:
         server.shutdown()
+        server.connections.hang_up_all()
         server.server_close()
         thread.join()

@@ -16,11 +16,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.connections import WaitingConnections
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.dicom_file import (
     EXPLICIT_LITTLE_ENDIAN,
@@ -35,16 +36,17 @@ from p2pftl.data.dicom.pixels import can_decode
 if TYPE_CHECKING:
     from pynetdicom import AE, association
     from pynetdicom.events import Event, EventHandlerType
-    from pynetdicom.transport import ThreadedAssociationServer
+
+    from p2pftl.scanner.monitor.association_server import GuardedServer
 
 DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
 MAX_OBJECT_BYTES = 64 * 2**20  # a CT slice has 0.5 to 2 MB, a dose report less
 MAX_ASSOCIATIONS = 8  # each may hold one object in memory
-MAX_SILENT_CONNECTIONS = 16  # that have not yet said who they are; the oldest has to go
+MAX_OPEN_REQUESTS = 16  # association requests that have begun and are not complete
 MAX_OVERHEAD_BYTES = 2**16  # bytes sent besides the object: the request, headers of fragments
 MAX_PDU_BYTES = 2**17  # few large fragments cost less than many of the default 16 kB
 IDLE_TIMEOUT_S = 60.0
-REQUEST_TIMEOUT_S = 10.0  # from the connection to the end of the association request
+REQUEST_TIMEOUT_S = 10.0  # for the association request to begin, and again for it to end
 ABORT_TIMEOUT_S = 5.0
 
 # SOP classes
@@ -117,19 +119,6 @@ class Recipient(Protocol):
         """Take note of the end of an association; `is_cut` if it broke off while in use."""
 
 
-@dataclass(frozen=True)
-class _DeferredTls:
-    """TLS whose handshake waits for the first read, in the thread of its own connection.
-
-    pynetdicom would shake hands in the thread that accepts, where one silent peer stops all.
-    """
-
-    context: ssl.SSLContext
-
-    def wrap_socket(self, sock: socket.socket, **_: object) -> ssl.SSLSocket:
-        return self.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-
-
 class DicomReceiver:
     """DICOM storage SCP that hands received objects to `recipient` until `close`.
 
@@ -162,18 +151,22 @@ class DicomReceiver:
             raise UsageError(codes.OPEN_RECEIVER, problem, where=f"{host}:{port}", fix=fix)
         self.limit = limit
         self._lock = threading.Lock()
-        self._recipient, self._has_tls = recipient, tls is not None
+        self._recipient = recipient
         self.classes = (*IMAGE_CLASSES, *DOSE_REPORT_CLASSES, *recipient.classes)
         self._peers: WeakKeyDictionary[association.Association, Association] = WeakKeyDictionary()
         self._sockets: dict[int, socket.socket] = {}
-        self._silent: list[socket.socket] = []
+        self._requesting = WaitingConnections(MAX_OPEN_REQUESTS)
         self._associations: list[association.Association] = []
         self._entity, bindings = _create_application_entity(self, title, callers)
-        self._server: ThreadedAssociationServer | None = None
+        self._server: GuardedServer | None = None
         with ExitStack() as stack:
             stack.enter_context(silence_pydicom())
             stack.enter_context(_mute_pynetdicom())
-            self._server = _start_server(self._entity, host, port, bindings, tls)
+            self._server = _make_server(
+                self._entity, host, port, ssl_context=tls, evt_handlers=bindings,
+                note_failed_handshake=self._note_failed_handshake,
+            )  # fmt: skip
+            threading.Thread(target=self._server.serve_forever, daemon=True).start()
             self._quiet = stack.pop_all()
         self.port: int = self._server.server_address[1]
 
@@ -190,8 +183,7 @@ class DicomReceiver:
             return
         with self._quiet:
             server.shutdown()
-            for connection in self._silent:
-                _hang_up(connection)
+            self._requesting.hang_up_all()
             for link in self._entity.active_associations:
                 if link in self._associations:
                     link.abort(block=False)
@@ -225,17 +217,12 @@ class DicomReceiver:
             event.assoc.abort()
 
     def on_open(self, event: Any) -> None:
-        """Keep the socket, to close it in `on_close`, and end the oldest silent connections.
+        """Keep the socket, to close it in `on_close`, and limit the unfinished requests.
 
         pynetdicom leaves it open if the peer closes first (AssociationSocket._shutdown_socket).
         """
-        with self._lock:
-            self._sockets[id(event.assoc)] = event.assoc.dul.socket.socket
-            self._silent.append(event.assoc.dul.socket.socket)
-            too_many = self._silent[:-MAX_SILENT_CONNECTIONS]
-            del self._silent[:-MAX_SILENT_CONNECTIONS]
-        for connection in too_many:
-            _hang_up(connection)
+        self._sockets[id(event.assoc)] = connection = event.assoc.dul.socket.socket
+        self._requesting.add(connection, event.assoc.requestor.address)
 
     def on_request(self, event: Any) -> None:
         """Reject an association beyond MAX_ASSOCIATIONS.
@@ -243,9 +230,8 @@ class DicomReceiver:
         The limit of pynetdicom would count connections that never ask for one as well.
         """
         self._get_peer(event).caller = event.assoc.requestor.primitive.calling_ae_title.strip()
+        self._requesting.release(event.assoc.dul.socket.socket)
         with self._lock:
-            if event.assoc.dul.socket.socket in self._silent:
-                self._silent.remove(event.assoc.dul.socket.socket)
             self._associations = [link for link in self._associations if link.is_alive()]
             if len(self._associations) < MAX_ASSOCIATIONS:
                 self._associations.append(event.assoc)
@@ -268,9 +254,10 @@ class DicomReceiver:
         is_cut = not (event.assoc.is_released or was_idle or is_closing)
         self._recipient.end_association(peer, is_cut)
 
-    def on_close(self, event: Event) -> None:
-        if self._has_tls and not self._get_peer(event).heard and self._server:
-            self._note_refusal("tls", event)
+    def on_close(self, event: Any) -> None:
+        if event.assoc.requestor.primitive is None:
+            # Its thread would wait for the request until the timeout, and count as an association.
+            event.assoc.dul.to_user_queue.put(None)
         if (connection := self._sockets.pop(id(event.assoc), None)) is not None:
             connection.close()
 
@@ -282,6 +269,10 @@ class DicomReceiver:
 
     def _note_refusal(self, reason: Refusal, event: Event) -> None:
         self._recipient.note_refusal(reason, self._get_peer(event))
+
+    def _note_failed_handshake(self, address: str) -> None:
+        if self._server:
+            self._recipient.note_refusal("tls", Association(address))
 
     def _check_request(self, event: Any) -> Refusal | None:
         request = event.request
@@ -334,14 +325,13 @@ def _create_application_entity(
     return entity, bindings
 
 
-def _start_server(
-    entity: Any, host: str, port: int, bindings: list[EventHandlerType], tls: ssl.SSLContext | None
-) -> Any:
+def _make_server(entity: AE, host: str, port: int, **options: Any) -> GuardedServer:
+    from p2pftl.scanner.monitor.association_server import GuardedServer
+
     problem: UsageError
     try:
-        return entity.start_server(
-            (host, port), block=False, ssl_context=tls and _DeferredTls(tls), evt_handlers=bindings
-        )
+        server = entity.make_server((host, port), server_class=GuardedServer, **options)
+        return cast("GuardedServer", server)
     except OSError as failure:
         problem = UsageError(
             codes.PORT_UNAVAILABLE,
@@ -368,12 +358,6 @@ def _mute_pynetdicom() -> Iterator[None]:
         yield
     finally:
         logger.propagate = propagate
-
-
-def _hang_up(connection: socket.socket) -> None:
-    """End a connection; the thread that reads from it closes it."""
-    with suppress(OSError):
-        connection.shutdown(socket.SHUT_RDWR)
 
 
 def _is_loopback(host: str) -> bool:

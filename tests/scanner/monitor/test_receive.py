@@ -1,11 +1,10 @@
 from __future__ import annotations
 
 import logging
-import select
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -14,10 +13,12 @@ import pydicom
 import pytest
 
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.utils.connections import MAX_WAITING_CONNECTIONS
 from p2pftl.live.pacs.intake.service import check_writable
 from p2pftl.scanner.monitor import receive
 from p2pftl.scanner.monitor.receive import VERIFICATION, Association, DicomReceiver, Refusal
 from tests.data.ct_file import PIXELS, SECRET, encode, text, uid
+from tests.floods import count_open, flood, wait_briefly
 from tests.scanner.ct_headers import event, image, report
 
 pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
@@ -187,18 +188,25 @@ def test_a_sender_that_sends_without_end_is_hung_up_on() -> None:
         assert len(KEPT.objects) == 1
 
 
-@pytest.mark.slow
-def test_silent_connections_do_not_shut_out_a_scanner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receive, "MAX_SILENT_CONNECTIONS", 10)
-    with DicomReceiver(KEPT, port=0) as receiver, ExitStack() as callers:
-        address = ("127.0.0.1", receiver.port)
-        silent = [callers.enter_context(socket.create_connection(address)) for _ in range(12)]
-        silent[-1].sendall(b"\x01\x00\x00\x00")  # the beginning of a request
+@pytest.mark.parametrize(
+    ("greeting", "limit"),
+    [
+        (b"", MAX_WAITING_CONNECTIONS),
+        (b"\x01\x00\x00\x00\x01\x00" + bytes(100), MAX_WAITING_CONNECTIONS),
+        (b"\x01\x00\x00\x01\x00\x00" + bytes(40_000), receive.MAX_OPEN_REQUESTS),
+        (b"\x01\x00\xff\xff\xff\xff", 0),
+    ],
+    ids=["silent", "half a request", "half a long request", "a request of 4 GB"],
+)
+def test_unfinished_requests_do_not_shut_out_a_scanner(greeting: bytes, limit: int) -> None:
+    threads = threading.active_count()
+    with (
+        DicomReceiver(Kept(), port=0) as receiver,
+        flood(receiver.port, limit + 40, greeting) as held,
+    ):
+        wait_briefly(lambda: count_open(held) <= limit)
+        wait_briefly(lambda: threading.active_count() - threads <= 2 * limit + 1)
         assert send(receiver.port, ct()) == [0]
-        # each connection is accepted in a thread of its own, so any may count as the oldest
-        closed, _, _ = select.select(silent, [], [], 5)
-        assert closed
-        assert closed[0].recv(1) == b""
 
 
 def test_senders_beyond_the_limit_are_told_so(monkeypatch: pytest.MonkeyPatch) -> None:

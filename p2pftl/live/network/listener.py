@@ -1,0 +1,140 @@
+"""Accept the TLS connections of a site's server, in numbers that no caller can raise.
+
+The servers of asyncio and aiohttp accept without a limit, and show a connection only after its
+handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import ssl
+from collections import defaultdict
+from collections.abc import Coroutine
+from contextlib import suppress
+
+from aiohttp import web
+
+from p2pftl.core.utils.connections import WaitingConnections, hang_up
+from p2pftl.live.network.transport_state import STALL_SECONDS
+
+MAX_CONNECTIONS_PER_SITE = 32
+ACCEPT_PAUSE_SECONDS = 0.1
+
+
+class Listener:
+    """Hand each connection that passes the handshake to an HTTP server.
+
+    Silent connections have a limit of their own, so that they displace no handshake even if all
+    callers come through one address.
+    """
+
+    def __init__(self, server: web.Server, tls: ssl.SSLContext) -> None:
+        self._server, self._tls = server, tls
+        self._ports: list[socket.socket] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._silent, self._shaking_hands = WaitingConnections(), WaitingConnections()
+        # by certificate, the oldest first
+        self._admitted: dict[bytes, dict[socket.socket, web.RequestHandler]] = defaultdict(dict)
+
+    def listen(self, host: str | None, port: int) -> None:
+        """Listen on each address of a host; None means all interfaces.
+
+        Raises:
+            OSError: if the host is unknown, or the port cannot be used
+        """
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        places = [*dict.fromkeys((family, address) for family, _, _, _, address in found)]
+        for place in places:
+            family, address = place
+            try:
+                bound = socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
+            except OSError as error:
+                lacks_family = error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+                if lacks_family and (self._ports or place != places[-1]):
+                    continue  # as on a machine without IPv6
+                raise
+            bound.setblocking(False)
+            bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+            self._ports.append(bound)
+            self._start(self._accept_forever(bound))
+
+    async def stop_accepting(self) -> None:
+        """Close the ports, and the connections that have not passed the handshake."""
+        await asyncio.sleep(0)  # a task that has not begun would not close its connection
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+        for port in self._ports:
+            port.close()
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _accept_forever(self, port: socket.socket) -> None:
+        while True:
+            await _wait_readable(port)  # one at a time, so that the rest of the node goes on
+            try:
+                connection, address = port.accept()
+            except OSError:  # no file is left, or the caller has gone
+                await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
+                continue
+            connection.setblocking(False)
+            self._start(self._admit(connection, address[0]))
+            await asyncio.sleep(0)
+
+    async def _admit(self, connection: socket.socket, address: str) -> None:
+        if not await self._wait_for_greeting(connection, address):
+            return
+        self._shaking_hands.add(connection, address)
+        with suppress(OSError):  # asyncio closes the connection then
+            transport, handler = await asyncio.get_running_loop().connect_accepted_socket(
+                self._server, connection, ssl=self._tls, ssl_handshake_timeout=STALL_SECONDS
+            )
+            self._shaking_hands.release(connection)
+            self._admitted[certificate := get_certificate(transport)][connection] = handler
+            self._limit_site(certificate)
+
+    async def _wait_for_greeting(self, connection: socket.socket, address: str) -> bool:
+        """Return whether the caller has sent anything; if not, the connection is closed."""
+        self._silent.add(connection, address)
+        has_spoken = False
+        try:
+            with suppress(OSError):
+                async with asyncio.timeout(STALL_SECONDS):
+                    await _wait_readable(connection)
+                has_spoken = self._silent.release(connection) and bool(
+                    connection.recv(1, socket.MSG_PEEK)
+                )
+        finally:
+            if not has_spoken:
+                connection.close()
+        return has_spoken
+
+    def _limit_site(self, certificate: bytes) -> None:
+        """End the oldest connections of a site that has too many, also those that are closing."""
+        held = [pair for pair in self._admitted[certificate].items() if pair[0].fileno() >= 0]
+        for connection, handler in held[:-MAX_CONNECTIONS_PER_SITE]:
+            hang_up(connection)
+            if handler.transport:  # it may have paused reading
+                handler.transport.abort()
+        self._admitted[certificate] = dict(held[-MAX_CONNECTIONS_PER_SITE:])
+
+
+def get_certificate(transport: asyncio.BaseTransport | None) -> bytes:
+    """Return the certificate of the other end in DER format, b"" if the connection is gone."""
+    tls = transport.get_extra_info("ssl_object") if transport else None
+    return tls.getpeercert(binary_form=True) if tls else b""
+
+
+async def _wait_readable(source: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(source, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(source)

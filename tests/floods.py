@@ -1,0 +1,40 @@
+"""Many connections that say little or nothing."""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+
+BRIEF_SECONDS = 5.0  # less than any time limit of a server, which must not be what ends them
+
+
+@contextmanager
+def flood(
+    port: int, count: int, greeting: bytes = b"", source: str = "127.0.0.1"
+) -> Iterator[list[socket.socket]]:
+    """Hold connections to a local port, each of which has sent `greeting`."""
+    with ExitStack() as stack:
+        held = []
+        for _ in range(count):
+            connection = socket.create_connection(("127.0.0.1", port), BRIEF_SECONDS, (source, 0))
+            held.append(stack.enter_context(connection))
+            connection.sendall(greeting)
+        yield held
+
+
+def count_open(connections: Iterable[socket.socket]) -> int:
+    """Return how many of the connections the other end has not ended."""
+    poll, numbers = select.poll(), [connection.fileno() for connection in connections]
+    for number in numbers:
+        poll.register(number, select.POLLRDHUP)
+    return len(numbers) - len(poll.poll(0))
+
+
+def wait_briefly(holds: Callable[[], object]) -> None:
+    until = time.monotonic() + BRIEF_SECONDS
+    while not holds():
+        assert time.monotonic() < until
+        time.sleep(0.01)
