@@ -14,6 +14,7 @@ import asyncio
 import logging
 import os
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -35,6 +36,8 @@ from p2pftl.live.network.transport_state import (
     TransportState,
 )
 
+MIN_SWAP_PAUSE = 0.05  # s between two swaps with one site; an honest one waits longer by itself
+SWAP_PAUSE_FACTOR = 20  # times the CPU time of its last swap
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
 _SILENT = logging.getLogger("aiohttp.p2pftl")  # not below ours: its records quote requests
@@ -49,6 +52,7 @@ class PeerServer:
         own = transport_state.members.cards[transport_state.site].certificate
         self._tls = make_tls_context(transport_state.identity, own, is_server=True)
         self._swapping: set[str] = set()
+        self._next_swaps: dict[str, float] = {}  # monotonic time, by site
         self._listener: Listener | None = None
         self._trusted: set[bytes] = set()
         self._removals: dict[bytes, str] = {}  # by certificate: the member list that dropped it
@@ -214,18 +218,29 @@ class PeerServer:
             raise web.HTTPTooManyRequests
         self._swapping.add(site)
         try:
+            await asyncio.sleep(self._next_swaps.get(site, 0.0) - time.monotonic())
             async with asyncio.timeout(board.absent_after):
                 body = b"".join([piece async for piece in self._read_body(request, MAX_SWAP_BYTES)])
+        finally:
+            self._swapping.remove(site)
+        began = time.thread_time()
+        try:
+            return web.json_response(text=self._answer_swap(body))
+        finally:  # so that no member can keep the node busy with statuses
+            pause = max(MIN_SWAP_PAUSE, SWAP_PAUSE_FACTOR * (time.thread_time() - began))
+            self._next_swaps[site] = time.monotonic() + pause
+
+    def _answer_swap(self, body: bytes) -> str:
+        board = self.transport_state.board
+        try:
             swap = Swap.model_validate_json(body)
         except ValueError:
             raise web.HTTPBadRequest from None
-        finally:
-            self._swapping.remove(site)
         # Before the caller's new status replaces its old one, which it needs after a restore.
         reply = board.make_swap(swap.members_version)
         board.take_swap(swap)
         self.transport_state.news.notify()
-        return web.json_response(text=reply.model_dump_json())
+        return reply.model_dump_json()
 
     async def _probe(self, request: web.Request) -> web.Response:
         sizes = [len(piece) async for piece in self._read_body(request, MAX_PIECE_BYTES)]

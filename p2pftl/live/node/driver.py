@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.spool import MessageId
 from p2pftl.live.network.status import TwinState, TwinStatus
 from p2pftl.live.network.transport_state import Signal, TransportState
-from p2pftl.live.node.cycles import find_goal
+from p2pftl.live.node.cycles import CyclePlanner
 from p2pftl.live.node.host import Arrival, HostDied, HostHandle, Step
 from p2pftl.live.node.presence import Presence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
@@ -103,6 +103,9 @@ class Driver:
         )
         self._factory, self._between_rounds = hosted.factory, hosted.between_rounds
         self._goal = self._shown_goal = 0
+        outline = node.presence.outline  # an honest claim is followed by a message within this time
+        patience = math.ceil((outline.deadline + outline.absent_after) / IDLE_SECONDS)
+        self._planner = CyclePlanner(name, node.presence, patience)
         self._scanner = ""
         self.state: TwinState = "starting"
         self.wake = Signal()
@@ -200,18 +203,25 @@ class Driver:
         if self._between_rounds:
             await self._between_rounds(completed)
         has_news, self._scanner = await self._wait_for_disk(partial(self.host.call, "find_news"))
-        others, cycle = presence.list_others(self.name), presence.outline.cycle
-        if cycle:
-            self._goal = find_goal(completed, cycle, others, has_news)
+        if cycle := presence.outline.cycle:
+            self._goal, is_in_time, suspects = self._planner.plan(completed, has_news)
+            for site in suspects:
+                self._tell(
+                    f"{site} is suspect: it claims rounds that no message shows, so {self.name}"
+                    " does not follow it; tell the organiser, who can remove it",
+                    "bad",
+                )
             if self._goal == completed:
                 self._shown_goal = completed
                 if self.state != "idle":
                     self._set_state("idle")
                 return False
+        else:
+            others = chain.from_iterable(presence.group_others(self.name).values())
+            is_in_time = all(other.round <= completed for other in others)
         if not self._has_company():
             return False
         # What a twin sends to partners that have gone on is lost, so it still counts as news.
-        is_in_time = all(other.round <= completed for other in others)
         begins_cycle = is_in_time and not completed % (cycle or 1)
         await self._wait_for_disk(partial(self.host.call, "begin_round", begins_cycle))
         return True
@@ -362,6 +372,9 @@ class Driver:
         if isinstance(event, events.PrivacySpent):  # after a restore, only the others know it
             self.node.client.urgent.notify()
         if isinstance(event, events.MessageReceived | events.MessageRefused):
+            # A twin that has missed cycles can only send late messages.
+            if isinstance(event, events.MessageReceived) or event.code == codes.LATE_MESSAGE:
+                self._planner.note_message(event.sender)
             # Far more than any protocol sends; so a flood cannot fill the disk.
             if self._recorded[event.sender] >= RECORDED_PER_ROUND * (self._completed + 10):
                 return

@@ -109,8 +109,11 @@ class Host:
     def find_news(self) -> tuple[bool, str]:
         """Return whether the twin has a reason for a round, and the state of its scanner."""
         peer = self.peer
-        cycle = range(peer.completed, peer.completed + peer.settings.cycle)
-        is_called = any(update.header.round in cycle for update in peer.mailbox.waiting)
+        assert isinstance(peer, Twin)
+        # Its next cycle, and the later rounds that signatures prove.
+        proven = peer.find_round_limit(peer.completed, in_step=False)
+        rounds = range(peer.completed, max(peer.completed + peer.settings.cycle, proven + 1))
+        is_called = any(update.header.round in rounds for update in peer.mailbox.waiting)
         if self._link:
             return self._link.look() or is_called, self._link.scanner.lifecycle
         # A folder is read only at the start, and may have grown since the last one.

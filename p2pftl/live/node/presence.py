@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container
 from dataclasses import dataclass
 
@@ -38,9 +39,26 @@ class Presence:
         """Return the twins of members that have rounds left."""
         return sorted(self.board.members.seats.keys() - self.find_done() - {CLOUD})
 
-    def list_others(self, name: str) -> list[TwinStatus]:
-        """Return the statuses of the other twins that are running."""
-        return [*filter(None, map(self.board.get_twin, self.find_running() - {name, CLOUD}))]
+    def group_others(self, name: str) -> dict[str, list[TwinStatus]]:
+        """Return the statuses of the other twins that are running, by site."""
+        by_site: dict[str, list[TwinStatus]] = {}
+        for other in sorted(self.find_running() - {name, CLOUD}):
+            card, status = self.board.members.find_owner(other), self.board.get_twin(other)
+            if card and status:
+                by_site.setdefault(card.site, []).append(status)
+        return by_site
+
+    def count_heard(self, site: str) -> dict[tuple[str, str], int]:
+        """Return how often other sites have heard a site, by receiver and sender."""
+        cards = self.board.members.cards
+        statuses = filter(None, map(self.board.get_status, cards.keys() - {site}))
+        return {
+            (receiver, sender): twin.heard[sender]
+            for status in statuses
+            for receiver, twin in status.twins.items()
+            for sender in cards[site].seats
+            if sender in twin.heard
+        }
 
     def has_company(self, name: str) -> bool:
         """Return whether a round of this twin has a point: a partner is there, or none will be."""
@@ -51,7 +69,21 @@ class Presence:
     def list_awaited(self) -> list[str]:
         """Return the participants that the first round waits for; none if it may start."""
         seats, running = self.board.members.seats, self.find_running()
-        twins = filter(None, map(self.board.get_twin, seats))
-        has_begun = any(twin.incarnation for twin in twins)
-        is_enough = len(running - {CLOUD}) >= (self.outline.start_with or len(seats) + 1)
-        return [] if has_begun or is_enough else sorted(seats.keys() - running)
+        if self._is_enough(running) or self._has_begun():
+            return []
+        return sorted(seats.keys() - running)
+
+    def _is_enough(self, names: set[str]) -> bool:
+        """Return whether the first round may start with these participants."""
+        seats, least = self.board.members.seats, self.outline.start_with
+        return names >= seats.keys() or len(names - {CLOUD}) >= (least or math.inf)
+
+    def _has_begun(self) -> bool:
+        """Return whether the first round has started; one site's word alone does not show that."""
+        found = {site: self.board.get_status(site) for site in self.board.members.cards}
+        twins = {site: status.twins for site, status in found.items() if status}
+        begun = {site for site, own in twins.items() if any(t.incarnation for t in own.values())}
+        if len(begun) == 1 and self.board.site not in begun:
+            # Then it has seen enough participants, and passes on their statuses.
+            return self._is_enough({name for own in twins.values() for name in own})
+        return bool(begun)

@@ -37,6 +37,7 @@ class RemoteEventFeed:
         self._scored: dict[str, int] = {}
         self._done: set[str] = set()
         self._absent: set[str] = set()
+        self._reported_absent: set[str] = set()  # since their sites were last present
         self._told: set[str] = set()
         self._members = set(node.members.cards)
         self._since = node.clock()
@@ -124,6 +125,8 @@ class RemoteEventFeed:
         self, t: float, name: str, site: str, status: TwinStatus | None
     ) -> Iterator[events.Event]:
         board = self.node.board
+        if board.is_present(site):
+            self._reported_absent.discard(name)
         if board.is_present(site) or (status and status.state == "done"):
             if name in self._absent:
                 text = f"{name} is back" if board.is_present(site) else f"{name} has finished"
@@ -131,6 +134,9 @@ class RemoteEventFeed:
         elif self.node.client.is_cut_off:  # then it cannot tell, and the node says so
             return
         elif name not in self._absent and status and t - self._since > board.absent_after:
+            if name in self._reported_absent:  # so that a flapping state cannot fill the log
+                return
+            self._reported_absent.add(name)
             text = f"{name} at {site} is absent: {self.explain_absence(site)}"
             yield events.IncidentBegan(t=t, twin=name, kind=OUTAGE, text=text)
 
