@@ -68,12 +68,13 @@ class North:
     def step(self, times: int = 1) -> None:
         for _ in range(times):
             plan = self.planner.plan(self.completed, False)
-            self.completed += plan.goal > self.completed
+            self.completed += TwinStatus(goal=plan.goal).goal > self.completed  # it must fit there
             self.suspects += plan.suspects
 
 
 CLAIMS: dict[str, Callable[[int, int], dict[str, Any]]] = {
     "a far round": lambda done, step: {"round": 1000},
+    "the largest round": lambda done, step: {"round": 2**53 - 1},
     "a rising far round": lambda done, step: {"round": 1000 + step},
     "always one round more": lambda done, step: {"round": done + 1},
     "a far goal": lambda done, step: {"round": done, "goal": 1000},

@@ -102,7 +102,9 @@ class CyclePlanner:
         for site, twins in by_site.items():
             if self._grant_credit(site, twins, completed, confirmed):
                 believed += twins
-        goal = find_goal(completed, self._presence.outline.cycle, believed, has_news)
+        outline = self._presence.outline
+        # The goal goes into this site's status, which must hold it whatever others claim.
+        goal = min(find_goal(completed, outline.cycle, believed, has_news), outline.max_rounds)
         is_in_time = all(twin.round <= completed for twin in believed)
         suspects = self._count_ignored(by_site, completed) if goal == completed else []
         return CyclePlan(goal, is_in_time, suspects)
