@@ -32,6 +32,8 @@ KillMode=mixed
 Environment={home}
 # The copy of the privacy ledger, which must not be restored with the site folder.
 {state}
+# The default of 1024 is too low for a federation with dozens of sites.
+LimitNOFILE=524288
 UMask=0077
 NoNewPrivileges=yes
 PrivateTmp=yes

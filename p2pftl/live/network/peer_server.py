@@ -14,7 +14,7 @@ import asyncio
 import logging
 import os
 import re
-from collections import defaultdict
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.network.listener import Listener, get_certificate
 from p2pftl.live.network.spool import MessageId, QuotaExceeded
 from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
 from p2pftl.live.network.transport_state import (
@@ -35,8 +36,8 @@ from p2pftl.live.network.transport_state import (
     TransportState,
 )
 
-MAX_CONNECTIONS_PER_SITE = 32
-PATROL_SECONDS = 0.2
+MIN_SWAP_PAUSE = 0.05  # s between two swaps with one site; an honest one waits longer by itself
+SWAP_PAUSE_FACTOR = 20  # times the CPU time of its last swap
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
 _SILENT = logging.getLogger("aiohttp.p2pftl")  # not below ours: its records quote requests
@@ -51,7 +52,8 @@ class PeerServer:
         own = transport_state.members.cards[transport_state.site].certificate
         self._tls = make_tls_context(transport_state.identity, own, is_server=True)
         self._swapping: set[str] = set()
-        self._patrol: asyncio.TimerHandle | None = None
+        self._next_swaps: dict[str, float] = {}  # monotonic time, by site
+        self._listener: Listener | None = None
         self._trusted: set[bytes] = set()
         self._removals: dict[bytes, str] = {}  # by certificate: the member list that dropped it
         app = web.Application(middlewares=[self._admit])
@@ -84,8 +86,10 @@ class PeerServer:
         """
         self.trust_members()
         await self._runner.setup()
+        assert self._runner.server is not None
+        self._listener = Listener(self._runner.server, self._tls)
         try:
-            await web.TCPSite(self._runner, host, port, ssl_context=self._tls).start()
+            self._listener.listen(host, port)
         except OSError as error:
             reason = (
                 os.strerror(number).lower() if (number := error.errno or 0) > 0 else "unknown host"
@@ -95,12 +99,11 @@ class PeerServer:
                 "free the port, or set listen: HOST:PORT in site.yaml; below 1024 needs privileges"
             )
             raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
-        self._limit_connections()
 
     async def stop(self) -> None:
         """Close the port and all connections."""
-        if self._patrol:
-            self._patrol.cancel()
+        if self._listener:
+            await self._listener.stop_accepting()
         connections = self._runner.server.connections if self._runner.server else []
         transports = [connection.transport for connection in connections]
         await self._runner.cleanup()
@@ -115,27 +118,11 @@ class PeerServer:
         self._trusted = trusted
         self._tls.load_verify_locations(cadata=b"".join(trusted))
 
-    def _limit_connections(self) -> None:
-        """Close the oldest connections of each site that has too many, now and periodically."""
-        self._patrol = asyncio.get_running_loop().call_later(
-            PATROL_SECONDS, self._limit_connections
-        )
-        by_site: dict[str, list[asyncio.Transport]] = defaultdict(list)
-        for connection in self._runner.server.connections if self._runner.server else ():
-            if connection.transport:
-                card = self._identify(connection.transport)
-                by_site[card.site if card else ""].append(connection.transport)
-        for transports in by_site.values():
-            for transport in transports[:-MAX_CONNECTIONS_PER_SITE]:
-                transport.abort()
-
-    def _identify(self, transport: asyncio.Transport | None) -> Card | None:
-        return self.transport_state.members.identify(_get_certificate(transport))
-
     def _get_caller(self, request: web.Request) -> Card:
-        card = self._identify(request.transport)
+        certificate = get_certificate(request.transport)
+        card = self.transport_state.members.identify(certificate)
         if card is None:  # a removed site gets the organiser's word for it, and no later list
-            raise web.HTTPForbidden(text=self._removals.get(_get_certificate(request.transport)))
+            raise web.HTTPForbidden(text=self._removals.get(certificate))
         return card
 
     @web.middleware
@@ -231,18 +218,29 @@ class PeerServer:
             raise web.HTTPTooManyRequests
         self._swapping.add(site)
         try:
+            await asyncio.sleep(self._next_swaps.get(site, 0.0) - time.monotonic())
             async with asyncio.timeout(board.absent_after):
                 body = b"".join([piece async for piece in self._read_body(request, MAX_SWAP_BYTES)])
+        finally:
+            self._swapping.remove(site)
+        began = time.thread_time()
+        try:
+            return web.json_response(text=self._answer_swap(body))
+        finally:  # so that no member can keep the node busy with statuses
+            pause = max(MIN_SWAP_PAUSE, SWAP_PAUSE_FACTOR * (time.thread_time() - began))
+            self._next_swaps[site] = time.monotonic() + pause
+
+    def _answer_swap(self, body: bytes) -> str:
+        board = self.transport_state.board
+        try:
             swap = Swap.model_validate_json(body)
         except ValueError:
             raise web.HTTPBadRequest from None
-        finally:
-            self._swapping.remove(site)
         # Before the caller's new status replaces its old one, which it needs after a restore.
         reply = board.make_swap(swap.members_version)
         board.take_swap(swap)
         self.transport_state.news.notify()
-        return web.json_response(text=reply.model_dump_json())
+        return reply.model_dump_json()
 
     async def _probe(self, request: web.Request) -> web.Response:
         sizes = [len(piece) async for piece in self._read_body(request, MAX_PIECE_BYTES)]
@@ -251,11 +249,6 @@ class PeerServer:
 
 async def _refuse(request: web.Request) -> web.StreamResponse:
     raise web.HTTPNotFound
-
-
-def _get_certificate(transport: asyncio.Transport | None) -> bytes:
-    tls = transport.get_extra_info("ssl_object") if transport else None
-    return tls.getpeercert(binary_form=True) if tls else b""
 
 
 def _parse_id(request: web.Request) -> MessageId:
