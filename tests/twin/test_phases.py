@@ -12,6 +12,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin import io
 from p2pftl.twin import twin as twin_module
 from p2pftl.twin.twin import RoundPhase, Twin
+from tests.policies.exchanges.test_gossip_lda import make_sites
 from tests.twin.test_io import MODES, Driver, make_run
 
 
@@ -27,7 +28,7 @@ def test_twin_makes_the_listed_transitions_and_no_others(monkeypatch: pytest.Mon
         return outputs
 
     monkeypatch.setattr(Twin, "handle", observe)
-    for run in (*map(make_run, MODES), make_run("plain", exchange=SpanningTree())):
+    for run in (*map(make_run, MODES), make_run("plain", exchange=SpanningTree()), make_sites()):
         Driver(run, loss=0.2).play()
         Driver(run, receipt_delay=0.5).play()
     for mode in ("plain", "cloud"):
@@ -51,5 +52,5 @@ def test_twin_stays_retired_after_a_stop(
         return outputs
 
     monkeypatch.setattr(Twin, "handle", stop_once)
-    Driver(make_run("secure")).play()
+    Driver(make_sites()).play()
     assert set(after_stop) == {RoundPhase.RETIRED}

@@ -377,7 +377,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     def wake(self, now: float, *, has_arrived: bool = False) -> None:
         """Merge once the records of all members are here, or at the deadline."""
-        if not self.is_waiting:
+        if not self.is_waiting or self.twin.retired:
             return
         twin, current = self.twin, self.twin.get_round()
         self.store.drop_former_members()
