@@ -480,3 +480,15 @@ def test_pictures_are_small_and_whole() -> None:
 
 def test_the_readme_is_short() -> None:
     assert len(text_of("README.md").split()) <= 700
+
+
+def test_each_promise_of_security_names_tests_that_exist() -> None:
+    page = ROOT / "docs/security.md"
+    rows = [row for row in page.read_text().splitlines() if re.match(r"\| (?!promise|\*\*)", row)]
+    assert len(rows) > 20
+    for row in rows:
+        links = re.findall(r"\[([\w ]+)\]\((\.\./tests/[^)]+)\)", row)
+        assert links, row
+        for words, file in links:
+            name = "test_" + words.replace(" ", "_")
+            assert f"def {name}(" in (page.parent / file).read_text(), name

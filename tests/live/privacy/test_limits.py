@@ -21,6 +21,7 @@ from p2pftl.live.admission import admit
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.privacy.budget import check_budget, describe_budget, make_ledger_opener
 from p2pftl.live.site_plan import read_site_data
+from p2pftl.policies.exchanges.gossip_lda import Records
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.reporting.results.event_log import read_events
 from tests.live.nodes import (
@@ -131,7 +132,8 @@ def test_private_batches_leave_out_exhausted_patients_until_none_is_left(tmp_pat
     site = open_site(tmp_path / "north/site")
     admission = admit(site, tmp_path / "lung.federation", str)
     found = read_site_data(admission.file, site, admission.folder)["ct-01"]
-    plan: Any = replace(found, scenario=replace(found.scenario, knowledge=LdaHead()))
+    scenario = replace(found.scenario, knowledge=LdaHead(), exchange=Records())
+    plan: Any = replace(found, scenario=scenario)
     train, first, second = found.shards["ct-01"].train, bytes(32), bytes(range(32))
     identities = tuple(map(found.catalogue.map_identities().__getitem__, train))
     cohort: Cohort = replace(
