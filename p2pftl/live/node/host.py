@@ -199,6 +199,8 @@ class Host:
         peer, step, completed = self.peer, Step(), self.peer.completed
         if isinstance(first, io.Start) and isinstance(peer, Twin) and peer.incarnation > 1:
             step.events += _describe_again(peer, now)
+        if isinstance(first, io.Start):
+            step.events += self._recall_batches(now)
         inputs: deque[io.Input] = deque([first])
         while inputs:
             for output in peer.handle(now, inputs.popleft()):
@@ -225,6 +227,18 @@ class Host:
             step.is_behind = peer.endpoint.signer.proofs.highest >= peer.completed
         step.completed, self._step = peer.completed, step
         return self.flush()
+
+    def _recall_batches(self, now: float) -> list[events.Event]:
+        """Report what the twin's batches have spent: a crash after a booking loses its event."""
+        epsilon = self._ledger.read_batch_epsilon() if self._ledger else None
+        if epsilon is None:
+            return []
+        number = self.peer.completed
+        return [
+            events.PrivacySpent(
+                t=now, twin=self.name, round=number, steps=1, epsilon=epsilon, exhausted=False
+            )
+        ]
 
     def _update_ledger(self, ledger: TwinLedger, step: Step, now: float) -> None:
         """Book what DP-SGD has spent in a step, and add the ledger's notes to its events."""

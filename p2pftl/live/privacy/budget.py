@@ -28,7 +28,7 @@ def plan_release(plan: Plan, twin: str, fingerprint: bytes) -> Release:
     if privacy.unit == "patient" and plan.catalogue.group == "patient":
         release = replace(release, epsilon=privacy.epsilon or math.inf, delta=privacy.delta)
     if scenario.releases_private_statistics:
-        return replace(release, is_batched=True)
+        return replace(release, is_batched=True, batch_epsilon=privacy.plan_release()[1])
     mechanism = plan.privacy[twin].mechanism
     return replace(release, mechanism=f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}")
 

@@ -41,6 +41,7 @@ class Release:
         epsilon: the most, crashes included; inf without differential privacy per patient
         is_batched: whether patients are booked by `book`, once each, and not before the training
         mechanism: sampling rate and noise of DP-SGD, "" without it
+        batch_epsilon: that of a batch with noise, whatever its unit is; None without such batches
     """
 
     federation: str
@@ -49,6 +50,7 @@ class Release:
     delta: float = 0.0
     is_batched: bool = False
     mechanism: str = ""
+    batch_epsilon: float | None = None
 
 
 @dataclass(frozen=True)
@@ -104,8 +106,19 @@ class TwinLedger(ReleaseLedger):
                 return False
             self._charge(ledger, chosen)
             self._store_state(ledger, state)
+            # Nobody is charged with this row; it tells which of the site's twins have released.
+            sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
+            ledger.write(sql, [(self._own_name,)])
             ledger.commit()
         return True
+
+    def read_batch_epsilon(self) -> float | None:
+        """Return the epsilon of the twin's batches; None unless it has booked one with noise."""
+        if self._release.batch_epsilon is None:
+            return None
+        with open_transaction(self._site) as ledger:
+            has_booked = ledger.query("SELECT 1 FROM releases WHERE name = ?", self._own_name)
+        return self._release.batch_epsilon if has_booked else None
 
     def write_state(self, state: bytes) -> None:
         with open_transaction(self._site) as ledger:
