@@ -39,6 +39,7 @@ from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.messaging import number_message
 from p2pftl.twin.security.keys import KeyRing
+from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox
 from p2pftl.twin.transport.messages import Message
 from p2pftl.twin.twin import Twin
@@ -247,6 +248,10 @@ class Host:
             ledger.write_steps(budget.steps)
         if budget and events.TwinDone in kinds:
             ledger.settle(round_up(budget.mechanism.compute_epsilon(budget.steps)))
+        settings = self.peer.settings
+        ended = (event.round for event in step.events if isinstance(event, events.RoundDone))
+        if any(map(settings.ends_cycle, ended)):
+            ledger.note_waiting(_explain_waiting(settings))
         while ledger.notes:
             step.events.append(events.Notice(t=now, twin=self.name, text=ledger.notes.popleft()))
 
@@ -371,6 +376,13 @@ def _limit_waiting(mailbox: Mailbox) -> None:
         kept[update.header.sender] += 1
         if kept[update.header.sender] > MAX_WAITING_UPDATES:
             mailbox.take(partial(operator.is_, update))
+
+
+def _explain_waiting(settings: ProtocolSettings) -> str:
+    """Say what the patients wait for who are in no batch at the end of a cycle."""
+    secure = settings.secure_aggregation
+    who = f"each of {secure.k} sites has" if secure else "it has"
+    return f"new, until {who} enough new training patients for a batch"
 
 
 def _describe_again(twin: Twin, now: float) -> list[events.Event]:

@@ -84,7 +84,8 @@ class TwinLedger(ReleaseLedger):
         self._site, self._release, self._twin = site, release, twin
         self.unbooked: TrainingPatients | None = training
         self.notes: deque[str] = deque()
-        self._last_note = ""
+        self._last_notes: dict[str, str] = {}  # by subject
+        self._waiting = 0  # patients who could be in a batch, and are in none
         self._own_name = f"{release.federation} {twin}"
         # A patient whom two twins have is in one batch, but in the training of both.
         self._name = release.federation if release.is_batched else self._own_name
@@ -96,6 +97,7 @@ class TwinLedger(ReleaseLedger):
             patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
             exhausted, released = self._find_exhausted(ledger, patients), self._list_charged(ledger)
         self._note_held_back({"without enough privacy budget left": len(exhausted - released)})
+        self._waiting = len({*patients} - exhausted - released)
         return ~np.isin(patients, [*exhausted, *released])
 
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
@@ -110,7 +112,12 @@ class TwinLedger(ReleaseLedger):
             sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
             ledger.write(sql, [(self._own_name,)])
             ledger.commit()
+        self._waiting -= len(chosen)
         return True
+
+    def note_waiting(self, reason: str) -> None:
+        """Add a note on the patients whom `find_unreleased` last found, and who are not booked."""
+        self._note_held_back({reason: self._waiting})
 
     def read_batch_epsilon(self) -> float | None:
         """Return the epsilon of the twin's batches; None unless it has booked one with noise."""
@@ -300,9 +307,10 @@ class TwinLedger(ReleaseLedger):
         reasons = "; ".join(f"{count} {reason}" for reason, count in counts.items() if count)
         total = format_count(sum(counts.values()), "patient")
         note = reasons and f"{self._twin} holds back {total}: {reasons}"
-        if note and note != self._last_note:
+        subject = next(iter(counts))
+        if note and note != self._last_notes.get(subject):
             self.notes.append(note)
-        self._last_note = note
+        self._last_notes[subject] = note
 
 
 def _add_charges(ledger: Transaction, release: str, patients: Iterable[int]) -> None:

@@ -563,14 +563,25 @@ class TreeSum(Exchange[TreeSumState]):
             # The twins of its wave get the total from their parents.
             if not self._has_left(name) and not (has_total and status and status.wave == wave):
                 self._send_status(name, TRIES if name not in state.heard_at else 1)
-        # Statistics that found no sum can still find one in a later round.
-        if outcome.reason and (not self.summand.is_cumulative or twin.settings.ends_cycle(number)):
+        if self._is_abort(outcome, number):
             twin.emit(outcome.describe_abort(now, twin.name, number))
         weights = self.summand.adopt(now, self.contributor.state.totals)
         twin.emit(
             events.Merged(t=now, twin=twin.name, round=number, weights=weights, staleness=0.0)
         )
         twin.finish_round(now, len(weights))
+
+    def _is_abort(self, outcome: Outcome, number: int) -> bool:
+        """Return whether a round without a sum is worth reporting.
+
+        Statistics can still find a sum in a later round. Without a last round it is the rule that
+        a site has a batch before the others have.
+        """
+        settings = self.twin.settings
+        if not (outcome.reason and self.summand.is_cumulative):
+            return bool(outcome.reason)
+        is_waiting = settings.cycle > 0 and outcome.reason == wire.FEW_SITES
+        return settings.ends_cycle(number) and not is_waiting
 
     # ------------------------------------------------------------------ sending
 
