@@ -187,9 +187,11 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger, kw_only=True)
     _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
 
-    def select_rows(self, images: Cohort) -> npt.NDArray[np.bool_]:
-        """Return which of the twin's training images its statistics may hold, [images]."""
-        is_allowed = np.bincount(images.labels)[images.labels] >= self.policy.min_images_per_class
+    def select_rows(self, images: Cohort, among: RowMask | None = None) -> RowMask:
+        """Return which of the twin's training images, or of those `among` them, may be sent."""
+        among = np.ones(len(images), np.bool_) if among is None else among
+        counts = np.bincount(images.labels, weights=among)[images.labels]
+        is_allowed = among & (counts >= self.policy.min_images_per_class)
         return self.ledger.select_exact(images, is_allowed, self.policy.min_patients)
 
     def compute_own_statistics(self, model: Vector, images: Cohort, round: int) -> Vector:
@@ -287,7 +289,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
         """Return which of the training images that are in no release yet make up the next."""
-        return self.select_rows(images) & unreleased
+        return self.select_rows(images, unreleased)
 
     def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
