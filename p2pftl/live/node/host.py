@@ -123,6 +123,9 @@ class Host:
         rounds = range(peer.completed, max(peer.completed + peer.settings.cycle, proven + 1))
         is_called = any(update.header.round in rounds for update in peer.mailbox.waiting)
         if self._link:
+            # The others may have ended the cycle without a sum, for want of this twin.
+            is_back = peer.incarnation > 1 and not self._has_trained
+            is_called |= is_back and peer.settings.secure_aggregation is not None
             return self._link.look() or is_called, self._link.scanner.lifecycle
         # A folder is read only at the start, and may have grown since the last one.
         return is_called or not self._has_trained, ""
