@@ -39,6 +39,7 @@ from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.messaging import number_message
 from p2pftl.twin.security.keys import KeyRing
+from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox
 from p2pftl.twin.transport.messages import Message
 from p2pftl.twin.twin import Twin
@@ -122,6 +123,9 @@ class Host:
         rounds = range(peer.completed, max(peer.completed + peer.settings.cycle, proven + 1))
         is_called = any(update.header.round in rounds for update in peer.mailbox.waiting)
         if self._link:
+            # The others may have ended the cycle without a sum, for want of this twin.
+            is_back = peer.incarnation > 1 and not self._has_trained
+            is_called |= is_back and peer.settings.secure_aggregation is not None
             return self._link.look() or is_called, self._link.scanner.lifecycle
         # A folder is read only at the start, and may have grown since the last one.
         return is_called or not self._has_trained, ""
@@ -199,6 +203,8 @@ class Host:
         peer, step, completed = self.peer, Step(), self.peer.completed
         if isinstance(first, io.Start) and isinstance(peer, Twin) and peer.incarnation > 1:
             step.events += _describe_again(peer, now)
+        if isinstance(first, io.Start):
+            step.events += self._recall_batches(now)
         inputs: deque[io.Input] = deque([first])
         while inputs:
             for output in peer.handle(now, inputs.popleft()):
@@ -226,6 +232,18 @@ class Host:
         step.completed, self._step = peer.completed, step
         return self.flush()
 
+    def _recall_batches(self, now: float) -> list[events.Event]:
+        """Report what the twin's batches have spent: a crash after a booking loses its event."""
+        epsilon = self._ledger.read_batch_epsilon() if self._ledger else None
+        if epsilon is None:
+            return []
+        number = self.peer.completed
+        return [
+            events.PrivacySpent(
+                t=now, twin=self.name, round=number, steps=1, epsilon=epsilon, exhausted=False
+            )
+        ]
+
     def _update_ledger(self, ledger: TwinLedger, step: Step, now: float) -> None:
         """Book what DP-SGD has spent in a step, and add the ledger's notes to its events."""
         kinds, budget = {type(event) for event in step.events}, self._budget
@@ -233,6 +251,10 @@ class Host:
             ledger.write_steps(budget.steps)
         if budget and events.TwinDone in kinds:
             ledger.settle(round_up(budget.mechanism.compute_epsilon(budget.steps)))
+        settings = self.peer.settings
+        ended = (event.round for event in step.events if isinstance(event, events.RoundDone))
+        if any(map(settings.ends_cycle, ended)):
+            ledger.note_waiting(_explain_waiting(settings))
         while ledger.notes:
             step.events.append(events.Notice(t=now, twin=self.name, text=ledger.notes.popleft()))
 
@@ -357,6 +379,13 @@ def _limit_waiting(mailbox: Mailbox) -> None:
         kept[update.header.sender] += 1
         if kept[update.header.sender] > MAX_WAITING_UPDATES:
             mailbox.take(partial(operator.is_, update))
+
+
+def _explain_waiting(settings: ProtocolSettings) -> str:
+    """Say what the patients wait for who are in no batch at the end of a cycle."""
+    secure = settings.secure_aggregation
+    who = f"each of {secure.k} sites has" if secure else "it has"
+    return f"new, until {who} enough new training patients for a batch"
 
 
 def _describe_again(twin: Twin, now: float) -> list[events.Event]:

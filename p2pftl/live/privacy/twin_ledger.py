@@ -41,6 +41,7 @@ class Release:
         epsilon: the most, crashes included; inf without differential privacy per patient
         is_batched: whether patients are booked by `book`, once each, and not before the training
         mechanism: sampling rate and noise of DP-SGD, "" without it
+        batch_epsilon: that of a batch with noise, whatever its unit is; None without such batches
     """
 
     federation: str
@@ -49,6 +50,7 @@ class Release:
     delta: float = 0.0
     is_batched: bool = False
     mechanism: str = ""
+    batch_epsilon: float | None = None
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,8 @@ class TwinLedger(ReleaseLedger):
         self._site, self._release, self._twin = site, release, twin
         self.unbooked: TrainingPatients | None = training
         self.notes: deque[str] = deque()
-        self._last_note = ""
+        self._last_notes: dict[str, str] = {}  # by subject
+        self._waiting = 0  # patients who could be in a batch, and are in none
         self._own_name = f"{release.federation} {twin}"
         # A patient whom two twins have is in one batch, but in the training of both.
         self._name = release.federation if release.is_batched else self._own_name
@@ -94,6 +97,7 @@ class TwinLedger(ReleaseLedger):
             patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
             exhausted, released = self._find_exhausted(ledger, patients), self._list_charged(ledger)
         self._note_held_back({"without enough privacy budget left": len(exhausted - released)})
+        self._waiting = len({*patients} - exhausted - released)
         return ~np.isin(patients, [*exhausted, *released])
 
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
@@ -104,8 +108,24 @@ class TwinLedger(ReleaseLedger):
                 return False
             self._charge(ledger, chosen)
             self._store_state(ledger, state)
+            # Nobody is charged with this row; it tells which of the site's twins have released.
+            sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
+            ledger.write(sql, [(self._own_name,)])
             ledger.commit()
+        self._waiting -= len(chosen)
         return True
+
+    def note_waiting(self, reason: str) -> None:
+        """Add a note on the patients whom `find_unreleased` last found, and who are not booked."""
+        self._note_held_back({reason: self._waiting})
+
+    def read_batch_epsilon(self) -> float | None:
+        """Return the epsilon of the twin's batches; None unless it has booked one with noise."""
+        if self._release.batch_epsilon is None:
+            return None
+        with open_transaction(self._site) as ledger:
+            has_booked = ledger.query("SELECT 1 FROM releases WHERE name = ?", self._own_name)
+        return self._release.batch_epsilon if has_booked else None
 
     def write_state(self, state: bytes) -> None:
         with open_transaction(self._site) as ledger:
@@ -287,9 +307,10 @@ class TwinLedger(ReleaseLedger):
         reasons = "; ".join(f"{count} {reason}" for reason, count in counts.items() if count)
         total = format_count(sum(counts.values()), "patient")
         note = reasons and f"{self._twin} holds back {total}: {reasons}"
-        if note and note != self._last_note:
+        subject = next(iter(counts))
+        if note and note != self._last_notes.get(subject):
             self.notes.append(note)
-        self._last_note = note
+        self._last_notes[subject] = note
 
 
 def _add_charges(ledger: Transaction, release: str, patients: Iterable[int]) -> None:
