@@ -39,10 +39,11 @@ from p2pftl.live.site_plan import (
     build_site_federation,
     load_site_scenario,
 )
+from p2pftl.reporting.results.privacy import count_needed_patients
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.overrides import apply_overrides
 from p2pftl.scenario.parsing.yaml_text import read_document
-from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.topology.graph import CLOUD
@@ -83,6 +84,7 @@ def create_federation(
     outline = outline_plan(plan)
     check_cards(cards, outline.receivers)
     _check_enough_sites(cards, outline)
+    notes += _note_needed_patients(plan)
     values["compute"]["precision"] = plan.compute.precision  # all sites need the same
     if plan.projection:  # sites need the very same, and none of the public images
         values["privacy"]["public"] = None
@@ -153,6 +155,18 @@ def _check_enough_sites(cards: Sequence[Card], outline: Outline) -> None:
         problem = f"a sum needs {outline.secure_sum} sites, but the twins belong to {sites}"
         fix = "add a site; the twins of one site count once"
         raise UsageError(codes.INVALID_SECURE_GROUP, problem, where="secure_aggregation", fix=fix)
+
+
+def _note_needed_patients(plan: Plan) -> list[str]:
+    """Say how many patients private statistics need: no site can count those of all."""
+    if not plan.scenario.releases_private_statistics:
+        return []
+    facts = plan.facts()["privacy"]
+    when = " in each batch" * bool(plan.scenario.live.new_studies)
+    return [
+        f"privacy: the sites together need about {count_needed_patients(facts):,} training"
+        f" {facts['unit']}s{when}; with fewer, joining may be worse than training alone"
+    ]
 
 
 def _localise_data(values: dict[str, Any]) -> list[str]:

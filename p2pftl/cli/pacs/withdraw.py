@@ -17,12 +17,19 @@ if TYPE_CHECKING:
 
 NOT_UNDONE = (
     "models that are trained or shared, and statistics that are sent, still contain the patient."
-    " The twin stops using the images from its next round: with gossip_lda its next record no"
-    " longer contains them; with gradient methods the weights keep their influence",
+    " The twin stops using the images from its next round",
+    "gossip_lda with privacy: a patient who was released stays in the shared head, behind its"
+    " noise, and leaves this site's own head",
+    "gossip_lda with only a secure sum: a patient who was in a sum stays in it, and in all later"
+    " models of the federation",
+    "gossip_lda with neither: the patient leaves the next record, with a group of others as cover"
+    " unless limits.min_patients is 1",
+    "gradient methods: the weights keep the patient's influence",
     "answers that are in the PACS stay there",
     "the row in the hospital's table of labels stays, and is ignored",
     "the exposures stay in the scanner's log, without an identity",
-    "keyed hashes stay in split.json, and in the index so that later objects are refused",
+    "keyed hashes stay in split.json, in the privacy ledger, and in the index so that later objects"
+    " are refused",
     "backups, and the folders of twins that have a path, are not touched",
 )
 

@@ -244,9 +244,10 @@ def _describe_exchange(state: RunState) -> str:
     partners = _PARTNER_PHRASES.get(
         str(facts.policies.get("partners")), "partners among the neighbours"
     )
-    how = _EXCHANGE_PHRASES.get(
-        str(facts.policies.get("exchange")), f"training and merging with {partners}"
-    )
+    exchange = str(facts.policies.get("exchange"))
+    how = _EXCHANGE_PHRASES.get(exchange, f"training and merging with {partners}")
+    if exchange == "records" and facts.secure_aggregation:
+        how = "adding up the twins' class statistics in a secure sum"
     article, server = (
         "an" if topology[:1] in "aeiou" else "a",
         ", without a server," * (not facts.cloud),

@@ -114,9 +114,14 @@ def _describe_planned_release(facts: PrivacyFacts) -> str:
     ))  # fmt: skip
 
 
+def count_needed_patients(facts: PrivacyFacts) -> int:
+    """Return about how many training patients all sites need for private statistics to help."""
+    return round(MIN_PATIENTS_PER_NOISE * facts["release"]["total_noise"])
+
+
 def _list_release_warnings(facts: PrivacyFacts) -> list[str]:
     release, units = facts["release"], sum(twin["units"] for twin in facts["twins"].values())
-    needed = round(MIN_PATIENTS_PER_NOISE * release["total_noise"])
+    needed = count_needed_patients(facts)
     if units >= needed:
         return []
     secure = "" if release["is_shared"] else "add secure_aggregation, "

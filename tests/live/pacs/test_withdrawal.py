@@ -106,5 +106,5 @@ def test_the_command_reads_the_id_from_its_input_and_never_shows_it(tmp_path: Pa
         known = CliRunner().invoke(app, command, input=f"{PATIENT}\n")
         assert (known.exit_code, store.query("SELECT * FROM series")) == (0, [])
     assert "6 images" in known.output
-    assert "gossip_lda" in known.output
+    assert all(mode in known.output for mode in ("privacy:", "secure sum:", "gradient"))
     assert PATIENT not in known.output

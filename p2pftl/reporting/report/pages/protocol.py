@@ -81,12 +81,15 @@ def tabulate_privacy(spent: privacy.PrivacySummary) -> Table:
 
 
 def tabulate_releases(spent: privacy.PrivacySummary) -> Table:
-    """Return which twins have released private statistics, from the entry `privacy`."""
+    """Return which twins have released private statistics, from the entry `privacy`.
+
+    It has no number of patients, as the plan knows only those of the start.
+    """
     rows = [
-        (name, twin["units"], "yes" if twin["steps"] else "no", f"{twin['epsilon']:.4g}")
+        (name, "yes" if twin["steps"] else "no", f"{twin['epsilon']:.4g}")
         for name, twin in spent["twins"].items()
     ]
-    return Table(["twin", f">training {spent['unit']}s", "released", ">epsilon"], rows)
+    return Table(["twin", "released", ">epsilon"], rows)
 
 
 def tabulate_secure_aggregation(run: RunRecord) -> Table:
