@@ -14,6 +14,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import numpy as np
 import yaml
 from PIL import Image
@@ -36,6 +37,7 @@ from p2pftl.live.node.host import ThreadHost
 from p2pftl.live.node.node import Node
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
+from p2pftl.twin.transport.messages import MESSAGE_PREFIX
 from tests.toys import LARGE, Toy
 
 FINGERPRINT = bytes(range(32))
@@ -123,6 +125,11 @@ class Sites:
 
 def make_id(receiver: str, sender: str, number: int = 1, round: int = 0) -> MessageId:
     return MessageId(receiver, sender, number, round)
+
+
+def read_header(head: bytes) -> dict[str, Any]:
+    """Return the fields of the header of a message that is not encrypted yet."""
+    return dict(msgpack.unpackb(head[MESSAGE_PREFIX.size :]))
 
 
 async def wait_until(holds: Callable[[], object]) -> None:

@@ -1,0 +1,28 @@
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from examples.hospital import sites as hospital
+from tests.hosts.namespaces import ROOT
+from tests.live.privacy.nodes import watched
+from tests.live.privacy.nodes.sites import PrivateSite
+
+
+@pytest.fixture
+def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[PrivateSite]]:
+    """Three sites that are not created yet; a test that fails shows their nodes' logs."""
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setattr(hospital, "P2PFTL", (sys.executable, "-m", watched.__name__))
+    names = enumerate(("north", "south", "west"), 1)
+    made = [PrivateSite(tmp_path / name, f"ct-0{k}", f"CT0{k}") for k, name in names]
+    with ExitStack() as stack:
+        for site in made:
+            stack.callback(site.running.close)
+        yield made
+    for log in sorted(tmp_path.glob("*/node.log")):
+        print(f"\n----- {log.parent.name}\n{log.read_text()[-6000:]}")

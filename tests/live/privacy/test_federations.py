@@ -1,0 +1,176 @@
+"""Federations with privacy or a secure sum, from `federate` to the models, in this process."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core import codes, events
+from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
+from p2pftl.live.admission import admit
+from p2pftl.live.membership.site import open_site
+from p2pftl.live.network.status import SiteStatus, StatusBoard
+from p2pftl.live.privacy.budget import describe_budget
+from p2pftl.live.site_run import run_site
+from p2pftl.reporting.report.terminal.live import choose_display
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
+from p2pftl.twin.security.encryption import MessageCipher
+from tests.live.nodes import (
+    federate,
+    find_free_port,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+    read_header,
+    write_pictures,
+)
+
+SITES = ("north", "south", "west")
+SECURE: dict[str, Any] = {"secure_aggregation": {}, "pace": {"use": "synchronous", "deadline": 30}}
+LDA = {"method": "gossip_lda", "training": {}}
+
+
+@dataclass
+class Traffic:
+    """The headers and the signed statuses that have left any site."""
+
+    headers: list[dict[str, Any]] = field(default_factory=list)
+    statuses: list[SiteStatus] = field(default_factory=list)
+
+
+@contextmanager
+def watch_traffic() -> Iterator[Traffic]:
+    traffic, encrypt, make_swap = Traffic(), MessageCipher.encrypt, StatusBoard.make_swap
+
+    def watch_message(cipher: MessageCipher, message: Any, receiver: str) -> Any:
+        traffic.headers.append(read_header(message.head))
+        return encrypt(cipher, message, receiver)
+
+    def watch_status(board: StatusBoard, version: int) -> Any:
+        swap, members = make_swap(board, version), board.members
+        signed, key = swap.statuses[board.site].status, members.cards[board.site].key
+        traffic.statuses.append(signed.open(SiteStatus, key, members.fingerprint))
+        return swap
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MessageCipher, "encrypt", watch_message)
+        patch.setattr(StatusBoard, "make_swap", watch_status)
+        yield traffic
+
+
+def make_sites(desk: Path, *options: str, north: Sequence[str] = ()) -> None:
+    """Make three sites with 30 patients each, and public pictures; `north` has more options."""
+    write_pictures(desk / "public", 0, learnable=True, count=100)
+    for number, name in enumerate(SITES, 1):
+        write_pictures(desk / name / "ct", number, learnable=True, count=15)
+        own = [f"--url=https://127.0.0.1:{find_free_port()}", *(north if number == 1 else ())]
+        own += f"--twin=ct-0{number}=ct", "--files-per-patient=1", "--share-scores"
+        result = p2pftl(desk / name, "site", "init", name, *own, *options)
+        assert result.exit_code == 0, result.output
+
+
+def make_private(desk: Path) -> dict[str, Any]:
+    return LDA | {"privacy": {"epsilon": 3, "public": str(desk / "public")}}
+
+
+def run_federation(desk: Path, **changes: Any) -> Traffic:
+    """Make a federation, and run each site's node to its end, in a thread of its own."""
+    made = federate(desk, **changes)
+    assert ("training patients" in made.output) == ("privacy" in changes)  # how many are needed
+    fingerprint = read_fingerprint(made)
+    shutil.rmtree(desk / "public")  # so the sites have only the file
+
+    def run_node(name: str) -> None:
+        site = open_site(desk / name / "site")
+        admission = admit(site, desk / "lung.federation", lambda rows: fingerprint)
+        outcome = run_site(admission, "local", view=choose_display(quiet=True))
+        assert not outcome.degraded, outcome.lines
+
+    with watch_traffic() as traffic, ThreadPoolExecutor(len(SITES)) as pool:
+        [*pool.map(run_node, SITES)]
+    return traffic
+
+
+def list_events(desk: Path, kind: type[events.Event]) -> list[Any]:
+    files = sorted(desk.glob(f"*/site/lung-*/{EVENTS_FILE}"))
+    return [event for file in files for _, event in read_events(file) if isinstance(event, kind)]
+
+
+def list_last_merges(desk: Path) -> list[events.RecordsMerged]:
+    return [*{event.twin: event for event in list_events(desk, events.RecordsMerged)}.values()]
+
+
+def describe_budgets(desk: Path) -> list[str]:
+    return [describe_budget(open_site(desk / name / "site")) for name in SITES]
+
+
+@pytest.mark.parametrize("is_secure", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_private_statistics_leave_with_no_exact_count_score_hash_or_time(
+    is_secure: bool, tmp_path: Path
+) -> None:
+    make_sites(tmp_path)
+    changes = make_private(tmp_path) | (SECURE if is_secure else {})
+    traffic = run_federation(tmp_path, **changes)
+
+    merges = list_last_merges(tmp_path)
+    assert [(event.head, event.used) for event in merges] == [(merges[0].head, 3)] * 3
+    assert all("spent up to 3" in line for line in describe_budgets(tmp_path))
+    assert ("subtotal" if is_secure else "record") in {head["kind"] for head in traffic.headers}
+    assert {header["samples"] for header in traffic.headers} == {1}
+    assert {header["age"] for header in traffic.headers} == {0}
+    twins = [twin for status in traffic.statuses for twin in status.twins.values()]
+    assert {(twin.train, twin.scores, twin.model, twin.busy_seconds) for twin in twins} == {
+        (0, (), "", 0)
+    }
+    assert {twin.epsilon for twin in twins if twin.state == "done"} == {3}
+    (run,) = tmp_path.glob("south/site/lung-*")
+    assert "reveals its embeddings" not in (run / "report.html").read_text()
+    weights = {"backbone": "compact", "weights": str(run / "models/ct-02.safetensors")}
+    assert read_error(federate(tmp_path, model=weights)).startswith(codes.PRIVACY_LEAK)
+
+
+@pytest.mark.slow
+def test_two_twins_with_the_same_patients_release_them_once_and_abort_no_sum(
+    tmp_path: Path,
+) -> None:
+    make_sites(tmp_path, north=["--twin=ct-04=ct"])
+    topology = {"use": "complete", "twins": 4}
+    run_federation(tmp_path, **make_private(tmp_path), **SECURE, topology=topology)
+
+    assert not list_events(tmp_path, events.SecureSumAborted)
+    assert len(list_events(tmp_path, events.SecureSumCompleted)) == 4
+    assert len({event.head for event in list_last_merges(tmp_path)}) == 1
+    assert describe_budgets(tmp_path)[0].endswith("spent up to 3")
+    # An export does not hide what the model holds.
+    (run,) = tmp_path.glob("south/site/lung-*")
+    assert STAYS_AT_SITE in p2pftl(tmp_path, "export", run, "--format=safetensors").output
+    weights = {"backbone": "compact", "weights": str(run / "models/complete/ct-02.safetensors")}
+    refusal = federate(tmp_path, model=weights, topology=topology)
+    assert read_error(refusal).startswith(codes.PRIVACY_LEAK)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["gossip_lda", "gossip_exact", "fedavg"])
+def test_a_secure_sum_without_noise_is_booked_as_not_private(method: str, tmp_path: Path) -> None:
+    make_sites(tmp_path, "--allow-non-private", north=["--cloud"] * (method == "fedavg"))
+    changes = LDA if method == "gossip_lda" else {"method": method}
+    traffic = run_federation(tmp_path, **changes, **SECURE)
+
+    assert not list_events(tmp_path, events.SecureSumAborted)
+    sums = [e for e in list_events(tmp_path, events.SecureSumCompleted) if e.twin != "cloud"]
+    assert [event.members for event in sums] == [3] * (3 if method == "gossip_lda" else 6)
+    assert all("without differential privacy" in line for line in describe_budgets(tmp_path))
+    if method == "gossip_lda":
+        assert len({event.head for event in list_last_merges(tmp_path)}) == 1
+    else:
+        assert len({event.model for event in list_events(tmp_path, events.TwinDone)}) == 1
+    # Without privacy these do leave, so the test of private statistics can see them.
+    twins = [twin for status in traffic.statuses for twin in status.twins.values()]
+    assert any(twin.train and twin.scores and twin.model and twin.busy_seconds for twin in twins)
