@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ import yaml
 from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
+from p2pftl.core import codes
+from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from tests.hub import require_hub_model
@@ -27,6 +30,7 @@ pytestmark = pytest.mark.slow
 TUTORIAL = "docs/tutorials/three-hospitals.md"
 NODE, PACS = "docs/how-to/node.md", "docs/how-to/pacs.md"
 SITES = ("north", "south", "west")
+NON_PRIVATE = "--allow-non-private"
 
 
 class Reader:
@@ -38,8 +42,8 @@ class Reader:
         self.unused = set(self.shown)
 
     def find(self, site: str, start: str) -> list[str]:
-        """Return the arguments of the first command that begins so, for this machine."""
-        line = next(line for line in self.shown if line.startswith(f"p2pftl {start}"))
+        """Return the arguments of the first command that begins so; * stands for any text."""
+        line = next(line for line in self.shown if fnmatchcase(line, f"p2pftl {start}*"))
         self.unused.discard(line)
         line = line.replace("https://fl.north.example:8443", self.url).replace("/data/", "data/")
         home, words = self.folder / site, shlex.split(line.replace("--proxy http://proxy:3128", ""))
@@ -65,29 +69,52 @@ def read_block(page: str, about: str) -> dict[str, object]:
     return dict(yaml.safe_load(block.text))
 
 
-def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: Path) -> None:
-    scenario, reader = read_block(TUTORIAL, "federation"), Reader(tmp_path, TUTORIAL, NODE)
+def make_sites(reader: Reader, *, is_private: bool) -> None:
+    """Follow the tutorial until the organiser has the cards and the scenario."""
+    scenario, north = read_block(TUTORIAL, "federation"), reader.folder / "north"
     require_hub_model(str(scenario["model"]))
     scenario["model"] = {"use": scenario["model"], "size": 32}
-    north = tmp_path / "north"
     for seed, site in enumerate(SITES):
-        pictures = tmp_path / site / "data/ct"
+        pictures = reader.folder / site / "data/ct"
         write_pictures(pictures, seed, ("non-covid", "covid"), learnable=True, count=160)
-        reader.run(site, f"site init {site}")
+        if site == "south" and not is_private:
+            reader.run(site, f"site init {site} *{NON_PRIVATE}")
+        else:
+            reader.run(site, f"site init {site}", *[NON_PRIVATE] * (not is_private))
     for site in SITES[1:]:
-        shutil.copy(tmp_path / site / f"{site}.card", north)
+        shutil.copy(reader.folder / site / f"{site}.card", north)
     (north / "lung.yaml").write_text(yaml.safe_dump(scenario))
-    reader.run("north", "run lung.yaml --live", "--executor=local")
-    reader.run("north", "federate lung.yaml")
+
+
+def run_federation(reader: Reader) -> str:
+    """Run the federation that was just made, and return what south's prediction prints."""
     fingerprint = read_fingerprint(reader.result)
     for site in SITES[1:]:
-        shutil.copy(north / "lung.federation", tmp_path / site)
+        shutil.copy(reader.folder / "north/lung.federation", reader.folder / site)
     reader.run("north", "site check", "--accept", fingerprint)
     with ExitStack() as stack:
         nodes = [reader.start_node(site, fingerprint, stack) for site in SITES]
         assert [node.wait(300) for node in nodes] == [0, 0, 0]
-    write_pictures(tmp_path / "south/data/new-pictures", 9, learnable=True, count=1)
-    reader.run("south", "predict")
+    write_pictures(reader.folder / "south/data/new-pictures", 9, learnable=True, count=1)
+    return reader.run("south", "predict")
+
+
+def test_three_hospitals_follow_the_tutorial_without_noise(tmp_path: Path) -> None:
+    reader = Reader(tmp_path, TUTORIAL)
+    make_sites(reader, is_private=False)
+    reader.run("north", "federate *privacy=null")
+    assert STAYS_AT_SITE not in run_federation(reader)
+    assert "without differential privacy" in p2pftl(tmp_path / "south", "site", "status").output
+
+
+def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: Path) -> None:
+    reader, north = Reader(tmp_path, TUTORIAL, NODE), tmp_path / "north"
+    make_sites(reader, is_private=True)
+    assert codes.DP_NOISE_TOO_LARGE in reader.run(
+        "north", "run lung.yaml --live", "--executor=local"
+    )
+    reader.run("north", "federate lung.yaml")
+    assert STAYS_AT_SITE in run_federation(reader)
     assert "[Service]" in reader.run("south", "site service")
     assert reader.run("south", "site status").count("3/3") == 3
     reader.run("south", "site status --scenario")
@@ -99,6 +126,8 @@ def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: P
     reader.run("north", "federate --update lung.federation --add")
     # no node is running that would bring the new list
     reader.run("south", "site confirm", "--accept", card, f"--federation={north}/lung.federation")
+    reader.find("south", f"site init *{NON_PRIVATE}")  # the other test runs these two
+    reader.find("north", "federate *privacy=null")
     assert not reader.unused
 
 
