@@ -1,4 +1,4 @@
-"""Define the `audit` command: membership inference against the models of a run."""
+"""Define the `audit` command: membership inference against a run."""
 
 from pathlib import Path
 from typing import Annotated
@@ -24,7 +24,7 @@ def audit(
         ),
     ] = 8,
 ) -> int:
-    """Run membership inference attacks against the models of a run."""
+    """Run membership inference attacks against the models of a run, and the statistics it sent."""
     if shadows % 2 or shadows == 2:
         problem = f"--shadows is {shadows}, and every patient is in half of them"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="use an even number from 4, or 0")
@@ -39,7 +39,7 @@ def audit(
     )
     print_text(privacy.describe_audit(found))
     for row in (privacy.ATTACK_HEADINGS, *privacy.list_attack_rows(found)):
-        print_text("  {:<18}{:<24}{:<27}{}".format(*row))
+        print_text("  {:<19}{:<24}{:<27}{:<12}{}".format(*row).rstrip())
     print_text(privacy.judge_audit(found))
     for note in found["notes"]:
         print_text(f"note {note}")

@@ -1,4 +1,4 @@
-"""Run membership inference attacks on the final models of a run.
+"""Run membership inference attacks on the final models of a run, and on the statistics it sent.
 
 Members are the training patients of a twin, non-members its validation patients: both are whole
 patients, drawn at random from the same site. Test patients may be from other scanners, or labelled
@@ -8,15 +8,15 @@ otherwise, so an attack could tell them apart without any leak.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
+from scipy.stats import norm
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
@@ -25,8 +25,18 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.audit.attacks import score_patients
 from p2pftl.experiments.audit.candidates import Candidates
+from p2pftl.experiments.audit.release_attacks import (
+    INFORMED,
+    TRIALS,
+    View,
+    attack_by_leverage,
+    attack_knowing_all_others,
+    list_views,
+)
+from p2pftl.experiments.audit.senders import read_senders
 from p2pftl.experiments.audit.statistics import (
-    Scores,
+    Outcome,
+    bound_epsilon,
     compute_chance_rate,
     convert_to_quantiles,
     measure_attack,
@@ -37,6 +47,7 @@ from p2pftl.learning.privacy.settings import Privacy, group_rows
 from p2pftl.learning.tasks.local_task import LocalTask
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.privacy import AUDIT_FILE
 from p2pftl.scenario.plan import Plan
 
@@ -44,11 +55,14 @@ RISK = 0.05  # that the lower bound of epsilon of any attack is too high
 PATCH_DRAWS = 8
 ENOUGH_NON_MEMBERS = 100
 
+Outcomes = Mapping[str, Sequence[Outcome]]
+"""By attack."""
+
 
 def audit_run(
     run: Path, shadows: int = 8, progress: Callable[[int], None] = lambda _: None
 ) -> dict[str, Any]:
-    """Attack the final models of a run, write audit.json, and add the figures to the report.
+    """Attack a run, write audit.json, and add the figures to the report.
 
     Args:
         run: folder of the run; its data must still be there
@@ -86,11 +100,15 @@ def audit_run(
         )
     scenario = replace(plan.scenario, rounds=summary.get("stopped_after") or plan.scenario.rounds)
     scores = score_patients(scenario, twins, models, shadows, progress)
-    is_member = np.concatenate([twins[name].is_member for name in models])
-    document = _measure_attacks(scores, is_member, summary.get("privacy"))
+    on_models = {
+        attack: [Outcome(own, twins[name].is_member) for name, own in by_twin.items()]
+        for attack, by_twin in scores.items()
+    }
+    on_messages, views = _attack_messages(plan, summary)
+    document = _measure_attacks(plan, on_models, on_messages, summary.get("privacy"))
     document |= {"digest": summary["digest"], "shadows": shadows}
     document["group"] = plan.catalogue.group
-    document["notes"] = list(_list_notes(plan, document))
+    document["notes"] = [*_list_notes(plan, document), *_list_message_notes(plan, document, views)]
     try:
         write_atomically(run / AUDIT_FILE, json.dumps(document, indent=2) + "\n")
     except OSError as error:
@@ -142,24 +160,50 @@ def _load_vector(task: LocalTask, file: Path) -> Vector:
     return layout.flatten({name: saved.get(name, values) for name, values in initial.items()})
 
 
+def _attack_messages(
+    plan: Plan, summary: Mapping[str, Any]
+) -> tuple[Outcomes, Mapping[str, Sequence[View]]]:
+    """Return the outcomes of the attacks on class statistics, and what each has seen."""
+    scenario = plan.scenario
+    if not (scenario.sends_statistics_once and scenario.exchanges):
+        return {}, {}
+    names = [name for name in plan.shards if name not in plan.held_out_twins]
+    if scenario.privacy:
+        names = [name for name in names if summary["privacy"]["twins"][name]["steps"]]
+    senders = dict(read_senders(plan, names))
+    views = list_views(plan, senders)
+    outcomes = {name: found for name, seen in views.items() if (found := attack_by_leverage(seen))}
+    if scenario.privacy and views:
+        outcomes[INFORMED] = [attack_knowing_all_others(plan, senders)]
+    return outcomes, views
+
+
 def _measure_attacks(
-    scores: Mapping[str, Mapping[str, Scores]],
-    is_member: npt.NDArray[np.bool_],
-    privacy: Mapping[str, Any] | None,
+    plan: Plan, on_models: Outcomes, on_messages: Outcomes, privacy: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     """Return the figures of each attack over the patients of all twins, and what is claimed."""
     delta, attacks = privacy["delta"] if privacy else Privacy.delta, {}
-    for attack, by_twin in scores.items():
+    risk = RISK / (len(on_models) + len(on_messages))
+    for attack, outcomes in {**on_models, **on_messages}.items():
         generator = make_generator(0, "audit", "ties")
-        pooled = np.concatenate([convert_to_quantiles(own, generator) for own in by_twin.values()])
-        risk = RISK / len(scores)
-        attacks[attack] = measure_attack(pooled[is_member], pooled[~is_member], delta, risk)
+        pooled = np.concatenate([convert_to_quantiles(one.scores, generator) for one in outcomes])
+        is_member = np.concatenate([one.is_member for one in outcomes])
+        is_private = attack in on_messages or plan.scenario.uses_dp_sgd
+        # All other attacks ask about whole patients, whom a claim for images does not cover.
+        is_unit = privacy and (attack == INFORMED or privacy["unit"] == plan.catalogue.group)
+        attacks[attack] = measure_attack(pooled[is_member], pooled[~is_member], delta, risk) | {
+            "target": "messages" if attack in on_messages else "models",
+            "is_covered": bool(is_private and is_unit),
+            "members": int(is_member.sum()),
+            "non_members": int((~is_member).sum()),
+        }
+    judged = [one for one in attacks.values() if one["is_covered"]] or attacks.values()
     return {
-        "members": int(is_member.sum()),
-        "non_members": int((~is_member).sum()),
-        "chance_tpr": round(compute_chance_rate(int((~is_member).sum())), 4),
+        "members": attacks["loss"]["members"],
+        "non_members": attacks["loss"]["non_members"],
+        "chance_tpr": round(compute_chance_rate(attacks["loss"]["non_members"]), 4),
         "attacks": attacks,
-        "epsilon_bound": max(figures["epsilon_bound"] for figures in attacks.values()),
+        "epsilon_bound": max(figures["epsilon_bound"] for figures in judged),
         "claimed": privacy and {key: privacy[key] for key in ("epsilon", "delta", "unit")},
     }
 
@@ -180,3 +224,36 @@ def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
         yield "shadow models learn without `knowledge` and `arrivals`, so that attack may be weak"
     if scenario.privacy and scenario.privacy.unit == "image" != (group := plan.catalogue.group):
         yield f"the audit is about {group}s, which lose more than epsilon if they have many images"
+
+
+def _list_message_notes(
+    plan: Plan, document: Mapping[str, Any], views: Mapping[str, Sequence[View]]
+) -> Iterator[str]:
+    """Yield what was not attacked of all that travels, and how to read the other attacks."""
+    scenario, attacks, group = plan.scenario, document["attacks"], plan.catalogue.group
+    if not views:
+        if scenario.exchanges and not scenario.sends_statistics_once:
+            yield "not attacked: the models or updates that travel in each round, and their sums"
+        return
+    changes = [view for name in ("added", "withdrawn") for view in views.get(f"patient_{name}", ())]
+    if changes:
+        fewest = format_count(min(view.patients for view in changes), group)
+        yield f"the smallest difference of two versions holds {fewest}"
+    if "patient_added" not in attacks:
+        yield f"the twins have too few {group}s to attack a version with new ones"
+    if scenario.arrivals or scenario.attacks or scenario.incidents:
+        yield "the attacked statistics are those of a run without arrivals, attacks and incidents"
+    if scenario.privacy:
+        yield from _list_noise_notes(scenario.privacy, RISK / len(attacks))
+
+
+def _list_noise_notes(privacy: Privacy, risk: float) -> Iterator[str]:
+    halves = np.ones(TRIALS // 2), np.zeros(TRIALS // 2)
+    yield (
+        f"who knows all others had {TRIALS:,} draws of the noise, which can show an epsilon up to"
+        f" {bound_epsilon(*halves, privacy.delta, risk):.1f}; the planned noise allows an AUC of"
+        f" {norm.cdf(1 / privacy.plan_release()[0] / 2**0.5):.3f}"
+    )
+    if privacy.randomness == "system":
+        yield "these draws come from the seed, so they do not test the secret sampler"
+    yield "the claim does not cover the final models, which have no noise and stay at their sites"

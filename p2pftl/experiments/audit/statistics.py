@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -18,6 +18,19 @@ RESAMPLES = 1000
 THRESHOLDS = np.array([0.02, 0.05, 0.1, 0.2, 0.5, 0.8, 0.9, 0.95, 0.98])
 """Quantiles at which epsilon is bounded; fixed, as a threshold chosen afterwards would flatter."""
 MIN_GAP = 0.1  # in standard deviations
+
+
+class Outcome(NamedTuple):
+    """Scores of one attack that can be compared with each other, and who is a member."""
+
+    scores: Scores
+    is_member: npt.NDArray[np.bool_]
+
+    @classmethod
+    def join(cls, members: Scores, others: Scores) -> Outcome:
+        """Return the outcome with these scores of members and of non-members."""
+        scores = np.concatenate((members, others))
+        return cls(scores, np.arange(len(scores)) < len(members))
 
 
 def convert_to_quantiles(scores: Scores, generator: np.random.Generator) -> Scores:

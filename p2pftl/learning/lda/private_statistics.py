@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.learning.lda.class_statistics import (
+    Moments,
     compute_class_statistics,
     fit_linear_discriminant,
     get_statistics_shapes,
@@ -78,6 +79,11 @@ def make_release(clipped: Floats, noise: float, generator: np.random.Generator |
     return np.append(add_noise(clipped, noise, generator), noise**2)
 
 
+def unpack_release(total: Floats, classes: int, axes: int) -> Moments:
+    """Return the statistics of u in a sum of releases, without the factors of the budget."""
+    return unpack_statistics(total[:-1] / _compute_scales(classes, axes), classes)
+
+
 def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
     """Return the discriminant for u, with equal priors, from a sum of releases.
 
@@ -85,7 +91,7 @@ def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
     that within classes. Negative eigenvalues are set to 0, and a ridge that grows with the noise
     is added.
     """
-    sums, products, counts = unpack_statistics(total[:-1] / _compute_scales(classes, axes), classes)
+    sums, products, counts = unpack_release(total, classes, axes)
     counts = np.maximum(counts, 1.0)
     means, images = sums / counts[:, None], counts.sum()
     values, vectors = np.linalg.eigh(products - np.outer(sums.sum(0), sums.sum(0)) / images)

@@ -42,6 +42,7 @@ def calibrate_noise(epsilon: float, delta: float) -> float | None:
     return float(np.ceil(1e5 * brentq(compute_excess, MIN_NOISE, MAX_NOISE)) / 1e5)
 
 
+@lru_cache(maxsize=64)
 def compute_release_epsilon(noise: float, delta: float) -> float:
     """Return the epsilon of one release with noise of at least `MIN_NOISE`."""
     from scipy.optimize import brentq

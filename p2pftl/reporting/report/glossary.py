@@ -46,7 +46,7 @@ TERMS = {
     "delta": "the probability that this promise fails",
     "noise": "its standard deviation, as a multiple of clip",
     "in a step": "the share that is drawn for one step of training",
-    "membership inference": "telling from a model whether it was trained on a patient",
+    "membership inference": "telling from a model or statistics whether a patient was used",
     "shadow model": "trained by the attacker, on patients that it knows",
     "AUC": "how well an attack tells members from others, 0.5 for guessing and 1 for a full leak",
     "TPR at 1 % FPR": "the share of members found while 1 % of the others are taken for members",

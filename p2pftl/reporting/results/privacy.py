@@ -14,7 +14,7 @@ from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.run_state import RunState
 
 AUDIT_FILE = "audit.json"
-ATTACK_HEADINGS = ("attack", "AUC", "TPR at 1 % FPR", "epsilon >=")
+ATTACK_HEADINGS = ("attack", "AUC", "TPR at 1 % FPR", "epsilon >=", "claim")
 RANDOMNESS = {
     "seed": "noise from the seed: a simulation, whoever knows the seed can take it out",
     "system": "noise from the operating system: the run cannot be repeated",
@@ -211,10 +211,11 @@ def list_attack_rows(audit: Mapping[str, Any]) -> list[list[str]]:
             "{:.3f} ({:.3f} to {:.3f})".format(figures["auc"], *figures["auc_interval"]),
             "{:.1%} ({:.1%} to {:.1%})".format(figures["tpr"], *figures["tpr_interval"]),
             f"{figures['epsilon_bound']:.2f}",
+            "covered" if figures["is_covered"] else "not covered" if audit["claimed"] else "none",
         ]
         for attack, figures in audit["attacks"].items()
     ]
-    return [*rows, ["guessing", "0.500", f"{audit['chance_tpr']:.1%}", "0.00"]]
+    return [*rows, ["guessing", "0.500", f"{audit['chance_tpr']:.1%}", "0.00", ""]]
 
 
 def describe_audit(audit: Mapping[str, Any]) -> str:
@@ -224,16 +225,16 @@ def describe_audit(audit: Mapping[str, Any]) -> str:
         f" {audit['non_members']} validation patients of the same twins, {audit['shadows']} shadow"
         " models, 95 % intervals"
     )
+    if sent := _list_attacks(audit, "messages"):
+        text += f"; and on the statistics that travel: {', '.join(sent).replace('_', ' ')}"
     return rename_patients(text, audit["group"])
 
 
 def breaks_claim(audit: Mapping[str, Any]) -> bool:
-    """Return whether an audit found a larger epsilon for a patient than the run claims."""
-    claimed = audit["claimed"]
-    return bool(
-        claimed
-        and claimed["unit"] == audit["group"]
-        and audit["epsilon_bound"] > claimed["epsilon"]
+    """Return whether an audit found a larger epsilon than claimed, where the claim applies."""
+    return any(
+        attack["is_covered"] and attack["epsilon_bound"] > audit["claimed"]["epsilon"]
+        for attack in audit["attacks"].values()
     )
 
 
@@ -248,7 +249,17 @@ def state_verdict(audit: Mapping[str, Any]) -> str:
     """Say without figures what an audit found."""
     if breaks_claim(audit):
         return "THE CLAIM DOES NOT HOLD"
-    attacks = audit["attacks"].values()
-    if audit["epsilon_bound"] > 0 or any(attack["beats_guessing"] for attack in attacks):
-        return "the models tell something of who was trained on"
-    return "these attacks found no leak, which does not prove that there is none"
+    findings = []
+    for target, subject in (("messages", "the statistics that travel"), ("models", "the models")):
+        attacks = _list_attacks(audit, target).values()
+        if any(attack["epsilon_bound"] > 0 or attack["beats_guessing"] for attack in attacks):
+            is_covered = all(attack["is_covered"] for attack in attacks)
+            scope = ", within the claim" if is_covered else ", which the claim does not cover"
+            told = f"{subject} tell something of who was trained on"
+            findings.append(told + scope if audit["claimed"] else told)
+    nothing = "these attacks found no leak, which does not prove that there is none"
+    return "; ".join(findings) or nothing
+
+
+def _list_attacks(audit: Mapping[str, Any], target: str) -> dict[str, Any]:
+    return {name: one for name, one in audit["attacks"].items() if one["target"] == target}

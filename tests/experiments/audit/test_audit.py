@@ -50,6 +50,7 @@ def test_an_overfitted_run_is_caught_by_both_attacks(tmp_path: Path) -> None:
         assert "tell something of who was trained on" in text
     assert "inference: the models tell something" in page.partition("<nav")[0]
     assert "Mustermann" not in result.stdout + page + json.dumps(found)
+    assert sum(note.startswith("not attacked") for note in found["notes"]) == 1
 
 
 def test_the_same_run_with_privacy_shows_no_leak(tmp_path: Path) -> None:

@@ -1,0 +1,209 @@
+"""Membership inference on what gossip_lda sends: records, sums, and differences of versions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+
+import numpy as np
+
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.experiments.audit.leverage import compute_log_leverage, whiten
+from p2pftl.experiments.audit.senders import Patients, Sender
+from p2pftl.experiments.audit.statistics import Outcome, Scores
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.privacy.ledger import RowMask
+from p2pftl.policies.knowledge.lda import PrivateLdaTask
+from p2pftl.scenario.plan import Plan
+from p2pftl.twin.secure_aggregation.masking import Roster, compute_noise_share, count_colluders
+from p2pftl.twin.security.keys import KeyStore
+
+INFORMED = "knows_all_others"
+TRIALS = 8000
+VERSIONS = 4  # differences for each twin; each takes an eigendecomposition
+
+
+@dataclass(frozen=True)
+class Part:
+    """What one twin has put into a message.
+
+    Attributes:
+        rows: its images in the message
+        members: those of their patients whom the attacker asks about
+        others: validation patients whom it asks about
+    """
+
+    sender: Sender
+    rows: RowMask
+    members: Patients
+    others: Patients
+
+
+@dataclass(frozen=True)
+class View:
+    """Statistics that a member sees, or computes by subtracting two versions."""
+
+    total: Floats
+    parts: Sequence[Part]
+
+    @property
+    def patients(self) -> int:
+        return sum(len(part.sender.list_patients(part.rows)) for part in self.parts)
+
+
+def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View]]:
+    """Return what a member of the run sees, and could see after a change of patients, by attack."""
+    secure, names = plan.scenario.secure_aggregation, list(senders)
+    if len(names) < (secure.k if secure else 1):
+        return {}
+    firsts = {name: _make_first_part(sender) for name, sender in senders.items()}
+    views = {
+        "record": [] if secure else [_send(plan, {name: firsts[name]}) for name in names],
+        "sum": [_send(plan, firsts)],
+    }
+    if not (secure or plan.scenario.privacy):
+        return views | {
+            attack: [view for one in senders.values() for view in _subtract_records(one, adds=adds)]
+            for attack, adds in (("patient_added", True), ("patient_withdrawn", False))
+        }
+    # Batches are never taken back, so a withdrawal changes nothing. The smallest sums show most.
+    count = len(names) // (secure.k if secure else 1)
+    rosters = [names[start::count] for start in range(count)]
+    views["patient_added"] = [
+        _send(plan, dict(zip(roster, parts, strict=True)), draw)
+        for roster in rosters
+        for draw, parts in enumerate(
+            zip(*(_list_later_batches(senders[name]) for name in roster), strict=False), 1
+        )
+    ]
+    return views
+
+
+def attack_by_leverage(views: Sequence[View]) -> list[Outcome]:
+    """Return the scores of each twin's patients in each view.
+
+    The leverage under other patients' images is subtracted: an unusual image has a high one always.
+    """
+    outcomes = []
+    for view in views:
+        parts = [part for part in view.parts if len(part.members) and len(part.others)]
+        if parts:
+            whitening = whiten(parts[0].sender.unpack_products(view.total))
+            outcomes += [_score_patients(part, whitening) for part in parts]
+    return outcomes
+
+
+def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outcome:
+    """Return the scores of the best attack on one private release, in `TRIALS` draws of its noise.
+
+    The attacker subtracts all other patients and the colluders' noise. What is left is noise, with
+    or without the patient's vector; the product with that vector is the likelihood ratio test.
+    """
+    shares = list(_compute_noise_shares(plan, list(senders)).values())
+    colluders = _count_colluders(plan) if plan.scenario.secure_aggregation else len(shares)
+    honest_share = sum(shares[: max(1, len(shares) - colluders)])
+    sender, rows = max(
+        (unit for sender in senders.values() for unit in _list_units(_seed_noise(sender))),
+        key=lambda unit: float(np.linalg.norm(unit[0].release(unit[1], 0.0))),
+    )
+    vector, nobody = sender.release(rows, 0.0), np.zeros_like(rows)
+
+    def play(rows: RowMask, first: int) -> Scores:
+        draws = range(first, TRIALS, 2)
+        return np.array([vector @ sender.release(rows, honest_share, draw) for draw in draws])
+
+    return Outcome.join(play(rows, 0), play(nobody, 1))
+
+
+def _score_patients(part: Part, whitening: Floats) -> Outcome:
+    sender = part.sender
+    by_image = sender.usual_leverage - compute_log_leverage(sender.features, whitening)
+    members = [by_image[sender.find_rows(one) & part.rows].mean() for one in part.members]
+    others = [by_image[sender.find_rows(one)].mean() for one in part.others]
+    return Outcome.join(np.array(members), np.array(others))
+
+
+def _make_first_part(sender: Sender) -> Part:
+    rows = sender.with_new_ledger().select_batch(sender.is_training)
+    return Part(sender, rows, sender.list_patients(rows), sender.list_patients(~sender.is_training))
+
+
+def _send(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
+    """Return the sum of the twins' releases, in the precision in which it travels."""
+    shares = _compute_noise_shares(plan, list(parts))
+    total = sum(part.sender.release(part.rows, shares[name], draw) for name, part in parts.items())
+    return View(np.asarray(total, np.float32).astype(np.float64), list(parts.values()))
+
+
+def _compute_noise_shares(plan: Plan, names: Sequence[str]) -> dict[str, float]:
+    if not plan.scenario.secure_aggregation:
+        return dict.fromkeys(names, 1.0)
+    roster, ring = Roster(tuple((name, 0) for name in sorted(names))), KeyStore.generate(names).ring
+    return {name: compute_noise_share(roster, name, ring, _count_colluders(plan)) for name in names}
+
+
+def _count_colluders(plan: Plan) -> int:
+    return count_colluders(len(plan.topology.names))
+
+
+def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
+    """Yield the differences of a twin's exact records while patients come, or go, one by one."""
+
+    def list_differences() -> Iterator[tuple[RowMask, Floats]]:
+        twin, offers = sender.with_new_ledger(), _list_offers(sender, adds=adds)
+        before = twin.select_batch(next(offers))
+        for after in map(twin.select_batch, offers):
+            if before.any() and (before != after).any():
+                yield before != after, twin.release(after, 1.0) - twin.release(before, 1.0)
+            before = after
+
+    for number, (rows, difference) in enumerate(islice(list_differences(), VERSIONS)):
+        yield View(difference, [_make_later_part(sender, rows, number)])
+
+
+def _list_later_batches(sender: Sender) -> list[Part]:
+    """Return the batches that follow a twin's first while patients come one by one."""
+    twin, released, batches = sender.with_new_ledger(), np.zeros_like(sender.is_training), []
+    for offered in _list_offers(sender, adds=True):
+        if (rows := twin.select_batch(offered, released)).any():
+            batches.append(rows)
+            released = released | rows
+        if len(batches) > VERSIONS:
+            break
+    return [_make_later_part(sender, rows, number) for number, rows in enumerate(batches[1:])]
+
+
+def _list_offers(sender: Sender, *, adds: bool) -> Iterator[RowMask]:
+    """Yield the training images of half of the patients and ever more, or of all and ever fewer."""
+    order = _shuffle(sender, sender.is_training)
+    counts = range(len(order) // 2, len(order) + 1) if adds else range(len(order), 0, -1)
+    return (sender.find_rows(order[:count]) for count in counts)
+
+
+def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
+    """Compare the patients of a difference with as many others; each is asked about once."""
+    members, others = _shuffle(sender, rows), _shuffle(sender, ~sender.is_training)
+    others = others[number::VERSIONS][: len(members)]
+    return Part(sender, rows, members[: len(others)], others)
+
+
+def _shuffle(sender: Sender, rows: RowMask) -> Patients:
+    generator = make_generator(0, "audit", "patients", sender.task.task.name)
+    return generator.permutation(sender.list_patients(rows))
+
+
+def _seed_noise(sender: Sender) -> Sender:
+    """Return the twin with noise from the seed; the secret sampler needs 0.2 s for one release."""
+    task = sender.task
+    assert isinstance(task, PrivateLdaTask)
+    policy = replace(task.policy, privacy=replace(task.privacy, randomness="seed"))
+    return replace(sender, task=replace(task, policy=policy))
+
+
+def _list_units(sender: Sender) -> Iterator[tuple[Sender, RowMask]]:
+    """Yield the training images of each protected unit."""
+    assert isinstance(sender.task, PrivateLdaTask)
+    by_image = sender.task.privacy.unit == "image"
+    owners = np.arange(len(sender.cohort)) if by_image else sender.cohort.get_patients()
+    return ((sender, owners == owner) for owner in np.unique(owners[sender.is_training]))

@@ -1,0 +1,122 @@
+"""The twins of a gossip_lda run, which make their releases again for an audit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, cast
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Cohort, number_patients
+from p2pftl.experiments.audit.leverage import compute_log_leverage, whiten_reference
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.lda.class_statistics import unpack_statistics
+from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_release
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.privacy.ledger import RowMask, SimulatedLedger
+from p2pftl.policies.knowledge.lda import LdaTask, PrivateLdaTask
+from p2pftl.scanner.synthetic.study_stream import select_rows
+from p2pftl.scenario.plan import Plan
+
+Patients = npt.NDArray[np.int64]
+"""Numbers of `Cohort.patients`."""
+
+
+class _EmbeddedTask:
+    """A classification task that has embedded its training images once, for many releases."""
+
+    def __init__(self, task: Any, embeddings: Floats) -> None:
+        self._task, self._embeddings = task, embeddings
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._task, name)
+
+    def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> Floats:
+        return self._embeddings
+
+
+@dataclass(frozen=True)
+class Sender:
+    """A twin with its training and validation patients, whose `task` decides what is released.
+
+    Attributes:
+        task: has all of them as its cohort "train"
+        is_training: whether an image is a training image of the run, [images]
+        features: what the statistics are sums of, [images, width]
+        usual_leverage: log leverage under the test images, which the attacker is given, [images]
+    """
+
+    task: LdaTask
+    vector: Vector
+    cohort: Cohort
+    is_training: RowMask
+    features: Floats
+    usual_leverage: Floats
+
+    def find_rows(self, patients: Patients) -> RowMask:
+        """Return the images of these patients."""
+        return np.isin(self.cohort.get_patients(), patients)
+
+    def list_patients(self, rows: RowMask) -> Patients:
+        """Return the patients of these images."""
+        return np.unique(self.cohort.get_patients()[rows])
+
+    def with_new_ledger(self) -> Sender:
+        """Return the twin as it is before its first release."""
+        return replace(self, task=replace(self.task, ledger=SimulatedLedger()))
+
+    def select_batch(self, offered: RowMask, released: RowMask | None = None) -> RowMask:
+        """Return those `offered` images that the twin sends; its ledger remembers its groups.
+
+        Args:
+            released: images of earlier batches; None for a whole record, or the first batch
+        """
+        selected = np.zeros_like(offered)
+        if offered.any():
+            images = select_rows(self.cohort, np.flatnonzero(offered).tolist())
+            unreleased = offered if released is None else ~released
+            selected[offered] = self.task.select_batch(images, unreleased[offered])
+        return selected
+
+    def release(self, rows: RowMask, noise_share: float, draw: int = 0) -> Floats:
+        """Return the release of the images `rows`; each `draw` has other noise, if there is any."""
+        return self.task.compute_batch(self.vector, draw, CurrentData(), rows, noise_share)
+
+    def unpack_products(self, total: npt.NDArray[np.floating]) -> Floats:
+        """Return the sum of the outer products of `features` in a sum of releases."""
+        classes = self.task.task.classes
+        if isinstance(self.task, PrivateLdaTask):
+            return unpack_release(total.astype(np.float64), classes, self.features.shape[1])[1]
+        return unpack_statistics(total, classes)[1]
+
+
+def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender]]:
+    """Yield those of the twins `names` that have something to release."""
+
+    def project(embeddings: Floats) -> Floats:
+        return project_to_sphere(embeddings, plan.projection) if plan.projection else embeddings
+
+    factory, references = plan.make_participant_factory(None), dict[object, Floats]()
+    for name in names:
+        shard = plan.shards[name]
+        samples = (*shard.train, *shard.validation)
+        cohort = replace(factory.source.read(samples), patients=number_patients(samples))
+        if name in plan.scenario.data.permuted_labels:
+            cohort = replace(cohort, labels=len(factory.class_names) - 1 - cohort.labels)
+        task = cast(LdaTask, factory.build_task(name, {"train": cohort}))
+        vector = task.initial_parameters()
+        embeddings = task.embed_split(vector, "train", 0, CurrentData())[0]
+        if shard.test not in references:
+            test = CurrentData(cohorts={"train": factory.source.read(shard.test)})
+            others = task.embed_split(vector, "train", 0, test)[0]
+            references[shard.test] = whiten_reference(project(others))
+        features = project(embeddings)
+        usual = compute_log_leverage(features, references[shard.test])
+        task = replace(task, task=cast(Any, _EmbeddedTask(task.task, embeddings)))
+        is_training = np.arange(len(samples)) < len(shard.train)
+        sender = Sender(task, vector, cohort, is_training, features, usual)
+        if sender.with_new_ledger().select_batch(is_training).any():
+            yield name, sender

@@ -1,0 +1,128 @@
+"""Test that the audit finds the leak of exact class statistics, and checks the noise of others."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pftl.experiments.audit import release_attacks
+from p2pftl.learning.lda import private_statistics
+from p2pftl.learning.lda.projection import Projection
+from tests.experiments.audit.test_audit import audit
+from tests.private_data import write_private_scenario
+from tests.runs import here
+
+WIDTH = 256  # the pixels, which the linear network takes as its embedding
+LDA: dict[str, Any] = {
+    "method": "gossip_lda",
+    "rounds": 1,
+    "topology": {"use": "complete", "twins": 3},
+    "data": {"use": "by_heart:Noise", "patients": 200, "test": 0.1, "validation": 0.4},
+    "training": None,
+    "checkpoint": {"seconds": None},
+    "privacy": None,
+}
+
+
+def run_lda(folder: Path, epsilon: float | None = None, unit: str = "patient", **more: Any) -> Path:
+    if epsilon:
+        projection = Projection(np.zeros(WIDTH), np.eye(WIDTH, 128))
+        (file := folder / "public.safetensors").write_bytes(projection.to_bytes())
+        more["privacy"] = {"epsilon": epsilon, "unit": unit, "public": str(file)}
+    return here(write_private_scenario(folder / "in", **LDA | more), out=folder / "run").folder
+
+
+def audit_lda(run: Path) -> tuple[int, str, dict[str, Any]]:
+    result = audit(run, "--shadows", "0")
+    assert result.exit_code in (0, 3), result.stderr or result.exception
+    return result.exit_code, result.stdout, json.loads((run / "audit.json").read_text())
+
+
+def get_smallest_difference(found: dict[str, Any]) -> int:
+    (note,) = (note for note in found["notes"] if "smallest difference" in note)
+    return int(note.split()[-2])
+
+
+@pytest.fixture(scope="module")
+def private_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return run_lda(tmp_path_factory.mktemp("private"), 3, secure_aggregation={"k": 3})
+
+
+def test_exact_records_their_sum_and_their_differences_show_the_patients(tmp_path: Path) -> None:
+    code, text, found = audit_lda(run_lda(tmp_path))
+    assert code == 0
+    for name in ("record", "sum", "patient_added", "patient_withdrawn"):
+        assert found["attacks"][name]["auc"] > 0.99
+        assert found["attacks"][name]["beats_guessing"]
+    assert get_smallest_difference(found) == 1
+    page = (tmp_path / "run" / "report.html").read_text()
+    assert all("patient withdrawn" in one and "that travel tell" in one for one in (text, page))
+    assert "Mustermann" not in text + page + json.dumps(found)
+
+
+@pytest.mark.slow
+def test_differences_of_records_hold_whole_groups(tmp_path: Path) -> None:
+    found = audit_lda(run_lda(tmp_path, knowledge={"use": "lda", "min_patients": 8}))[2]
+    assert get_smallest_difference(found) == 8
+    assert found["attacks"]["patient_withdrawn"]["auc"] > 0.99  # the group itself shows
+
+
+@pytest.mark.slow
+def test_a_secure_sum_hides_the_records_but_not_the_patients(tmp_path: Path) -> None:
+    found = audit_lda(run_lda(tmp_path, secure_aggregation={"k": 3}))[2]
+    assert found["attacks"].keys() == {"loss", "sum", "patient_added"}
+    assert min(found["attacks"][name]["auc"] for name in ("sum", "patient_added")) > 0.99
+    assert get_smallest_difference(found) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unit", [None, "patient", "image"])
+def test_the_best_attack_at_epsilon_3_reaches_what_theory_allows(
+    unit: str | None, private_run: Path, tmp_path: Path
+) -> None:
+    """With the secure sum (None), and without."""
+    code, _, found = audit_lda(run_lda(tmp_path, 3, unit) if unit else private_run)
+    attacks = found["attacks"]
+    best = attacks["knows_all_others"]
+    assert (code, best["members"] + best["non_members"]) == (0, 8000)
+    assert 0.67 < best["auc"] <= 0.72
+    assert 0 < found["epsilon_bound"] == best["epsilon_bound"] < 3
+    assert attacks["sum"]["auc"] < 0.7
+    assert ("record" in attacks) == bool(unit)
+    covered = {name for name, attack in attacks.items() if attack["is_covered"]}
+    assert covered == ({"knows_all_others"} if unit == "image" else attacks.keys() - {"loss"})
+
+
+@pytest.mark.slow
+def test_a_leak_of_the_blended_models_breaks_no_claim(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(release_attacks, "TRIALS", 200)
+    larger = {"topology": {"use": "ring", "twins": 12}, "data": LDA["data"] | {"patients": 600}}
+    code, text, found = audit_lda(run_lda(tmp_path, 0.3, **larger))
+    assert found["attacks"]["loss"]["epsilon_bound"] > 0.3 >= found["epsilon_bound"]
+    assert code == 0
+    assert "not covered" in text
+
+
+@pytest.mark.parametrize("fault", ["no noise", "small share", "no clipping"])
+@pytest.mark.slow
+def test_a_faulty_release_breaks_the_claim(
+    fault: str, private_run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clip = private_statistics.sum_clipped
+    module, name, faulty = {
+        "no noise": (private_statistics, "add_noise", lambda values, *_: values),
+        "small share": (release_attacks, "compute_noise_share", lambda *_: 0.01),
+        "no clipping": (private_statistics, "sum_clipped", lambda *given: 6 * clip(*given)),
+    }[fault]
+    monkeypatch.setattr(module, name, faulty)
+    monkeypatch.setattr(release_attacks, "TRIALS", 1000)
+    code, text, found = audit_lda(private_run)
+    assert code == 3
+    assert found["attacks"]["knows_all_others"]["epsilon_bound"] > 3
+    assert "THE CLAIM DOES NOT HOLD" in text
