@@ -89,6 +89,7 @@ nav:
       - results/two-stage.md
       - results/faults.md
       - results/defences.md
+      - results/privacy.md
       - performance.md
   - security.md
   - Reference:

@@ -17,10 +17,13 @@ from studies.measure import copy_scenarios, run_experiment
 from studies.pages import list_pages, write_pages
 from studies.study import NAMES, load_study, write_results
 
+REPEATS = 5
+
 
 def measure_study(name: str, data: Path, out: Path) -> None:
-    scenarios, results = copy_scenarios(name, data, out), {}
-    for key, experiment in load_study(name).experiments.items():
+    study, scenarios = load_study(name), copy_scenarios(name, data, out)
+    results = dict(study.measure(scenarios, out, REPEATS))
+    for key, experiment in study.experiments.items():
         print(f"{name}: {key}", flush=True)
         results[key] = run_experiment(experiment, scenarios, out / key)
     write_results(name, results)

@@ -45,11 +45,17 @@ class Experiment:
 
 @dataclass(frozen=True)
 class Study:
-    """Experiments by name, and the tables and the panels of the picture made of their results."""
+    """Experiments by name, and the tables and the panels of the picture made of their results.
+
+    Attributes:
+        measure: returns the results that no comparison of runs gives, from the folder of the
+            scenarios, a work folder, and a number of repeats
+    """
 
     experiments: Mapping[str, Experiment]
     build_tables: Callable[[Results], Mapping[str, Table]]
     build_panels: Callable[[Results], Sequence[Chart]]
+    measure: Callable[[Path, Path, int], Results] = lambda scenarios, out, repeats: {}
 
 
 def get_folder(name: str) -> Path:

@@ -8,6 +8,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 import yaml
 from PIL import Image
@@ -18,7 +19,8 @@ from studies import pages
 from studies.__main__ import main
 from studies.layout import format_difference
 from studies.measure import copy_scenarios, run_experiment, summarize_experiment
-from studies.study import HOME, NAMES, Experiment, get_folder, load_study, read_results
+from studies.privacy.folds import compute_auroc
+from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
 from tests.hub import require_hub_model
 from tests.live.nodes import SCENARIO, write_pictures
 
@@ -113,9 +115,33 @@ def test_a_short_version_gives_all_tables(name: str, real_data: Path, tmp_path: 
             tmp_path / key,
         )
         for key, experiment in study.experiments.items()
-    }
+    } | dict(study.measure(scenarios, tmp_path, 1))
+    if name == "privacy":  # it is as large as the whole study, with one dealing of the folds
+        _check_privacy_figures(results)
     assert all(table.to_markdown() for table in study.build_tables(results).values())
     pages.save_picture(study.build_panels(results), tmp_path / "picture.png")
+
+
+def test_the_privacy_study_reaches_what_its_page_concludes() -> None:
+    results = read_results("privacy")
+    _check_privacy_figures(results)
+    assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][1] > 0
+
+
+def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> None:
+    scores, folds = np.array([[0.0, 1, 5, 6, 9, 8]]), np.array([[0, 0, 1, 1, 0, 0]])
+    labels, sites = np.array([0, 1, 0, 1, 0, 1]), np.array([0, 0, 0, 0, 1, 1])
+    weights = np.array([[1.0] * 6, [1, 1, 1, 1, 0, 2]])
+    assert compute_auroc(scores, folds, weights, labels=labels, sites=sites).tolist() == [4 / 6, 1]
+
+
+def _check_privacy_figures(results: Results) -> None:
+    assert results["9 sites"]["shared, epsilon 3"]["auroc"]["mean"][0] >= 0.84
+    assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][0] >= 0.01
+    assert results["exact audit"]["record"]["auc"] >= 0.99
+    assert results["private audit"]["knows_all_others"]["auc"] <= 0.72
+    for change in results["changes"].values():
+        assert change["largest"] < 0.001 * min(1, change["spread"])
 
 
 def _shorten(scenario: str) -> str:
