@@ -182,6 +182,8 @@ def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     if scenario.source:
         problem = "a source task does not run in live mode"
         yield "source", problem, "run it first, and give one of its models as model.weights"
+    if scenario.releases_private_statistics and not scenario.exchanges:
+        yield "privacy", "without partners there is no release to protect", "choose partners"
     if scenario.aggregator.requires_every_update:
         yield "aggregator", f"it {unsure}", "use weighted_mean"
     if lockstep and not scenario.pace.catch_up:

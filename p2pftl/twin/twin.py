@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core import codes, events
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError, MessageError
 from p2pftl.core.metrics import count_scored_images
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import (
@@ -422,6 +422,9 @@ class Twin:
         self._merge_if_ready(t, message_arrived=True)
 
     def _check_update(self, update: ReceivedUpdate) -> None:
+        if self.settings.partners.chooses_none and not self.settings.cloud:
+            # An exchange would answer a request, although its site has agreed to send to nobody.
+            raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "this run has no exchange")
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
             check_in_time(

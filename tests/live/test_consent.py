@@ -220,6 +220,10 @@ def test_no_federation_lifts_a_limit(desk: Path, limits: dict[str, Any], privacy
         ({"data": {"use": "synthetic_ct"}}, codes.CONFLICTING_SETTINGS),
         ({"stop": {"metric": "accuracy", "patience": 2}}, codes.NOT_FOR_LIVE_MODE),
         ({"method": "pooled"}, codes.NOT_FOR_LIVE_MODE),
+        (
+            {"method": "gossip_lda", "training": {}, "partners": "none", "privacy": {"epsilon": 3}},
+            codes.NOT_FOR_LIVE_MODE,
+        ),
         ({"aggregator": "push_sum"}, codes.NOT_FOR_LIVE_MODE),
         ({"pace": {"use": "synchronous", "catch_up": False}}, codes.NOT_FOR_LIVE_MODE),
         ({"pace": "asynchronous"}, codes.NOT_FOR_LIVE_MODE),

@@ -12,16 +12,17 @@ import numpy as np
 import pytest
 import torch
 
-from p2pftl.core import events
+from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
-from p2pftl.policies.exchanges.gossip_lda import Records
+from p2pftl.policies.exchanges.gossip_lda import RecordExchange, Records
 from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
 from p2pftl.policies.pace import Synchronous
+from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.synthetic.study_stream import select_rows
 from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
@@ -243,3 +244,20 @@ def test_a_resumed_run_ends_like_one_that_was_not_stopped(kind: str, tmp_path: P
     run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])
     resumed = play_with_restarts(run, tmp_path / "resumed", 12)
     assert resumed.digest == play(run, tmp_path / "whole").digest
+
+
+def test_a_twin_without_partners_answers_no_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    aggregate = RecordExchange.aggregate
+
+    def ask(self: RecordExchange, now: float) -> None:
+        if self.twin.name == "ct-01" and self.store.records:
+            self.twin.send_message(now, "ct-02", "request", self.store.pack_inventory())
+        aggregate(self, now)
+
+    monkeypatch.setattr(RecordExchange, "aggregate", ask)
+    run = make_sites("private", own={"policy": LdaHead()}, partners=NoPartners())
+    outcome = conduct(run, wire := Wire(), tmp_path)
+    assert {message.sender for message in wire.messages} == {"ct-01"}
+    assert {one.code for one in outcome.of(events.MessageRefused)} == {codes.FORBIDDEN_MESSAGE_KIND}
