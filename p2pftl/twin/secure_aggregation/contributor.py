@@ -17,6 +17,7 @@ from p2pftl.twin.secure_aggregation.masking import (
     Words,
     compute_noise_share,
     count_colluders,
+    count_possible_sites,
     mask_values,
 )
 from p2pftl.twin.twin import Twin
@@ -141,7 +142,7 @@ class Contributor:
             and (self.summand.has_value() or self._has_left_to_sibling(roster))
         ):
             return None
-        colluders = count_colluders(ring.count_sites(twin.settings.everyone))
+        colluders = count_colluders(count_possible_sites(twin.settings.everyone, ring))
         noise_share = compute_noise_share(roster, twin.name, ring, colluders)
         for _ in self._list_siblings(roster):  # each of the others may book common patients first
             values = self.summand.compute_value(noise_share)

@@ -8,6 +8,7 @@ member answers that very roster. docs/concepts/secure-sum.md has the protocol.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import msgpack
@@ -59,6 +60,14 @@ def count_colluders(sites: int) -> int:
     It does not depend on a roster, since a colluding root could choose a small one.
     """
     return max(1, sites // 3)
+
+
+def count_possible_sites(everyone: Sequence[str], ring: KeyRing) -> int:
+    """Return the sites of a federation, with each twin that has no keys as a site of its own.
+
+    The organiser removes members without consent, so a removal must not lower the noise.
+    """
+    return ring.count_sites(everyone) + sum(name not in ring.public for name in everyone)
 
 
 def compute_noise_share(roster: Roster, name: str, ring: KeyRing, colluders: int) -> float:

@@ -18,6 +18,7 @@ from p2pftl.twin import io
 from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.secure_aggregation.masking import (
     Roster,
+    Values,
     compute_noise_share,
     count_colluders,
     decode_total,
@@ -88,8 +89,8 @@ def test_noise_shares_of_the_sites_that_do_not_collude_are_the_whole_noise(
 # ---------------------------------------------------------------------- a dishonest root
 
 
-def make_run() -> Toy:
-    graph = Complete(twins=5).build(1)
+def make_run(twins: int = 5) -> Toy:
+    graph = Complete(twins=twins).build(1)
     return toy(graph, rate=0.2, exchange=SpanningTree(), secure_aggregation=SecureAggregation())
 
 
@@ -137,6 +138,22 @@ def test_two_twins_of_one_site_count_once() -> None:
         contributor.check_roster(make_roster(1, 2, 3))
     assert contributor.answer(0.0, make_roster(1, 2, 3)) is None
     assert contributor.answer(0.0, make_roster(1, 2, 3, 4)) is not None
+
+
+def test_a_removal_of_members_does_not_lower_the_noise(monkeypatch: pytest.MonkeyPatch) -> None:
+    twin = build_twin(make_run(twins=6))
+    left = {name: keys for name, keys in twin.keys.ring.public.items() if name != "ct-06"}
+    twin.keys.ring = replace(twin.keys.ring, public=left)
+    contributor, shares = train(twin), []
+    compute = contributor.summand.compute_value
+
+    def note_share(share: float) -> Values:
+        shares.append(share)
+        return compute(share)
+
+    monkeypatch.setattr(contributor.summand, "compute_value", note_share)
+    contributor.answer(0.0, make_roster(1, 2, 3))
+    assert shares == [1.0]  # two of six sites may collude, and both may be in this roster
 
 
 def test_a_twin_that_has_not_trained_offers_nothing() -> None:
