@@ -234,6 +234,8 @@ class TreeSum(Exchange[TreeSumState]):
             raise MessageError(codes.INVALID_ROUND, "a status of a later round than its header")
         if status.roster:
             self.contributor.check_roster(status.roster)
+            if status.roster.round > status.round:
+                raise MessageError(codes.INVALID_ROSTER, "a roster of a later round")
         if header.kind == STATUS:
             return status, None
         if status.roster is None or not self.twin.settings.has_exchange(status.roster.round):
@@ -475,20 +477,36 @@ class TreeSum(Exchange[TreeSumState]):
         state, contributor, name = self._get_round(), self.contributor, self.twin.name
         attempt, contribution = state.attempt, contributor.state.open
         calls = {
-            child: status.call
+            child: self._filter_call(status.call)
             for child in state.heard_at
             if (status := self._get_status(child)) and status.is_child
             if status.wave == attempt.wave and not self._has_left(child)
         }
         own = RollCall((name,) * contributor.offer(), present=1)
         if contribution:
-            own = RollCall((), contribution.roster, (name,), present=1)
+            own = self._filter_call(RollCall((), contribution.roster, (name,), present=1))
         attempt.call, attempt.stage = join_calls([own, *calls.values()]), PRESENT
         attempt.children = {
             child: frozenset((*call.offers, *call.bound))
             for child, call in calls.items()
             if call.offers or call.bound
         }
+
+    def _filter_call(self, call: RollCall) -> RollCall:
+        """Return an answer without its open roster, unless that can be summed in this round.
+
+        The root repeats an open roster under its own name, so a false one would make honest twins
+        skip rounds or suspect each other. It is no proof of an attack: its sender may have been
+        restored to an earlier round, or not have heard yet of a member's removal.
+        """
+        roster, summand = call.open, self.summand
+        if roster is None:
+            return call
+        oldest = 0 if summand.is_cumulative else self._number
+        is_timely = all(oldest <= number <= self._number for _, number in roster.members)
+        if is_timely and self.twin.keys.ring.count_sites(roster.names) >= self.contributor.k:
+            return call
+        return replace(call, open=None, bound=())
 
     def _answer_roster(self) -> None:
         """Choose the roster as the root, or take the parent's, and mask the twin's value."""

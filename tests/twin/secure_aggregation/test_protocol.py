@@ -17,6 +17,8 @@ from p2pftl.policies.server.optimizers import FedAvgM
 from p2pftl.topology.incidents import Crash, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Exponential, Line, Star
+from p2pftl.twin.secure_aggregation import wire
+from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.secure_aggregation.wire import FEW_SITES, SILENT
 from p2pftl.twin.settings import CloudSettings
@@ -124,3 +126,25 @@ def test_a_twin_that_returns_ends_with_the_common_model(
     outcome = play(make_run(method, incidents=[incident], rounds=12), tmp_path)
     assert list_sums(outcome)[-1] == 4
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
+
+
+@pytest.mark.parametrize(
+    "members",
+    [{"ct-04": 0}, *({"ct-01": 0, "ct-02": 0, "ct-03": 0, "ct-04": late} for late in (2, 999))],
+    ids=["too small", "the last round", "no round of the run"],
+)
+def test_a_false_open_roster_makes_nobody_skip_a_round_or_suspect_another(
+    members: dict[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pack_status = wire.Wire.pack_status
+    lie = wire.RollCall((), Roster((*members.items(),)), ("ct-04",), present=1)
+
+    def pack_lie(self: wire.Wire, status: wire.Status, *rest: Any) -> Any:
+        if status.round == 0 and status.call.offers == ("ct-04",):
+            status = replace(status, call=lie)
+        return pack_status(self, status, *rest)
+
+    monkeypatch.setattr(wire.Wire, "pack_status", pack_lie)
+    outcome = play(make_run("tree"), tmp_path)
+    assert list_sums(outcome) == [3, 4, 4]
+    assert not outcome.of(events.MessageRefused)
