@@ -19,7 +19,11 @@ from p2pftl.live.membership.cards import Card, MemberList, Members
 from p2pftl.live.membership.federation_file import FederationFile, Terms
 from p2pftl.live.membership.model_inputs import describe_model_inputs
 from p2pftl.live.membership.outgoing import list_outgoing_values, list_reconstruction_risks
-from p2pftl.live.membership.privacy_terms import check_privacy_terms, describe_privacy
+from p2pftl.live.membership.privacy_terms import (
+    check_privacy_terms,
+    describe_privacy,
+    has_meaningful_privacy,
+)
 from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
@@ -232,11 +236,13 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
 
 def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
     outline = file.terms.outline
-    if not _look_up(file.scenario.value, "privacy", "epsilon"):
+    if not has_meaningful_privacy(file.scenario.value):
         yield from list_reconstruction_risks(outline)
+        has_noise = _look_up(file.scenario.value, "privacy", "epsilon")
+        cause = "with so large an epsilon or delta" if has_noise else "without differential privacy"
         yield (
-            "without differential privacy, members can test whether an image was among the"
-            " training images, also from a secure sum"
+            f"{cause}, members can test whether an image was among the training images, also from"
+            " a secure sum"
         )
         if outline.disclosure and site.config.limits.min_patients == 1:
             yield "the difference of two versions of a twin's statistics can show a single patient"

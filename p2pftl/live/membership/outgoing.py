@@ -85,7 +85,8 @@ def list_outgoing_values(outline: Outline, config: SiteConfig) -> Iterator[str]:
     shares = config.limits.share_scores and not is_private
     yield f"to all members: {'; '.join(SCORE_VALUES)}" if shares else "no scores on test patients"
     if is_private:
-        yield "no exact count, and not this site's model; but members see when a twin is ready"
+        yield "to all members: when a twin is ready, and whether it has the patients for a batch"
+        yield "no exact count, and not this site's model"
     yield "no image file, file name or private key"
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin
+from p2pftl.live.membership.site import SITE_FILE, Site, SiteLimits, SiteTwin
 
 
 def check_privacy_terms(scenario: Mapping[str, Any], site: Site) -> None:
@@ -42,6 +42,16 @@ def check_privacy_terms(scenario: Mapping[str, Any], site: Site) -> None:
         return
     problem = f"this site {wanted}; the federation has {describe_privacy(scenario, site)}"
     raise UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / SITE_FILE), fix=fix)
+
+
+def has_meaningful_privacy(scenario: Mapping[str, Any]) -> bool:
+    """Return whether the terms have an epsilon and a delta within the default budget."""
+    privacy, default = scenario.get("privacy"), SiteLimits()
+    return (
+        isinstance(privacy, dict)
+        and _is_at_most(privacy.get("epsilon"), default.epsilon_budget)
+        and _is_at_most(privacy.get("delta"), default.max_delta)
+    )
 
 
 def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:

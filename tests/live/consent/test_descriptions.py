@@ -105,6 +105,17 @@ def test_consent_warns_of_members_only_if_their_parameters_reach_the_body(desk: 
     assert "records" in rows["leaves"]
 
 
+@pytest.mark.parametrize(
+    ("privacy", "warns"),
+    [({"epsilon": 3}, False), ({"epsilon": 100}, True), ({"epsilon": 3, "delta": 0.5}, True)],
+)
+def test_a_meaningless_guarantee_hides_no_risk(
+    desk: Path, privacy: dict[str, float], warns: bool
+) -> None:
+    make(desk, privacy=privacy)
+    assert ("members can test" in read_consent(desk).get("risks", "")) == warns
+
+
 def test_every_value_that_leaves_has_words() -> None:
     def collect(*tables: Any) -> set[str]:
         return {name for table in tables for names in table.values() for name in names}
