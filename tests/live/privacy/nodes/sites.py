@@ -47,15 +47,12 @@ class PrivateSite(WatchedSite):
         self.running.enter_context(self.run_node(federation))
 
     def add_patients(self, count: int) -> None:
-        """Send so many studies; `label_all` makes them usable."""
+        """Send so many studies; `label_and_learn` makes them usable."""
         scanner = SimulatedCt(self.station, size=32, slices=1)
         new = [scanner.scan_patient(next(self.numbers), datetime.now(UTC)) for _ in range(count)]
         send_until_stored([study.objects[0] for study in new], TITLE, self.address)
         self.studies += new
-
-    def label_all(self) -> None:
         self.wait("the studies", lambda: not self.count_studies().arriving)
-        self.write_labels(get_labels(self.studies))
 
     def list_events(self, kind: type[E]) -> list[E]:
         files = self.folder.glob(f"*/{EVENTS_FILE}")
@@ -85,6 +82,20 @@ def federate_privately(sites: Sequence[PrivateSite], *settings: str) -> Federati
     return federate(sites, privacy, "data.size=32", "live.new_studies=10", *settings)
 
 
+def count_rounds(site: PrivateSite) -> int:
+    return max((event.round + 1 for event in site.list_events(events.RoundDone)), default=0)
+
+
+def label_and_learn(sites: Sequence[PrivateSite], stop: Callable[[], object] = bool) -> None:
+    """Label all studies, and wait for the end of the cycles that they start, or for `stop`."""
+    before = max(map(count_rounds, sites))
+    for site in sites:
+        site.write_labels(get_labels(site.studies))
+    # A twin still idles for a moment after it has taken the studies.
+    wait_until(lambda: stop() or max(map(count_rounds, sites)) > before, "another cycle")
+    wait_for_rest(sites, stop)
+
+
 def wait_for_rest(sites: Sequence[PrivateSite], stop: Callable[[], object] = bool) -> None:
     """Wait until all twins have taken their labelled studies and idle at one round, or `stop`."""
 
@@ -92,10 +103,7 @@ def wait_for_rest(sites: Sequence[PrivateSite], stop: Callable[[], object] = boo
         if any(site.count_used() < len(site.studies) for site in sites):
             return False
         rounds = {site.find_idle_round() for site in sites}
-        done = {
-            max((e.round + 1 for e in s.list_events(events.RoundDone)), default=0) for s in sites
-        }
-        return len(rounds) == 1 and rounds == done
+        return len(rounds) == 1 and rounds == set(map(count_rounds, sites))
 
     wait_until(lambda: stop() or is_at_rest(), "the end of the cycles")
 

@@ -6,6 +6,7 @@ import hashlib
 import json
 import random
 import signal
+import time
 from collections.abc import Sequence
 
 import pytest
@@ -18,6 +19,7 @@ from tests.live.privacy.nodes.sites import (
     PrivateSite,
     federate_privately,
     get_shared_heads,
+    label_and_learn,
     wait_for_rest,
 )
 from tests.live.privacy.nodes.watched import KILL_FILE, MOMENTS
@@ -29,22 +31,21 @@ LONGEST_DELAY_S = 0.4  # about the rest of the sum, and the round after it
 def add_batch(sites: Sequence[PrivateSite]) -> None:
     for site in sites:
         site.add_patients(PATIENTS_PER_BATCH)
-    for site in sites:
-        site.label_all()
 
 
 def kill_in_a_sum(sites: Sequence[PrivateSite], victim: PrivateSite, *order: object) -> None:
     """Add patients until the victim has come to the moment of the `order`, and is dead."""
     node = victim.process
     assert node is not None
-    write_atomically(victim.home / KILL_FILE, json.dumps(order))
     for _ in range(4):  # a batch may have too few training patients, or only complete an old sum
         add_batch(sites)
-        wait_for_rest(sites, stop=node.poll)
+        write_atomically(victim.home / KILL_FILE, json.dumps(order))
+        label_and_learn(sites, stop=node.poll)
+        (victim.home / KILL_FILE).unlink()  # or it could die while the next studies are sent
+        time.sleep(2 * LONGEST_DELAY_S)
         if node.poll():
             break
     assert node.returncode == -signal.SIGKILL
-    (victim.home / KILL_FILE).unlink()
 
 
 @pytest.mark.slow
@@ -69,7 +70,7 @@ def test_twenty_kills_release_nothing_twice_or_unbooked(sites: list[PrivateSite]
         for site in sites:  # so the operator is told of all that was booked
             assert bool(site.list_events(events.PrivacySpent)) == bool(site.count_booked())
     add_batch(sites)
-    wait_for_rest(sites)
+    label_and_learn(sites)
     for site in sites:
         site.check_node()
         site.running.close()

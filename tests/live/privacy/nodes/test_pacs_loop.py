@@ -16,6 +16,7 @@ from tests.live.privacy.nodes.sites import (
     PrivateSite,
     federate_privately,
     get_shared_heads,
+    label_and_learn,
     wait_for_rest,
 )
 
@@ -25,9 +26,7 @@ PATIENTS = 40  # so that ten of them train, and both classes validate
 def add_patients(sites: list[PrivateSite], to: list[PrivateSite]) -> None:
     for site in to:
         site.add_patients(PATIENTS)
-    for site in to:
-        site.label_all()
-    wait_for_rest(sites)
+    label_and_learn(sites)
 
 
 def withdraw_released_patient(site: PrivateSite) -> None:
