@@ -9,6 +9,7 @@ import argparse
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from benchmarks import measure
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
@@ -18,7 +19,8 @@ def measure_turn(work: Workload, folder: Path, workers: int, turn: int) -> tuple
     """Run both, in an order that alternates; return the plain round in s, and the two ratios."""
     runs = {}
     for is_secure in (False, True)[:: -1 if turn % 2 else 1]:
-        keys = {"method": "gossip_exact", "secure_aggregation": {} if is_secure else None}
+        keys: dict[str, Any] = {"method": "gossip_exact"}
+        keys["secure_aggregation"] = {} if is_secure else None
         values = scenario(work, folder / "noise.npz", **keys)
         runs[is_secure] = measure.p2pftl(values, folder, "--workers", str(workers))
     plain, secure = (median(runs[is_secure].round_s) for is_secure in (False, True))
