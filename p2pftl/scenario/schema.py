@@ -58,8 +58,8 @@ from p2pftl.twin.interfaces import (
     Pace,
     Partners,
 )
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.security.section import SecuritySection
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 
 SCHEMA_VERSION = 1
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")

@@ -20,7 +20,7 @@ from p2pftl.twin.interfaces import (
     Partners,
     RawCodec,
 )
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import CLOUD_SUM_KINDS, TREE_SUM_KINDS, MessageExpectation
 
 

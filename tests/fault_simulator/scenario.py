@@ -42,7 +42,7 @@ from p2pftl.topology.incidents import (
 from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.timeline import check_incidents
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask

@@ -21,7 +21,7 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.live.nodes import LiveToy, Sites, wait_until

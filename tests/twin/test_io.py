@@ -23,7 +23,7 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.topologies import Complete
 from p2pftl.twin import io
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.policies.attacks.test_attacker import add_attacks
 from tests.policies.own_policies import OneWay

@@ -30,7 +30,7 @@ from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 
 LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 """Keys that would write, read or load something at a site, so that no terms may have them."""

@@ -27,8 +27,8 @@ from p2pftl.scanner.synthetic.study_stream import select_rows
 from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring, Star
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.secure_aggregation.wire import SILENT
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import read_message_header
 from p2pftl.twin.twin import Twin
 from tests.policies.exchanges.test_gossip_lda import (

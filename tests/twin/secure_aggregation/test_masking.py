@@ -24,10 +24,10 @@ from p2pftl.twin.secure_aggregation.masking import (
     decode_total,
     mask_values,
 )
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.secure_aggregation.wire import Outcome, RollCall, Status, Wire
 from p2pftl.twin.security.keys import KeyStore
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.twin import Twin
 from tests.toys import Toy, toy
 

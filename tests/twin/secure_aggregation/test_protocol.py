@@ -19,8 +19,8 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Exponential, Line, Star
 from p2pftl.twin.secure_aggregation import wire
 from p2pftl.twin.secure_aggregation.masking import Roster
-from p2pftl.twin.secure_aggregation.section import SecureAggregation
 from p2pftl.twin.secure_aggregation.wire import FEW_SITES, SILENT
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.toys import Large, Outcome, Pull, Toy, Wire, conduct, play, toy
 
