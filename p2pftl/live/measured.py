@@ -38,9 +38,12 @@ def write_measured_scenario(site: Site, terms: Terms, view: NetworkView, out: Pa
     """Write the federation's scenario for the simulator, with this site's data for all twins.
 
     Raises:
-        UsageError: E613 without a twin at this site or before every twin has done a round, E510 if
-            the file cannot be written
+        UsageError: E613 with private statistics, without a twin at this site or before every twin
+            has done a round; E510 if the file cannot be written
     """
+    if terms.outline.has_private_statistics:
+        problem = "a measured scenario needs training times, which private statistics keep secret"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out --scenario")
     statuses = {name: one for member in view.sites.values() for name, one in member.twins.items()}
     measured = {name: one for name, one in statuses.items() if one.busy_seconds and name != CLOUD}
     with_files = [twin for twin in site.config.twins.values() if not twin.scanner]

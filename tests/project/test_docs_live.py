@@ -22,7 +22,7 @@ from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from tests.hub import require_hub_model
-from tests.live.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
+from tests.live.nodes import find_free_port, p2pftl, read_error, read_fingerprint, write_pictures
 from tests.project.test_docs import blocks, commands
 
 pytestmark = pytest.mark.slow
@@ -100,11 +100,12 @@ def run_federation(reader: Reader) -> str:
 
 
 def test_three_hospitals_follow_the_tutorial_without_noise(tmp_path: Path) -> None:
-    reader = Reader(tmp_path, TUTORIAL)
+    reader = Reader(tmp_path, TUTORIAL, NODE)
     make_sites(reader, is_private=False)
     reader.run("north", "federate *privacy=null")
     assert STAYS_AT_SITE not in run_federation(reader)
     assert "without differential privacy" in p2pftl(tmp_path / "south", "site", "status").output
+    reader.run("south", "site status --scenario")
 
 
 def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: Path) -> None:
@@ -117,7 +118,8 @@ def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: P
     assert STAYS_AT_SITE in run_federation(reader)
     assert "[Service]" in reader.run("south", "site service")
     assert reader.run("south", "site status").count("3/3") == 3
-    reader.run("south", "site status --scenario")
+    refusal = p2pftl(tmp_path / "south", *reader.find("south", "site status --scenario"))
+    assert "private statistics" in read_error(refusal)
     reader.run("north", "federate --update lung.federation --remove")
     (east := tmp_path / "east").mkdir()
     options = "--twin=ct-03=../west/data/ct", "--via=north"
