@@ -73,12 +73,13 @@ def test_exports_are_lazy_and_need_no_torch() -> None:
     assert loaded.split() == ["False", "True", "False"]
 
 
-# examples/hospital and the code that draws the studies' pages are tools, not plug-ins.
+# examples/hospital, the code that draws the studies' pages, and the privacy study, which measures
+# the parts of a release one by one, are tools, not plug-ins.
 @pytest.mark.parametrize(
     "pattern", ["examples/*.py", "scenarios/*.py", "studies/*/[!_]*.py", "docs/how-to/extend.md"]
 )
 def test_shipped_plugins_import_only_public_modules(pattern: str) -> None:
-    files = list(ROOT.glob(pattern))
+    files = [file for file in ROOT.glob(pattern) if file.parent != ROOT / "studies/privacy"]
     assert files
     for file in files:
         assert set(IMPORT.findall(file.read_text("utf-8"))) <= PUBLIC_MODULES, file
