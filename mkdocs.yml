@@ -54,6 +54,7 @@ nav:
   - How to:
       - Simulate:
           - how-to/data.md
+          - how-to/whole-studies.md
           - how-to/pretrained.md
           - how-to/segment.md
           - how-to/detect.md

@@ -36,6 +36,8 @@ class Level(StrEnum):
     image = "image"
     series = "series"
     study = "study"
+    patient = "patient"
+    folder = "folder"
 
 
 class TrackerName(StrEnum):
@@ -57,8 +59,9 @@ def predict(
         Path, typer.Option(metavar="FILE", help="The table; masks go to a folder of its name.")
     ] = Path("predictions.csv"),
     by: Annotated[
-        Level, typer.Option(help="One line for each image, or DICOM series or study.")
-    ] = Level.image,
+        Level | None,
+        typer.Option(help="What a line stands for; by default what the model's labels did."),
+    ] = None,
     explain: Annotated[
         bool, typer.Option("--explain", help="Also write a page of images with saliency maps.")
     ] = False,
@@ -83,7 +86,7 @@ def predict(
         )
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        predictions = predict_files(trained, files, masks, by.value, with_examples=explain)
+        predictions = predict_files(trained, files, masks, by and by.value, with_examples=explain)
         table = predictions.format_csv().encode(errors="surrogateescape")
         write_atomically(out, table, mode=0o600)
         written = {row.get(key) for row in predictions.rows for key in ("mask", "dicom_seg")}

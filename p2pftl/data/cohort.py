@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Annotated, Any, ClassVar, Literal
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +16,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.bags import BagPlace, Bags, Pooling, Unit, number_keys
 from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.contrast import REFERENCE_KV
 
@@ -44,6 +45,7 @@ class Sample:
         targets: values of the columns that `Catalogue.classes` names instead of classes, None for
             an unknown one; empty if the image has a class
         acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
+        place: its bag, if labels belong to series, studies or the like; then all samples have one
     """
 
     file: str
@@ -54,6 +56,7 @@ class Sample:
     split: str = ""
     targets: tuple[float | None, ...] = ()
     acquisition: str = field(default="", kw_only=True, compare=False)
+    place: BagPlace | None = field(default=None, kw_only=True, compare=False)
 
     @property
     def location(self) -> ImageLocation:
@@ -119,6 +122,11 @@ class Catalogue:
                     fix="rename its folder",
                 )
 
+    @property
+    def label_unit(self) -> Unit:
+        """What a label belongs to."""
+        return place.unit if self.samples and (place := self.samples[0].place) else "image"
+
     def map_identities(self) -> dict[Sample, Identity]:
         """Return the identity of each sample; empty if there are no `identities`."""
         return dict(zip(self.samples, self.identities, strict=True)) if self.identities else {}
@@ -159,6 +167,7 @@ class Cohort:
             have classes
         patients: [N] int64, a number for each patient; only a twin's training images have them
         identities: one for each image; only the training images of a live site's twin have them
+        bags: None if each image has its own label
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -170,9 +179,33 @@ class Cohort:
     target_names: tuple[str, ...] = ()
     patients: npt.NDArray[np.int64] | None = field(default=None, kw_only=True)
     identities: tuple[Identity, ...] = field(default=(), kw_only=True, repr=False)
+    bags: Bags | None = field(default=None, kw_only=True, repr=False)
 
     def __len__(self) -> int:
         return len(self.labels)
+
+    @property
+    def case_rows(self) -> npt.NDArray[np.int64]:
+        """One image of each bag, or all images: the rows of the labels that are scored."""
+        return np.arange(len(self)) if self.bags is None else self.bags.first_rows
+
+    def select(self, rows: Sequence[int] | npt.NDArray[np.int64]) -> Self:
+        """Return some images, with all that is known of each."""
+        chosen = np.array(rows, np.int64)
+        return replace(
+            self,
+            pixels=self.pixels[chosen],
+            labels=self.labels[chosen],
+            targets=self.targets[chosen] if self.targets.size else self.targets,
+            patients=None if self.patients is None else self.patients[chosen],
+            identities=tuple(self.identities[row] for row in chosen) if self.identities else (),
+            bags=None if self.bags is None else self.bags.select(chosen),
+        )
+
+    def find_key_slices(self) -> npt.NDArray[np.bool_]:
+        """Return which images stand for their bags in class statistics, [N]; by default all."""
+        is_key = None if self.bags is None else self.bags.is_key
+        return np.ones(len(self), np.bool_) if is_key is None else is_key
 
     def get_patients(self) -> npt.NDArray[np.int64]:
         """Return `patients`, [N]; without them every image counts as one."""
@@ -203,6 +236,15 @@ class Cohort:
         else:
             chosen /= 255.0
         return np.clip(chosen, 0.0, 1.0, out=chosen)[:, None]
+
+
+def attach_bags(cohort: Cohort, samples: Sequence[Sample], pooling: Pooling | None) -> Cohort:
+    """Return the cohort of some samples with their bags, if they have any and the task pools."""
+    places = [sample.place for sample in samples if sample.place]
+    if pooling is None or not places:
+        return cohort
+    keys, series = np.array([(place.bag, place.series) for place in places], np.int64).T
+    return replace(cohort, bags=Bags(places[0].unit, keys, series, pooling))
 
 
 def stack_targets(samples: Sequence[Sample]) -> npt.NDArray[np.float64]:
@@ -417,5 +459,4 @@ class PatientSplit(Component, ABC):
 
 def number_patients(samples: Sequence[Sample]) -> npt.NDArray[np.int64]:
     """Return the number of each sample's patient, counted in the order of appearance, [N]."""
-    numbers: dict[str, int] = {}
-    return np.array([numbers.setdefault(s.patient, len(numbers)) for s in samples], np.int64)
+    return number_keys(sample.patient for sample in samples)

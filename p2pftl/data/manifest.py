@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ ID_COLUMNS = {
     "studyinstanceuid": "study",
     "patientid": "patient",
 }
+BAG_COLUMNS = ("study", "series")  # the coarser one counts if its labels agree
 NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
 
 _SPLITS = {
@@ -51,6 +52,7 @@ class ManifestRow:
         patient, split, scanner: "" if the table has no such column
         targets: numbers in the columns asked for, None where a cell is empty
         id: the DICOM id that the line names in place of a file, else ""
+        bag: its cell of the column `study` or `series`, "" if the table has neither
     """
 
     where: str
@@ -61,15 +63,21 @@ class ManifestRow:
     scanner: str = ""
     targets: tuple[float | None, ...] = ()
     id: str = field(default="", repr=False)
+    bag: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """A table of images; its ids are values of the `id_field` of SliceHeader, "" for files."""
+    """A table of images; its ids are values of the `id_field` of SliceHeader, "" for files.
+
+    Attributes:
+        bag_column: the column that `ManifestRow.bag` is from, if any
+    """
 
     rows: tuple[ManifestRow, ...]
     findings: tuple[Finding, ...] = ()
     id_field: str = ""
+    bag_column: str = ""
 
 
 def read_manifest(
@@ -99,6 +107,7 @@ def read_manifest(
     table.require_columns((key, *(columns or ("label",))), header)
     rows: list[ManifestRow] = []
     first: dict[tuple[Path, str], int] = {}
+    bag_column = next((name for name in BAG_COLUMNS if name in table.columns and not id_field), "")
     for number, cells in table.lines:
         if table.has_decimal_comma:
             cells = cells | {name: cells[name].replace(",", ".") for name in columns}
@@ -108,11 +117,11 @@ def read_manifest(
             raise DataError(
                 codes.INVALID_MANIFEST, problem, where=row.where, fix="keep one of the lines"
             )
-        rows.append(row)
+        rows.append(replace(row, bag=cells.get(bag_column, "")) if bag_column else row)
     has_values = any(value is not None for row in rows for value in row.targets)
     _check_rows(rows, () if at_site and has_values else targets, manifest, header)
     doubts = () if allow_ids else table.check_patient_column()  # DICOM slices name their patients
-    return Manifest(tuple(rows), (*table.findings, *doubts), id_field)
+    return Manifest(tuple(rows), (*table.findings, *doubts), id_field, bag_column)
 
 
 def find_id_column(table: Table) -> tuple[str, str]:

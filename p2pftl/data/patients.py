@@ -27,7 +27,7 @@ def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
     """Return a catalogue's checksum; the plain `contents` change with pixels, masks or boxes."""
     checksum = hashlib.sha256()
     for s, content in zip(samples, contents, strict=True):
-        facts = content, s.label, s.targets, s.patient, s.scanner, s.split
+        facts = content, s.label, s.targets, s.patient, s.scanner, s.split, *(s.place or ())
         checksum.update(ascii(facts).encode())
     return checksum.hexdigest()[:32]
 

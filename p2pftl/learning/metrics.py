@@ -13,7 +13,7 @@ from torch import Tensor
 from p2pftl.core.metrics import ImageMetric, compute_metrics
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.feature_cache import CachedFeatures, View
+from p2pftl.learning.feature_cache import CachedFeatures, FrozenLayers, View
 
 MAX_CLASSES = 256  # predictions are stored as one byte
 
@@ -69,10 +69,23 @@ def iterate_logits(
     """
     features.network.load(vector)
     features.network.freeze()
-    layers, view, rows = features.freeze(frozen), View(cohort), np.arange(len(cohort))
+    yield from iterate_outputs(features.freeze(frozen), cohort)
+
+
+@torch.no_grad()
+def iterate_outputs(layers: FrozenLayers, cohort: Cohort) -> Iterator[Tensor]:
+    """Yield the outputs of a network in evaluation mode with its present values, as above."""
+    network, view, rows = layers.cache.network, View(cohort), np.arange(len(cohort))
     layers.prefetch(view)
     for part in cohort.split_for_inference():
-        yield features.network.forward_from(layers.read(view, rows[part]), layers.depth).cpu()
+        yield network.forward_from(layers.read(view, rows[part]), layers.depth).cpu()
+
+
+def pool_outputs(outputs: Tensor, cohort: Cohort) -> Tensor:
+    """Return the outputs [bags, K] for those of a cohort's images; unchanged without bags."""
+    if cohort.bags is None:
+        return outputs
+    return torch.from_numpy(cohort.bags.pool(outputs.double().numpy()))
 
 
 def join_batches(batches: Iterable[Tensor], rows: int) -> Tensor:
@@ -111,10 +124,10 @@ def score_logits(
     """Return the metrics of a network's output for `cohort`.
 
     Args:
-        logits: [N, classes]
+        logits: [N, classes], of each bag if the cohort has bags
         log_priors: what is added to the logits of each class, [classes]
     """
-    labels, classes = torch.from_numpy(cohort.labels.copy()), logits.shape[1]
+    labels, classes = torch.from_numpy(cohort.labels[cohort.case_rows]), logits.shape[1]
     if log_priors is not None:
         logits = logits + torch.from_numpy(log_priors).to(logits)
     score = compute_classification_metrics(logits, labels)

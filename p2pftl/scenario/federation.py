@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Self
@@ -12,6 +12,7 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.bags import Unit, group_rows
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.sources.domains import Domains, make_twin_shards
@@ -263,6 +264,19 @@ class Federation:
         if not self.has_common_classifier or len(self.catalogue.classes) != 2:
             return None
         return find_positive_class(self.catalogue.classes, self.scenario.evaluate.positive_class)
+
+    @property
+    def label_unit(self) -> Unit:
+        """What is learnt and scored: an image, or a bag of images that share a label."""
+        is_pooled = self.scenario.choose_pooling(self.catalogue.classes) is not None
+        return self.catalogue.label_unit if is_pooled else "image"
+
+    def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
+        """Return the samples that are scored: all, or the first of each bag."""
+        if self.label_unit == "image":
+            return samples
+        bags = group_rows((s.patient, s.place and s.place.bag) for s in samples)
+        return [samples[rows[0]] for rows in bags]
 
     @property
     def threshold_rule(self) -> ThresholdRule | None:

@@ -18,7 +18,15 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.boxes import BoxCohort
-from p2pftl.data.cohort import Cohort, DataSource, Identity, Sample, Shard, number_patients
+from p2pftl.data.cohort import (
+    Cohort,
+    DataSource,
+    Identity,
+    Sample,
+    Shard,
+    attach_bags,
+    number_patients,
+)
 from p2pftl.data.previews import write_preview
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
@@ -143,7 +151,7 @@ class ParticipantFactory:
         prepare_torch()  # must be called before torch is imported
         test = next(iter(self.shards.values())).test
         cohorts = {"train": self._read_samples(()), "validation": self._read_samples(())}
-        cohorts["test"] = self._make_once("test common", lambda: self._read_samples(test))
+        cohorts["test"] = self._make_once("test common", lambda: self.read_samples(CLOUD, test))
         return replace(self, previews=None).build_task(CLOUD, cohorts)
 
     def _build_twin(self, name: str) -> Twin:
@@ -186,26 +194,26 @@ class ParticipantFactory:
     def read_cohorts(self, name: str) -> dict[str, Cohort]:
         """Return the images of a twin, by split."""
         shard = self.shards[name]
-        train = self._permute_labels(name, self.source.read(shard.train))
+        train = self.read_samples(name, shard.train)
         if isinstance(train, Cohort | VolumeCohort):
             train = replace(train, patients=number_patients(shard.train))
         if self.identities and isinstance(train, Cohort):
             train = replace(train, identities=tuple(self.identities[s] for s in shard.train))
         cohorts = {
             "train": train,
-            "validation": self._permute_labels(name, self._read_samples(shard.validation)),
+            "validation": self.read_samples(name, shard.validation),
         }
         shared_test = "permuted" if name in self.scenario.data.permuted_labels else "common"
         test_set = name if self.own_classes else shared_test
         cohorts["test"] = self._make_once(
-            f"test {test_set}", lambda: self._permute_labels(name, self._read_samples(shard.test))
+            f"test {test_set}", lambda: self.read_samples(name, shard.test)
         )
         if not self.own_classes:
-            cohorts["own_test"] = self._permute_labels(name, self._read_samples(shard.own_test))
+            cohorts["own_test"] = self.read_samples(name, shard.own_test)
         if self.left_out_samples:
             cohorts["left_out_test"] = self._make_once(
                 f"left-out test {test_set}",
-                lambda: self._permute_labels(name, self._read_samples(self.left_out_samples)),
+                lambda: self.read_samples(name, self.left_out_samples),
             )
         for trigger in list_triggers(self.scenario.attacks)[:1]:
             make_test = partial(trigger.make_trigger_test, cohorts["test"])
@@ -318,11 +326,15 @@ class ParticipantFactory:
         quarantine = scenario.device is not None and scenario.device.quarantine
         return SimulatedScannerLink(name, device, archive, quarantine=quarantine)
 
-    def _permute_labels(self, name: str, cohort: Cohort) -> Cohort:
-        """Return the cohort with the classes numbered as the twin does."""
-        if name not in self.scenario.data.permuted_labels:
-            return cohort
-        return replace(cohort, labels=len(self.class_names) - 1 - cohort.labels)
+    def read_samples(self, name: str, samples: tuple[Sample, ...]) -> Cohort:
+        """Read samples into their bags, if any, with the classes numbered as a twin does."""
+        cohort, classes = self._read_samples(samples), self.class_names
+        if name in self.scenario.data.permuted_labels:
+            cohort, classes = (
+                replace(cohort, labels=len(classes) - 1 - cohort.labels),
+                classes[::-1],
+            )
+        return attach_bags(cohort, samples, self.scenario.choose_pooling(classes))
 
     def _read_samples(self, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples, of which there may be none: an empty cohort has the shape of others."""

@@ -35,7 +35,13 @@ from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared, predict_cost
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
-from p2pftl.scenario.privacy import TwinPrivacy, describe_privacy, describe_release, plan_privacy
+from p2pftl.scenario.privacy import (
+    TwinPrivacy,
+    check_privacy_unit,
+    describe_privacy,
+    describe_release,
+    plan_privacy,
+)
 from p2pftl.scenario.public_images import compute_projection, read_projection, read_public_images
 from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
@@ -74,6 +80,7 @@ class Plan(Federation):
     def privacy(self) -> Mapping[str, TwinPrivacy]:
         """Noise and steps of each twin that trains; empty without DP-SGD."""
         shards = {name: s for name, s in self.shards.items() if name not in self.held_out_twins}
+        check_privacy_unit(self.scenario, self.label_unit)
         return plan_privacy(self.scenario, self.layout, shards, self.world)
 
     @cached_property
@@ -206,10 +213,23 @@ class Plan(Federation):
         }
         if self.catalogue.group != "patient":
             facts["group"] = self.catalogue.group
-        facts["test"] = len(self.test_samples)
+        if self.label_unit != "image":
+            facts["unit"], facts["cases"] = self.label_unit, len(self.list_cases(samples))
+            facts["pooling"] = self._describe_pooling()
+        facts["test"] = len(self.list_cases(self.test_samples))
         if has_common_test:
             facts["tests"] = self._count_test_patients()
         return facts | self._describe_test_images()
+
+    def _describe_pooling(self) -> str:
+        pooling = self.scenario.choose_pooling(self.catalogue.classes)
+        assert pooling is not None
+        text = pooling.describe(self.catalogue.classes)
+        if pooling.negative is not None and self.positive_class and self.positive_class[1]:
+            return f"{text} (a guess: set evaluate.positive_class)"
+        if self.scenario.task.choose_pooling(0) != pooling and pooling.negative is None:
+            return f'{text}; to find what few slices show, name one class like "normal"'
+        return text
 
     def _count_test_patients(self) -> dict[str, dict[str, int]]:
         """Return the number of test patients of each twin's own site, and of each left-out site."""
@@ -261,7 +281,7 @@ class Plan(Federation):
         """
         if not self.settings.save_predictions:
             return {}
-        test, numbers = self.test_samples, dict[str, int]()
+        test, numbers = self.list_cases(self.test_samples), dict[str, int]()
         patients = [numbers.setdefault(sample.patient, len(numbers)) for sample in test]
         sites = {
             sample.patient: site

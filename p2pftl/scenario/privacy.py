@@ -43,6 +43,14 @@ class TwinPrivacy:
         return round_up(min(planned, budget or planned))
 
 
+def check_privacy_unit(scenario: Scenario, label_unit: str) -> None:
+    """Raise a ScenarioError if DP-SGD is to protect single images that are learnt from together."""
+    privacy = scenario.privacy
+    if privacy and scenario.uses_dp_sgd and privacy.unit == "image" != label_unit:
+        problem = f"labels belong to a {label_unit}, so one image decides what its others add"
+        raise ScenarioError(codes.PRIVACY_LEAK, problem, where="privacy.unit", fix="use patient")
+
+
 def plan_privacy(
     scenario: Scenario,
     layout: ParameterLayout,

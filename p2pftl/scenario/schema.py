@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
@@ -16,12 +16,14 @@ from p2pftl.core.metrics import ImageMetric, Metric, MetricSet
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.bags import Pooling
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.tasks.interfaces import TaskPolicy
+from p2pftl.learning.tasks.thresholds import find_negative_class
 from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
 from p2pftl.scanner.simulator.section import DeviceSection
@@ -271,6 +273,11 @@ class Scenario:
     def sends_statistics_once(self) -> bool:
         """Whether the exchange releases the statistics of each patient once, and no model."""
         return self.exchange is not None and self.exchange.releases_once
+
+    def choose_pooling(self, classes: Sequence[str], *, guess: bool = True) -> Pooling | None:
+        """Return how the task pools a bag of images; see `find_negative_class` for `guess`."""
+        positive = self.evaluate.positive_class
+        return self.task.choose_pooling(find_negative_class(classes, positive, guess=guess))
 
     @property
     def uses_dp_sgd(self) -> bool:

@@ -90,7 +90,10 @@ class DataFacts(TypedDict, total=False):
 
     Attributes:
         group: what counts as a patient if patients are unknown: "block" or "image"
-        test: number of common test images
+        unit: what a label belongs to, such as "study", unless that is an image
+        cases: number of those
+        pooling: what each is judged by, in words
+        test: number of common test images, or of `unit`
         tests: "own" or "left_out" -> site -> number of test patients
         test_patients: a number for each common test image, as in `test_labels` and `test_sites`
     """
@@ -102,6 +105,9 @@ class DataFacts(TypedDict, total=False):
     images: int
     patients: int
     group: str
+    unit: str
+    cases: int
+    pooling: str
     test: int
     tests: Mapping[str, Mapping[str, int]]
     test_patients: Sequence[int]

@@ -46,7 +46,12 @@ def print_text(text: str, file: TextIO | None = None) -> None:
 
 def format_count(count: int, singular: str) -> str:
     """Format a number of things: "1 twin", "8 twins", "1,024 messages"."""
-    return f"{count:,} {singular}{'' if count == 1 else 's'}"
+    return f"{count:,} {singular if count == 1 else pluralize(singular)}"
+
+
+def pluralize(singular: str) -> str:
+    """Return the plural of a regular noun, of "study" or of "series"."""
+    return singular if singular.endswith("series") else re.sub(r"study$", "studie", singular) + "s"
 
 
 def rename_patients(text: str, group: str) -> str:

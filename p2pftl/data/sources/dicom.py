@@ -39,6 +39,7 @@ from p2pftl.data.sources.listing import (
     ListedItem,
     build_catalogue,
     find_originals,
+    group_into_bags,
     number_labels,
     pseudonymize_patients,
     unify_labels,
@@ -64,7 +65,8 @@ class Dicom(DicomSource):
             lesion), or a header value (manufacturer, kernel, kernel_group). Default: manifest or
             boxes, whichever is given.
         manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is a file or a folder,
-            or in its place stands PatientID, StudyInstanceUID, SeriesInstanceUID or SOPInstanceUID
+            or in its place stands PatientID, StudyInstanceUID, SeriesInstanceUID or SOPInstanceUID.
+            The slices of a line, or with one value in a column `study`, share their label
         classes: class names in label order; default: those found, in natural order
         targets: columns of the manifest with numbers, instead of `label`: 0 or 1 for `task:
             multilabel`, any for `task: regression`; an empty cell is an unknown value
@@ -124,6 +126,8 @@ class Dicom(DicomSource):
         self._note_series(slices, notes)
         if self.block:
             _divide_into_blocks(items, slices, self.block, notes)
+        if manifest and label == "manifest":
+            group_into_bags(items, manifest, [item.row.where for item in items])
         if manifest:
             _note_unused_lines(manifest, slices, notes)
         if label == "boxes":
@@ -267,6 +271,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         row=entry.row or NO_ROW,
         class_name=class_name,
         scanner=entry.header.scanner,
+        series=(entry.header.study, entry.header.series),
     )
 
 

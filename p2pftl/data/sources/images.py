@@ -44,6 +44,7 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import (
     NOT_IN_TABLE,
+    Manifest,
     ManifestRow,
     check_has_table,
     list_table_paths,
@@ -63,6 +64,7 @@ from p2pftl.data.sources.listing import (
     build_catalogue,
     explain_missing_patients,
     find_originals,
+    group_into_bags,
     number_labels,
     pseudonymize_patients,
     unify_labels,
@@ -89,7 +91,8 @@ class Images(SiteSource):
             `folders: scanner/class` one folder per scanner, each with the same class folders. A zip
             file counts as a folder.
         manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is an image or the
-            folder of one patient, relative to `path`, or to the folder of the table without it
+            folder of one patient, relative to `path`, or to the folder of the table without it.
+            The images of a folder, or with one value in a column `study`, share their label
         size: side of the images in pixels
         folders: meaning of the folders below `path`: class, or scanner/class
         classes: class names in label order
@@ -140,7 +143,8 @@ class Images(SiteSource):
             )
         check_has_table(self.targets, self.manifest)
         notes = Notes(self.broken)
-        rows, lines = self._list_rows(root, notes)
+        rows, manifest = self._list_rows(root, notes)
+        lines = {row.where: row.file for row in manifest.rows}
         notes.totals["files"] = len(rows) + len(notes.reasons["files"])
         results = self.open_cache().index(self.decoder, [ListedFile(r.file, r.where) for r in rows])
         facts: dict[Path, ImageFacts] = {}
@@ -161,8 +165,10 @@ class Images(SiteSource):
         classes = number_labels(items, self, root)
         find_originals(items, same_patient=True)
         pseudonymize_patients(items)
+        if self.manifest:
+            group_into_bags(items, manifest, _find_lines(items, manifest))
         if group != "patient":
-            notes.findings.append(self._explain_missing_patients())
+            notes.findings.append(self._explain_missing_patients(group))
         return build_catalogue(items, classes, "grey", notes.format(), group)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
@@ -202,17 +208,17 @@ class Images(SiteSource):
         centre, width = self.window
         return centre - width / 2, centre + width / 2
 
-    def _list_rows(self, root: str, notes: Notes) -> tuple[list[ManifestRow], dict[str, Path]]:
-        """Return a row for each image, and for each line of the table its place -> its path."""
+    def _list_rows(self, root: str, notes: Notes) -> tuple[list[ManifestRow], Manifest]:
+        """Return a row for each image, and the table; an empty one if there is none."""
         if not self.manifest:
-            return self._list_class_folders(root, notes), {}
+            return self._list_class_folders(root, notes), Manifest(())
         manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
         notes.findings += manifest.findings
         rows = _list_table_images(manifest.rows, notes)
         if self.path is not None:  # a table's own folder can hold anything
             unlisted = {*list_table_paths(self.path)} - {row.file for row in rows}
             notes.reasons["files"] += [NOT_IN_TABLE for path in unlisted if _is_image(path)]
-        return rows, {row.where: row.file for row in manifest.rows}
+        return rows, manifest
 
     def _list_class_folders(self, root: str, notes: Notes) -> list[ManifestRow]:
         """Return a row for each image in a class folder, and count the other files."""
@@ -296,25 +302,36 @@ class Images(SiteSource):
             )
         if has_patients:
             return "patient", [row.patient or row.where for row in rows]
+        if not self.block and all(row.bag for row in rows):  # a patient may have several studies
+            return "block", [row.bag for row in rows]
         if self.block:
             return "block", _group_image_blocks(rows, self.block)
         return "image", [str(i) for i in range(len(rows))]
 
-    def _explain_missing_patients(self) -> Finding:
-        if not self.block:
+    def _explain_missing_patients(self, group: Group) -> Finding:
+        if group == "image":
             return explain_missing_patients(
                 "set data.block, or name the patients in a table or as the third item of a dataset"
             )
+        blocks = f"blocks of {self.block} files" if self.block else "studies or series, as blocks,"
         return Finding(
             codes.PATIENT_IDENTITY,
-            f"no patients are named, so blocks of {self.block} files are split; if a patient is in"
+            f"no patients are named, so {blocks} are split; if a patient is in"
             " several blocks, scores are optimistic: name the patients in a table",
         )
 
 
 def _make_item(row: ManifestRow, image: ImageFacts, patient: str, name: str) -> ListedItem:
     link = image.fingerprint
-    return ListedItem(row.file, 0, row.where, (link,), link, patient, (name,), row, row.label)
+    item = ListedItem(row.file, 0, row.where, (link,), link, patient, (name,), row, row.label)
+    item.series = row.file.parent, row.file.parent
+    return item
+
+
+def _find_lines(items: Sequence[ListedItem], manifest: Manifest) -> list[str]:
+    """Return where the line of each image is: the one that names it, or the nearest folder."""
+    lines = {row.file: row.where for row in manifest.rows}
+    return [next(filter(None, map(lines.get, (i.file, *i.file.parents)))) for i in items]
 
 
 def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:

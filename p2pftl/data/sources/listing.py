@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.bags import BagPlace, Unit, group_rows, number_keys
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
 from p2pftl.data.findings import Finding
-from p2pftl.data.manifest import ManifestRow
+from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
 
 NO_ROW = ManifestRow("", Path(), "")
@@ -28,6 +29,7 @@ class ListedItem:
         names: names of its patient that do not depend on the other items, the most reliable first
         row: gives its split, scanner and targets
         scanner: its scanner if `row` names none
+        series: its study and its series, or for a picture its folder twice
     """
 
     file: Path
@@ -42,6 +44,8 @@ class ListedItem:
     scanner: str = ""
     label: int = 0
     make_sample: Callable[..., Sample] = Sample
+    series: tuple[Hashable, Hashable] = ("", "")
+    place: BagPlace | None = None
 
 
 def unify_labels(items: Sequence[ListedItem], source: SiteSource, unit: str) -> tuple[Finding, ...]:
@@ -105,6 +109,41 @@ def pseudonymize_patients(items: Sequence[ListedItem]) -> int:
     return moved
 
 
+def group_into_bags(items: Sequence[ListedItem], manifest: Manifest, lines: Sequence[str]) -> None:
+    """Set the places of images that have their labels and pseudonyms, if some share a label.
+
+    A bag is the images of one patient that one line of the table names, or that have one value in
+    its column `study` or `series`. That column is ignored if labels differ within a value: they
+    are then those of the single lines.
+
+    Args:
+        lines: where the line of each item is
+    """
+    named = [(item.patient, item.row.bag or line) for item, line in zip(items, lines, strict=True)]
+    labelled = {(key, item.label, item.row.targets) for key, item in zip(named, items, strict=True)}
+    column = manifest.bag_column if len(labelled) == len({*named}) else ""
+    keys = named if column else [(i.patient, line) for i, line in zip(items, lines, strict=True)]
+    groups = group_rows(keys)
+    if len(groups) == len(items):
+        return
+    unit = _name_unit([[items[row].series for row in rows] for rows in groups], manifest, column)
+    bags, series = number_keys(keys).tolist(), number_keys(item.series for item in items).tolist()
+    for item, *numbers in zip(items, bags, series, strict=True):
+        item.place = BagPlace(unit, *numbers)
+
+
+def _name_unit(
+    bags: Sequence[Sequence[tuple[Hashable, Hashable]]], manifest: Manifest, column: str
+) -> Unit:
+    """Return what the labels belong to, from the table and the `ListedItem.series` of each bag."""
+    if isinstance(bags[0][0][0], Path):
+        return "study" if column == "study" else "series" if column else "folder"
+    if manifest.id_field == "patient" or any(len({study for study, _ in own}) > 1 for own in bags):
+        return "patient"
+    by_study = (manifest.id_field or column) not in ("", "series")
+    return "study" if by_study or any(len({*own}) > 1 for own in bags) else "series"
+
+
 def build_catalogue(
     items: Sequence[ListedItem],
     classes: tuple[str, ...],
@@ -124,6 +163,7 @@ def build_catalogue(
             item.row.split,
             item.row.targets,
             acquisition=item.scanner,
+            place=item.place,
         )
         for item in items
     )

@@ -77,7 +77,9 @@ class Model:
         return DatasetInput(self._trained.network, value_range).eval()
 
     @show_notices()
-    def predict(self, *inputs: Any, masks: PathOrText = "masks", by: str = "image") -> DataFrame:
+    def predict(
+        self, *inputs: Any, masks: PathOrText = "masks", by: str | None = None
+    ) -> DataFrame:
         """Return the answer for every image or volume, prepared as in training; notes are printed.
 
         Args:
@@ -86,7 +88,8 @@ class Model:
                 They have the size of the training images, and the values of the datasets that it
                 was trained on; after training on files, uint8 or floats from 0 to 1.
             masks: folder for the masks of a segmentation; it must not exist
-            by: "series" or "study" for one row for each, with the mean over its DICOM slices
+            by: what a row stands for: "image", "folder", or for DICOM "series", "study" or
+                "patient"; for files by default what the model's labels belonged to
 
         Raises:
             P2pftlError: E301 if nothing can be read, E331 for images of another shape or range,
@@ -96,7 +99,7 @@ class Model:
         if all(isinstance(item, str | PathLike) for item in items):
             files = [Path(item).expanduser() for item in items]
             predictions = self._predict_files(files, Path(masks).expanduser(), by)
-        elif by != "image":
+        elif by not in (None, "image"):
             problem = "images in memory name no series or study"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass DICOM files, or no `by`")
         else:
@@ -117,7 +120,7 @@ class Model:
         predictions.notes += notes
         return predictions
 
-    def _predict_files(self, files: list[Path], masks: Path, by: str) -> Predictions:
+    def _predict_files(self, files: list[Path], masks: Path, by: str | None) -> Predictions:
         from p2pftl.experiments.inference.prediction import predict_files
 
         if "masks" in self._trained.task.data_kinds and masks.exists():

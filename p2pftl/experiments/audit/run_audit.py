@@ -128,10 +128,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         if name in plan.held_out_twins:
             continue
         samples = (*shard.train, *shard.validation)
-        cohort = source.read(samples)
-        if name in plan.scenario.data.permuted_labels:
-            cohort = replace(cohort, labels=len(factory.class_names) - 1 - cohort.labels)
-        task = factory.build_task(name, {"train": cohort})
+        task = factory.build_task(name, {"train": factory.read_samples(name, samples)})
         if not isinstance(task, LocalTask):
             problem, fix = "the task has no loss for one image", "derive it from NetworkTask"
             raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)

@@ -18,7 +18,6 @@ from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_rel
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask, SimulatedLedger
 from p2pftl.policies.knowledge.lda import LdaTask, PrivateLdaTask
-from p2pftl.scanner.synthetic.study_stream import select_rows
 from p2pftl.scenario.plan import Plan
 
 Patients = npt.NDArray[np.int64]
@@ -76,7 +75,7 @@ class Sender:
         """
         selected = np.zeros_like(offered)
         if offered.any():
-            images = select_rows(self.cohort, np.flatnonzero(offered).tolist())
+            images = self.cohort.select(np.flatnonzero(offered))
             unreleased = offered if released is None else ~released
             selected[offered] = self.task.select_batch(images, unreleased[offered])
         return selected
@@ -103,9 +102,7 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
     for name in names:
         shard = plan.shards[name]
         samples = (*shard.train, *shard.validation)
-        cohort = replace(factory.source.read(samples), patients=number_patients(samples))
-        if name in plan.scenario.data.permuted_labels:
-            cohort = replace(cohort, labels=len(factory.class_names) - 1 - cohort.labels)
+        cohort = replace(factory.read_samples(name, samples), patients=number_patients(samples))
         task = cast(LdaTask, factory.build_task(name, {"train": cohort}))
         vector = task.initial_parameters()
         embeddings = task.embed_split(vector, "train", 0, CurrentData())[0]
@@ -115,6 +112,8 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
             references[shard.test] = whiten_reference(project(others))
         features = project(embeddings)
         usual = compute_log_leverage(features, references[shard.test])
+        model = task.split_vector(task.start_key_slices(vector, 0, CurrentData()))[0]
+        cohort = task.mark_key_slices(model, cohort, 0)
         task = replace(task, task=cast(Any, _EmbeddedTask(task.task, embeddings)))
         is_training = np.arange(len(samples)) < len(shard.train)
         sender = Sender(task, vector, cohort, is_training, features, usual)

@@ -10,6 +10,7 @@ from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
+from p2pftl.data.bags import Unit
 from p2pftl.learning.tasks.interfaces import TaskPolicy
 
 _Count = Annotated[int, Interval(ge=1, le=4096)]
@@ -44,6 +45,13 @@ class _Threshold(_Strict):
     rule: str
 
 
+class _Pooling(_Strict):
+    unit: Unit
+    share: Annotated[float, Interval(gt=0, le=1)]
+    negative: Annotated[int, Interval(ge=0)] | None
+    offsets: list[float]
+
+
 class _Familiar(_Strict):
     mean: list[float]
     std: list[_Length]
@@ -62,6 +70,7 @@ class _Card(_Strict):
     outputs: dict[str, float]
     caveats: list[str]
     threshold: _Threshold | None = None
+    pooling: _Pooling | None = None
     familiar: _Familiar | None = None
     answers: list[list[float]] | None = None
 
@@ -99,6 +108,11 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
         raise make_card_error("classes", where)
     if card.get("threshold") and len(card["classes"]) != 2:
         raise make_card_error("threshold", where)
+    if (pooling := card.get("pooling")) and (
+        (pooling["negative"] or 0) >= len(card["classes"])
+        or len(pooling["offsets"]) not in (0, len(card["classes"]))
+    ):
+        raise make_card_error("pooling", where)
     if task.describe_outputs((0.0, 1.0)).keys() - card["outputs"].keys():
         raise make_card_error("outputs", where)
 

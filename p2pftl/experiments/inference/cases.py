@@ -16,9 +16,10 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import require_extra
+from p2pftl.data.cohort import attach_bags
 from p2pftl.experiments.inference.prediction import Example, answer_images
 from p2pftl.experiments.inference.saliency import GradCam
-from p2pftl.experiments.inference.series import UNFAMILIAR, Row
+from p2pftl.experiments.inference.series import KEY_SLICES, UNFAMILIAR, Row, join_group
 from p2pftl.experiments.inference.trained_model import (
     TrainedModel,
     list_model_files,
@@ -80,6 +81,7 @@ class CasePage:
         cases = {name: [*map(self._explain, examples)] for name, examples in groups.items()}
         title = f"Cases of {self.model.card['twin']}"
         facts = {"card": self.model.card, "notes": self.model.list_notes()}
+        facts["unit"] = self.model.label_unit
         page = render_page("cases/page.html", title, **facts, **cases, **counts)
         try:
             write_atomically(file, page, mode=0o600)
@@ -121,22 +123,33 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
     plan = restore_at_site(run, twin) if record.site else restore_plan(run)
     samples, source = plan.shards[twin].test, plan.scenario.data.source
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
-    cohort = source.read(samples)
+    cohort = attach_bags(source.read(samples), samples, model.pooling)
     rows = [
-        row | {"truth": classes[sample.label], "file": sample.file}
-        for row, sample in zip(answer_images(model, cohort), samples, strict=True)
+        row
+        | {"truth": classes[sample.label], "file": sample.file, "row": k}
+        | {"series": sample.place and str(sample.place.series)}
+        for k, (row, sample) in enumerate(zip(answer_images(model, cohort), samples, strict=True))
     ]
+    if cohort.bags:
+        rows = [_show_bag(model, [rows[k] for k in own]) for own in cohort.bags.rows]
     errors, correct = _rank_answers(rows)
     chosen = {
         "errors": errors[:MAX_ERRORS],
         "correct": [correct[k] for k in _spread_evenly(len(correct), MAX_CORRECT)],
     }
     groups = {
-        name: [Example(k + 1, rows[k], cohort.images([k])[0]) for k in numbers]
+        name: [Example(k + 1, rows[k], cohort.images([rows[k]["row"]])[0]) for k in numbers]
         for name, numbers in chosen.items()
     }
     page.write(run / CASES_FILE, groups, images=len(rows), error_count=len(errors))
     return run / CASES_FILE
+
+
+def _show_bag(model: TrainedModel, rows: Sequence[Row]) -> Row:
+    """Return the answer for a bag, with its first key slice or else its middle slice."""
+    answer = join_group(model, rows)
+    shown: Row = answer.get(KEY_SLICES, rows[len(rows) // 2 :])[0]
+    return shown | answer
 
 
 def _rank_answers(rows: Sequence[Row]) -> tuple[list[int], list[int]]:

@@ -42,13 +42,17 @@ from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from p2pftl.experiments.inference.card_checks import make_card_error
 from p2pftl.experiments.inference.series import (
+    KEY_SLICES,
+    OUTPUTS,
     UNFAMILIAR,
     Row,
     add_joint_answers,
-    check_level,
+    choose_level,
     join_rows,
+    name_key_slices,
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.learning.tasks.out_of_distribution import (
     MIN_PATIENTS,
     Floats,
@@ -67,6 +71,7 @@ _FAINT = Reason(
 _MASK = Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
 
 BOX_COLUMNS = ("class", "score", "left", "top", "right", "bottom")
+_UNLISTED = (OUTPUTS, "patient", "frames")
 
 
 @dataclass(frozen=True)
@@ -98,12 +103,16 @@ class Predictions:
     """A row for each image, volume or box, and notes on what reading left out or changed.
 
     Attributes:
+        slices: the rows of the single images
+        key_slices: those of `slices` that the answers in `rows` rest on, the most telling first
         warning: how many images are unlike the training images, "" if none is
         examples: up to MAX_EXAMPLES of all `images`, in even steps; only if they were asked for
     """
 
     rows: list[Row] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    slices: list[Row] = field(default_factory=list)
+    key_slices: list[Row] = field(default_factory=list)
     warning: str = ""
     examples: list[Example] = field(default_factory=list)
     images: int = 0
@@ -117,6 +126,18 @@ class Predictions:
             if len(self.examples) > MAX_EXAMPLES:
                 self.examples, self._step = self.examples[::2], 2 * self._step
             self.images += 1
+
+    def finish(self, model: TrainedModel, by: str) -> None:
+        """Replace the rows of the images by those of the table."""
+        self.slices = self.rows
+        if by == "image":
+            add_joint_answers(model, self.slices)
+            self.rows = [{k: v for k, v in row.items() if k not in _UNLISTED} for row in self.rows]
+            return
+        self.rows = join_rows(model, self.slices, by)
+        for row in (row for row in self.rows if KEY_SLICES in row):
+            self.key_slices += row[KEY_SLICES]
+            row[KEY_SLICES] = name_key_slices(row.pop(KEY_SLICES))
 
     def format_messages(self) -> list[str]:
         """Return the notes and the warning as lines for the terminal."""
@@ -136,7 +157,7 @@ def predict_files(
     model: TrainedModel,
     paths: Sequence[Path],
     masks: Path,
-    by: str = "image",
+    by: str | None = None,
     *,
     with_examples: bool = False,
 ) -> Predictions:
@@ -146,17 +167,18 @@ def predict_files(
 
     Args:
         paths: DICOM, pictures or NIfTI, as the model was trained on; files, folders or zip files
-        by: what a row stands for: "image", or a "series" or "study" of DICOM
+        by: what a row stands for: "image", "folder", or a "series", "study" or "patient" of DICOM;
+            by default what the labels of the model belonged to
 
     Raises:
         P2pftlError: E301 if nothing can be read, E613 for `by`, E620 if the model cannot answer
     """
     import torch
 
-    check_level(model, by)
+    by = choose_level(model, by)
     images, result = model.card["input"], Predictions()
     size = images.get("read_size") or images["size"]
-    result.notes += [*model.list_notes(), *_check_dataset_range(model)]
+    result.notes += [*model.list_notes(), *_check_dataset_range(model), *_check_level(model, by)]
     with torch.no_grad():
         for path in paths:
             if "masks" in model.task.data_kinds:
@@ -170,11 +192,15 @@ def predict_files(
                 result.rows += rows
                 result.keep_examples(rows if with_examples else (), inputs)
     _report_familiarity(model, result)
-    if by == "image":
-        add_joint_answers(model, result.rows)
-    else:
-        result.rows = join_rows(model, result.rows, by)
+    result.finish(model, by)
     return result
+
+
+def _check_level(model: TrainedModel, by: str) -> list[str]:
+    """Return a note if the model has been tested on another unit than it answers for."""
+    if (by == "image") == (model.label_unit == "image") or model.card["input"]["slices"]:
+        return []
+    return [f"it was tested by {model.label_unit}; its answers by {by} are not validated"]
 
 
 def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
@@ -218,6 +244,8 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
     rows = _tabulate_answers(model, origins, _prepare_input(model, cohort))
     result = Predictions([*rows], model.list_notes())
     _report_familiarity(model, result)
+    result.notes += _check_level(model, "image")
+    result.finish(model, "image")
     return result
 
 
@@ -228,13 +256,26 @@ def _prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
 
 
 def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
-    """Return the task's columns for each input, and whether it is unlike the training images."""
+    """Return the task's columns for each input, and whether it is unlike the training images.
+
+    If the model pools, the rows have the entry OUTPUTS too.
+    """
     import torch
 
-    reference = model.card.get("familiar")
-    with torch.no_grad(), ExitStack() as stack:
-        batches = stack.enter_context(model.record_embeddings()) if reference else []
-        columns = dict(model.task.predict(model.network, cohort, model.card))
+    from p2pftl.learning.tasks.image_network import compute_answers
+
+    reference, task, columns = model.card.get("familiar"), model.task, dict[str, Any]()
+    with torch.no_grad():
+        with ExitStack() as stack:
+            batches = stack.enter_context(model.record_embeddings()) if reference else []
+            if model.pooling:
+                columns[OUTPUTS] = compute_answers(model.network, cohort).double().numpy()
+            else:
+                columns |= task.predict(model.network, cohort, model.card)
+        if model.pooling and type(task).predict is TaskPolicy.predict:  # so that it runs only once
+            columns |= task.tabulate_outputs(columns[OUTPUTS], model.card)
+        elif model.pooling:
+            columns |= task.predict(model.network, cohort, model.card)
     if reference:
         columns[UNFAMILIAR] = _flag_unfamiliar(model, np.concatenate(batches), len(cohort))
     return [{name: values[k] for name, values in columns.items()} for k in range(len(cohort))]
@@ -309,6 +350,7 @@ def _decode_slices(
                     reader.notes.reasons["slices"] += entry.reasons
                     row = {"file": str(file.path), "frame": entry.header.frame + 1}
                     row |= {"study": entry.header.study, "series": entry.header.series}
+                    row |= {"patient": _name_patient(entry.header), "frames": entry.header.frames}
                     origin = _Origin(row, partial(_restore_slice_boxes, entry.header, size))
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
@@ -351,6 +393,10 @@ def _name_volume(volume: VolumeFiles) -> Row:
         return {"file": str(volume.nifti)}
     header = volume.read_first_header()
     return {"file": str(volume.paths[0]), "study": header.study, "series": header.series}
+
+
+def _name_patient(header: SliceHeader) -> str:
+    return header.patient + f" of {header.issuer}" * bool(header.patient and header.issuer)
 
 
 def _read_volumes(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
+from p2pftl.data.cohort import Sample, attach_bags
 from p2pftl.experiments.inference.trained_model import TrainedModel
 
 if TYPE_CHECKING:
@@ -14,11 +16,11 @@ if TYPE_CHECKING:
 _TINY = 1e-30  # keeps the odds of the thresholds 0 and 1 finite
 
 
-def score_model(model: TrainedModel, cohort: object) -> float | None:
+def score_model(model: TrainedModel, cohort: Any, samples: Sequence[Sample]) -> float | None:
     """Return the leading metric of the model's task; a classifier decides by its threshold.
 
     Args:
-        cohort: what a data source has read, not empty
+        cohort: what a data source has read for `samples`, not empty
 
     Returns:
         None if the metric is undefined, or if an output of the network is not finite.
@@ -29,6 +31,7 @@ def score_model(model: TrainedModel, cohort: object) -> float | None:
     # such as the scale of a regression, which a run measures and the card records
     names = {field.name for field in fields(task)} & model.card["outputs"].keys()
     task = replace(task, **{name: model.card["outputs"][name] for name in names})
+    cohort = attach_bags(cohort, samples, model.pooling)
     threshold, is_finite = model.card.get("threshold"), True
 
     def answer(inputs: Tensor) -> Tensor:

@@ -21,6 +21,7 @@ from p2pftl.core.plugins.policy_files import (
     provide_policy_file,
 )
 from p2pftl.core.utils.logs import notices
+from p2pftl.data.bags import Pooling, Unit
 from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
@@ -33,7 +34,7 @@ from p2pftl.learning.tasks.probes import (
     measure_difference,
     select_answers,
 )
-from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD
+from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, find_negative_class
 from p2pftl.reporting.results.summary import SUMMARY_FILE
 from p2pftl.scenario.load import iterate_texts
 from p2pftl.scenario.model_section import read_architecture
@@ -87,6 +88,19 @@ class TrainedModel:
     def is_classifier(self) -> bool:
         """Whether it answers with one class for each image or volume."""
         return self.task.is_classifier
+
+    @property
+    def label_unit(self) -> Unit:
+        """What the labels that it has learnt from, and its threshold, belong to."""
+        unit: Unit = self.card.get("pooling", {}).get("unit", "image")
+        return unit
+
+    @property
+    def pooling(self) -> Pooling | None:
+        """How its outputs for the images of a series or study become one; None for no way."""
+        if stored := self.card.get("pooling"):
+            return Pooling(stored["share"], stored["negative"], tuple(stored["offsets"]))
+        return self.task.choose_pooling(find_negative_class(self.data.classes, None, guess=False))
 
     def list_notes(self) -> list[str]:
         """Return its caveats, and a note on a threshold other than 0.5."""

@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core.params import Vector
-from p2pftl.data.cohort import Sample
-from p2pftl.learning.interfaces import CurrentData
+from p2pftl.data.cohort import Cohort, Sample
+from p2pftl.learning.interfaces import CurrentData, WrappingTask
 from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
+from p2pftl.policies.knowledge.lda import LdaTask
 from p2pftl.reporting.results.evaluation.intervals import Floats, Integers
 from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
 from p2pftl.reporting.results.run_state import RunState
@@ -30,8 +31,8 @@ def collect_answers(
     for name in twins if plan.has_common_classifier else ():
         if not is_evaluated(name, state):
             continue
-        # Twins with one model give the same answers.
-        model = state.rows[name].model or name
+        # Twins with one model give the same answers, unless each pools with its own offsets.
+        model = (plan.label_unit == "image" and state.rows[name].model) or name
         if model in known:
             query = ModelQuery(
                 partial(choose_threshold, plan.threshold_rule, plan.last_round), False
@@ -73,6 +74,19 @@ def describe_threshold(
     return {"threshold": {**asdict(threshold), "positive": rule.positive}}
 
 
+def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, object]:
+    """Return the entry `pooling` of a model's card; nothing unless it has learnt from bags."""
+    from p2pftl.learning.tasks.local_task import LocalTask  # it brings torch
+
+    learner = task.task if isinstance(task, WrappingTask) else task
+    if isinstance(task, LdaTask):
+        bags = task.find_bags(vector, data, round)
+    else:
+        cohort = learner.cohort("train", data) if isinstance(learner, LocalTask) else None
+        bags = cohort.bags if isinstance(cohort, Cohort) else None
+    return {"pooling": {"unit": bags.unit, **asdict(bags.pooling)}} if bags else {}
+
+
 def _answer_test_images(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> TwinAnswers:
@@ -91,9 +105,10 @@ def _compute_probabilities(
 
 def describe_test_set(plan: Plan) -> HeldOutSet:
     """Return patients and subgroups of the test images, and how all images were divided."""
-    tests = {name: shard.test for name, shard in plan.acquired_shards.items()}
-    samples, owners = plan.test_samples, list[str]()
+    tests = {name: plan.list_cases(shard.test) for name, shard in plan.acquired_shards.items()}
+    samples, owners = plan.list_cases(plan.test_samples), list[str]()
     if plan.scenario.at_site or plan.catalogue.classes_by_twin:
+        samples = [sample for test in tests.values() for sample in test]
         owners = sites = [name for name, test in tests.items() for _ in test]
     else:
         own = {s.patient: name for name, one in plan.acquired_shards.items() for s in one.own_test}
@@ -116,6 +131,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         is_assumed,
         owners,
         plan.catalogue.group == "patient",
+        plan.label_unit,
     )
 
 
@@ -132,9 +148,10 @@ def _count_flow(plan: Plan) -> dict[str, Any]:
     classes = len(plan.catalogue.classes) if plan.has_common_classifier else 0
     flow: dict[str, Any] = {}
     for name, groups in parts.items():
-        labels = Counter(sample.label for group in groups for sample in group)
+        labels = Counter(sample.label for group in groups for sample in plan.list_cases(group))
         flow[name] = {
-            "images": labels.total(),
+            "images": sum(map(len, groups)),
+            **({} if plan.label_unit == "image" else {"cases": labels.total()}),
             "patients": sum(len({sample.patient for sample in group}) for group in groups),
             "labels": [labels[label] for label in range(classes)],
         }

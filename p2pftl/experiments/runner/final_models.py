@@ -16,7 +16,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.experiments.runner.evaluation import describe_threshold
+from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.networks.model_file import (
@@ -29,6 +29,7 @@ from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.model_info import read_constants
 from p2pftl.learning.tasks.out_of_distribution import record_reference
 from p2pftl.learning.tasks.probes import record_answers
+from p2pftl.learning.tasks.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
@@ -86,13 +87,13 @@ def save_final_models(
     """
     saved_names = _select_saved_names(plan)
     is_whole = saved_names >= set(strip_extra_layout(plan.layout).names)
-    threshold = partial(describe_threshold, plan.threshold_rule, plan.last_round)
+    decisions = partial(_describe_decisions, plan.threshold_rule, plan.last_round)
     knowledge = plan.settings.knowledge
     least = max(min_patients, (knowledge.min_patients if knowledge else None) or 1)
     # No noise covers these statistics, so a private model has none.
     is_checked = plan.scenario.task.checks_inputs and not plan.scenario.uses_dp_sgd
     familiar = partial(record_reference, least, plan.last_round) if is_checked else None
-    describe = partial(_describe_model, plan.scenario.task, plan.data_shape, threshold, familiar)
+    describe = partial(_describe_model, plan.scenario.task, plan.data_shape, decisions, familiar)
     query = ModelQuery(describe)
     distance = _ConsensusDistance(_find_compared_ranges(plan))
     attackers = list_attackers(plan.scenario.attacks)
@@ -120,7 +121,7 @@ def save_final_models(
 def _describe_model(
     policy: TaskPolicy,
     shape: DataShape,
-    threshold: Callable[..., dict[str, Any]],
+    decisions: Callable[..., dict[str, Any]],
     familiar: Callable[..., dict[str, Any] | None] | None,
     task: Task,
     vector: Vector,
@@ -129,7 +130,15 @@ def _describe_model(
     """Return the entries of a card that only the process of the twin can compute."""
     answers = record_answers(policy, shape, task, vector)
     reference = familiar(task, vector, data) if familiar and answers else None
-    return {"answers": answers, "familiar": reference, **threshold(task, vector, data)}
+    return {"answers": answers, "familiar": reference, **decisions(task, vector, data)}
+
+
+def _describe_decisions(
+    rule: ThresholdRule | None, round: int, task: Task, vector: Vector, data: CurrentData
+) -> dict[str, object]:
+    """Return the entries of a card that turn the network's outputs into an answer."""
+    pooling = describe_pooling(round, task, vector, data)
+    return pooling | describe_threshold(rule, round, task, vector, data)
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from p2pftl import __version__
@@ -56,8 +56,10 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
         classes = scenario.task.list_output_classes(classes, trains=twin not in held_out)
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
+        if pooling := scenario.choose_pooling(classes, guess=plan.label_unit != "image"):
+            cards[twin]["pooling"] = {"unit": plan.label_unit, **asdict(pooling)}
         if scenario.training.own_prior and not scenario.uses_dp_sgd:  # no noise covers the counts
-            counts = Counter(sample.label for sample in plan.shards[twin].train)
+            counts = Counter(sample.label for sample in plan.list_cases(plan.shards[twin].train))
             labels = range(len(classes))[:: -1 if twin in scenario.data.permuted_labels else 1]
             total = counts.total() + len(classes)
             cards[twin]["own_prior"] = [(counts[label] + 1) / total for label in labels]

@@ -26,6 +26,7 @@ CALIBRATION_FOLDS = 3
 Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
 """Sums [classes, width], outer products [width, width] and counts [classes]."""
 T = TypeVar("T")
+_CHUNK_ROWS = 4096  # whole studies have so many slices that a copy of all would count
 _MAX_RESULTS = 1024
 _results: dict[Hashable, Any] = {}
 
@@ -36,13 +37,24 @@ def get_statistics_shapes(classes: int, width: int) -> tuple[tuple[int, ...], ..
 
 
 def compute_class_statistics(
-    embeddings: npt.NDArray[np.float64], labels: npt.NDArray[np.int64], classes: int
+    embeddings: npt.NDArray[np.float64],
+    labels: npt.NDArray[np.int64],
+    classes: int,
+    selected: npt.NDArray[np.bool_] | None = None,
 ) -> Vector:
-    """Return the statistics of images with embeddings [images, width] and labels [images]."""
-    counts = np.bincount(labels, minlength=classes)
-    sums = np.stack([embeddings[labels == label].sum(0) for label in range(classes)])
-    products = embeddings.T @ embeddings
-    upper = products[_mask_upper(len(products))]
+    """Return the statistics of images with embeddings [images, width] and labels [images].
+
+    Args:
+        selected: which images count, [images]; by default all
+    """
+    rows = np.arange(len(labels)) if selected is None else np.flatnonzero(selected)
+    counts, width = np.bincount(labels[rows], minlength=classes), embeddings.shape[1]
+    sums, products = np.zeros((classes, width)), np.zeros((width, width))
+    for part in np.split(rows, range(_CHUNK_ROWS, len(rows), _CHUNK_ROWS)):
+        own, own_labels = embeddings[part], labels[part]
+        sums += np.stack([own[own_labels == label].sum(0) for label in range(classes)])
+        products += own.T @ own
+    upper = products[_mask_upper(width)]
     return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
 
 

@@ -54,7 +54,7 @@ class ReleaseLedger(ABC):
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
         """Return those `allowed` images that statistics without noise may hold, and record them.
 
-        See `select_groups`. With `min_patients` 1 these are all that are allowed.
+        See `select_groups`. With `min_patients` 1 these are all key slices that are allowed.
         """
 
 
@@ -94,11 +94,14 @@ class SimulatedLedger(ReleaseLedger):
         return self.content.state
 
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+        is_key = cohort.find_key_slices()
         if min_patients == 1:
-            return allowed
+            return allowed & is_key
         rows, patients = np.flatnonzero(allowed), cohort.get_patients().tolist()
         offered = [
-            OfferedImage(patients[row], hash_pixels(cohort.pixels[row]), str(cohort.labels[row]))
+            OfferedImage(
+                patients[row], hash_pixels(cohort.pixels[row]), str(cohort.labels[row]), is_key[row]
+            )
             for row in rows
         ]
         selection = select_groups(self.content.groups, offered, min_patients)

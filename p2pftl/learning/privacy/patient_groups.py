@@ -19,11 +19,18 @@ MIN_PER_CLASS = 3  # the sum of a class with fewer patients is nearly the embedd
 
 
 class OfferedImage(NamedTuple):
-    """An image that a twin would put into its statistics; `image` is a hash of its pixels."""
+    """An image that a twin would put into its statistics.
+
+    Attributes:
+        image: hash of its pixels
+        is_key: False for a slice that is not chosen now. It counts only if it was released before:
+            another choice among a patient's slices would show single ones in the difference
+    """
 
     patient: int
     image: bytes
     label: str
+    is_key: bool = True
 
     @property
     def key(self) -> bytes:
@@ -73,7 +80,7 @@ def select_groups(
     keys = [image.key for image in offered]
     present = frozenset(keys)
     known = {member.patient for group in groups for member in group}
-    new = _list_patients(image for image in offered if image.patient not in known)
+    new = _list_patients(one for one in offered if one.is_key and one.patient not in known)
     parts = [part for group in groups for part in _split_group(group, present, min_patients)]
     if len(fresh := _drop_rare_classes(new, min_patients)) >= min_patients:
         parts.append(fresh)

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.metrics import join_batches
+from p2pftl.learning.metrics import join_batches, pool_outputs
 from p2pftl.learning.networks.backbones import build_backbone
 
 
@@ -28,3 +28,8 @@ def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tens
     """Return the output of a network for all images of a cohort, [N, outputs]."""
     batches = map(cohort.images, cohort.split_for_inference())
     return join_batches((network(torch.from_numpy(batch)) for batch in batches), len(cohort))
+
+
+def compute_case_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
+    """Return the output of a network for each of a cohort's `case_rows`, pooled over its bag."""
+    return pool_outputs(compute_answers(network, cohort), cohort)

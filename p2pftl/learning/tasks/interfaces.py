@@ -18,6 +18,7 @@ from p2pftl.core.metrics import ImageMetric, MetricSet
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.terminal_text import join_names as join_names
+from p2pftl.data.bags import Floats, Pooling
 from p2pftl.data.cohort import Catalogue
 from p2pftl.learning.config import Compute, FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
@@ -185,6 +186,20 @@ class TaskPolicy(Component, ABC):
         """
         return
 
+    def choose_pooling(self, negative: int | None) -> Pooling | None:
+        """Return how outputs are pooled over a bag of images; None to give its label to each.
+
+        A task that pools gets cohorts with `bags`, scores these, and defines `tabulate_outputs`.
+
+        Args:
+            negative: the class without a finding, if one is known
+        """
+        return None
+
+    def tabulate_outputs(self, outputs: Floats, card: Mapping[str, Any]) -> dict[str, list[Any]]:
+        """Return the columns of `predict` for outputs [N, K] of the network."""
+        return {f"output {k}": values for k, values in enumerate(outputs.T.tolist(), 1)}
+
     def describe_network(self) -> str:
         """Return a few words about the network, for the plan and the report.
 
@@ -257,7 +272,7 @@ class TaskPolicy(Component, ABC):
         from p2pftl.learning.tasks.image_network import compute_answers
 
         outputs = compute_answers(network, cohort).reshape(len(cohort), -1)
-        return {f"output {k}": values for k, values in enumerate(outputs.T.tolist(), 1)}
+        return self.tabulate_outputs(outputs.double().numpy(), card)
 
     @abstractmethod
     def get_layout(self, data: DataShape) -> ParameterLayout:

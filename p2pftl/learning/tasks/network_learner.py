@@ -44,6 +44,7 @@ from p2pftl.learning.interfaces import (
 )
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
 from p2pftl.learning.tasks.local_task import LocalTask
 from p2pftl.learning.tasks.network_objective import NetworkObjective
@@ -194,7 +195,7 @@ class NetworkLearner(LocalTask):
     def make_objective(
         self, cohort: Any, recipe: TrainingConfig, key: TrainingKey
     ) -> NetworkObjective:
-        return NetworkObjective(self.cache, self.policy, cohort, recipe, key)
+        return _choose_objective(cohort)(self.cache, self.policy, cohort, recipe, key)
 
     def make_student(
         self, vector: Vector, round: int, data: CurrentData, peer_model: FlatModule
@@ -209,7 +210,7 @@ class NetworkLearner(LocalTask):
 
         def make_objective(network: FlatModule) -> NetworkObjective:
             cache = self.cache if network is self.model else CachedFeatures(network, NO_CACHE)
-            return NetworkObjective(cache, self.policy, cohort, recipe, key)
+            return _choose_objective(cohort)(cache, self.policy, cohort, recipe, key)
 
         return Student(self.model, peer_model, vector, cohort, recipe, key, make_objective)
 
@@ -268,6 +269,11 @@ class NetworkLearner(LocalTask):
 
     def with_last_round(self, round: int) -> Self:
         return replace(self, last_round=round)
+
+
+def _choose_objective(cohort: object) -> type[NetworkObjective]:
+    has_bags = isinstance(cohort, Cohort) and cohort.bags is not None
+    return BagObjective if has_bags else NetworkObjective
 
 
 def _convert_to_numbers(scores: Any) -> Any:

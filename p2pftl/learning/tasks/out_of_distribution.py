@@ -11,7 +11,6 @@ segmentation).
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -65,7 +64,7 @@ def record_reference(
     if isinstance(cohort, VolumeCohort):
         features = [compute_histogram(cohort.volumes[row], cohort.window) for row in rows]
         return fit_reference(np.stack(features), patients[rows])
-    sample = replace(cohort, pixels=cohort.pixels[rows], labels=cohort.labels[rows])
+    sample = cohort.select(rows)
     with torch.random.fork_rng(devices=[]):
         try:
             embeddings = task.embed_images(vector, sample, round)

@@ -84,7 +84,7 @@ def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int,
         ScenarioError: E118 if `named` is no class
     """
     if named is None:
-        is_negative = [any(map(_NEGATIVE_WORD.fullmatch, _WORD.findall(name))) for name in classes]
+        is_negative = [*map(_sounds_negative, classes)]
         return int(is_negative != [False, True]), is_negative[0] == is_negative[1]
     if named not in classes:
         problem, where = f"the data have no class {named}", "evaluate.positive_class"
@@ -92,3 +92,23 @@ def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int,
             codes.OUT_OF_RANGE, problem, where=where, fix=suggest_name(named, classes)
         )
     return classes.index(named), False
+
+
+def find_negative_class(classes: Sequence[str], positive: str | None, *, guess: bool) -> int | None:
+    """Return the number of the class without a finding, None if there is none.
+
+    Of two classes it is the other one than that of `find_positive_class`; of more, the only one
+    with a name like "normal".
+
+    Args:
+        guess: whether the first of two classes counts if nothing tells them apart
+    """
+    if len(classes) == 2:
+        found, is_guess = find_positive_class(classes, positive)
+        return 1 - found if guess or not is_guess else None
+    negatives = [number for number, name in enumerate(classes) if _sounds_negative(name)]
+    return negatives[0] if len(negatives) == 1 and len(classes) > 2 else None
+
+
+def _sounds_negative(name: str) -> bool:
+    return any(map(_NEGATIVE_WORD.fullmatch, _WORD.findall(name)))

@@ -42,9 +42,10 @@ _serving: dict[str, TrainedModel] = {}  # by twin, in the process that has torch
 
 
 def hash_model(card: Mapping[str, Any]) -> str:
-    """Return 16 hex digits for what decides a model's answers: parameters, threshold, inputs."""
+    """Return 16 hex digits for what decides a model's answers: parameters, pooling, threshold."""
     threshold = card.get("threshold") or {}
     parts = [*map(card.get, _DECIDING_KEYS), threshold.get("value"), threshold.get("positive")]
+    parts += [card["pooling"]] if "pooling" in card else []
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:HASH_DIGITS]
 
 

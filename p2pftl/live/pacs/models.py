@@ -249,7 +249,7 @@ def _score_models(
         return Scores(metric, obstacle="all validation patients are of one class")
     with hide_error_text("scoring"):
         cohort = source.read(samples)
-        if (new := score_model(model, cohort)) is None:
+        if (new := score_model(model, cohort, samples)) is None:
             return Scores(metric, obstacle=f"its {metric.title} is undefined on validation data")
         if present is None:
             return Scores(metric, new)
@@ -259,7 +259,8 @@ def _score_models(
             return Scores(metric, new, mismatch=f"cannot be loaded ({error.code})")
         if _describe_job(rival.card) != _describe_job(model.card):
             return Scores(metric, new, mismatch="is for other classes, inputs or another task")
-        return Scores(metric, new, score_model(rival, cohort), mismatch="has no defined score")
+        present_score = score_model(rival, cohort, samples)
+        return Scores(metric, new, present_score, mismatch="has no defined score")
 
 
 def _describe_job(card: Mapping[str, Any]) -> list[object]:

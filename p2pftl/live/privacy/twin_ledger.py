@@ -142,6 +142,7 @@ class TwinLedger(ReleaseLedger):
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
         rows, key = np.flatnonzero(allowed), self._site.keys.exchange
         classes = [simplify_spelling(name) for name in self._release.classes]
+        is_key = cohort.find_key_slices()
         with open_transaction(self._site) as ledger:
             patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
             offered = [
@@ -149,6 +150,7 @@ class TwinLedger(ReleaseLedger):
                     patients[row],
                     sign(key, b"sample", b"".join(cohort.identities[row].images)),
                     classes[cohort.labels[row]],
+                    is_key[row],
                 )
                 for row in rows
             ]
@@ -158,7 +160,7 @@ class TwinLedger(ReleaseLedger):
                 _write_groups(ledger, selection.groups)
             ledger.commit()
         if min_patients == 1:  # the groups are kept all the same, for a later, higher limit
-            return allowed
+            return allowed & is_key
         self._note_selection(selection, min_patients)
         return np.isin(np.arange(len(cohort)), rows[np.array(selection.is_used, np.bool_)])
 

@@ -58,7 +58,10 @@ class Backdoor(TriggerAttack):
     needs_classes: ClassVar[bool] = True
 
     def poison_data(self, cohort: Cohort, classes: int, generator: np.random.Generator) -> Cohort:
-        rows = generator.permutation(len(cohort))[: round(self.share * len(cohort))]
+        cases = len(cohort.case_rows)
+        rows = generator.permutation(cases)[: round(self.share * cases)]
+        if cohort.bags is not None:  # the images of a bag have one label
+            rows = np.flatnonzero(np.isin(cohort.bags.numbers, rows))
         return self._add_trigger(cohort, rows)
 
     def forge_model(self, view: AttackerView) -> Vector:
@@ -66,8 +69,7 @@ class Backdoor(TriggerAttack):
 
     def make_trigger_test(self, cohort: Cohort) -> Cohort:
         """Return the images of all other classes, with the trigger and the label `target`."""
-        others = cohort.labels != self.target
-        cohort = replace(cohort, pixels=cohort.pixels[others], labels=cohort.labels[others])
+        cohort = cohort.select(np.flatnonzero(cohort.labels != self.target))
         return self._add_trigger(cohort, np.arange(len(cohort)))
 
     def _add_trigger(self, cohort: Cohort, rows: npt.NDArray[np.int64]) -> Cohort:

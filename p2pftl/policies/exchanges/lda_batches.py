@@ -72,7 +72,10 @@ def find_batch(twin: Twin) -> RowMask:
     cohort = task.task.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
         return np.zeros(len(cohort), np.bool_)
-    return task.select_batch(cohort, twin.ledger.find_unreleased(cohort))
+    marked = task.mark_key_slices(
+        task.split_vector(twin.vector)[0], cohort, twin.get_round().number
+    )
+    return task.select_batch(marked, twin.ledger.find_unreleased(cohort))
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:

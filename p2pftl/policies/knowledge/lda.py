@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +16,7 @@ from annotated_types import Ge, Interval
 from p2pftl.core.params import ParameterLayout, Vector, weighted_sum
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.bags import Bags
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
@@ -39,6 +41,12 @@ from p2pftl.learning.lda.class_statistics import (
     set_head_from_statistics,
     sum_log_losses,
 )
+from p2pftl.learning.lda.key_slices import (
+    PASSES,
+    fit_key_slice_head,
+    measure_offsets,
+    select_key_slices,
+)
 from p2pftl.learning.lda.private_statistics import get_release_shapes
 from p2pftl.learning.lda.projection import Floats, Projection, count_axes
 from p2pftl.learning.lda.statistics_checks import Checks
@@ -53,6 +61,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from p2pftl.learning.tasks.classification.task import ClassificationTask
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -96,6 +106,8 @@ class LdaHead(ParameterExtension):
         return (
             f"{sums}; with fewer images than features these reveal the span of the embeddings, and"
             " with one image of a class its embedding"
+            + "; differences of versions can show single key slices"
+            * (self.min_patients == 1)
         )
 
     @property
@@ -174,7 +186,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     """Compute the class statistics of a twin, and train the layers below the head if asked to.
 
     The vector is [model | class statistics of the embeddings], merged over the twins. The model is
-    scored with the head that follows from the statistics.
+    scored with the head that follows from the statistics. Where labels belong to bags, the last
+    layer of the model itself chooses the key slices that the twin's statistics hold.
 
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1
@@ -185,28 +198,74 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     is_normalised: bool = field(default=False, kw_only=True)
     exact_rounds: int = field(default=0, kw_only=True)
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger, kw_only=True)
-    _frozen_statistics: list[tuple[Cohort, Vector]] = field(default_factory=list, init=False)
+    _known: dict[str, tuple[Cohort, int, Any]] = field(default_factory=dict, init=False)
+
+    def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
+        """Return the images with the key slices that the last layer of `model` chooses."""
+
+        def mark(bags: Bags) -> Cohort:
+            logits = self.task.compute_image_logits(model, images, round).double().numpy()
+            is_key = select_key_slices(logits, images.labels, bags)
+            return replace(images, bags=replace(bags, is_key=is_key))
+
+        bags = images.bags
+        return self._remember("keys", images, model, lambda: mark(bags)) if bags else images
+
+    def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
+        """Return the twin's training bags, with the offsets that its head needs."""
+        images, model = self.task.cohort("train", data), self._attach_head(vector)
+
+        def measure(bags: Bags) -> Bags:
+            logits = self.task.compute_image_logits(model, images, round).double().numpy()
+            return _with_offsets(bags, measure_offsets(logits, images.labels, bags))
+
+        bags = images.bags
+        return self._remember("offsets", images, model, lambda: measure(bags)) if bags else None
+
+    def start_key_slices(self, vector: Vector, round: int, data: CurrentData) -> Vector:
+        """Return the vector whose model chooses key slices by the merged head, or the twin's own.
+
+        The merged head does so only if it knows the negative class and all classes of the twin.
+        """
+        images, (model, merged) = self.task.cohort("train", data), self.split_vector(vector)
+        if not images.bags or images.bags.pooling.negative is None:
+            return vector
+        policy, classes = self.policy, self.task.classes
+        needed = [images.bags.pooling.negative, *np.unique(images.labels)]
+        if (get_class_counts(merged, classes)[needed] > 0).all():
+            return np.concatenate((self._attach_head(vector), merged))
+        head = fit_key_slice_head(
+            self.task.embed_images(model, images, round),
+            images.labels,
+            images.bags,
+            classes,
+            policy.shrink,
+            policy.towards,
+        )
+        start = self.task.layout.spans[-2][0]
+        return np.concatenate((model[:start], np.append(*head), merged), dtype=np.float32)
 
     def select_rows(self, images: Cohort, among: RowMask | None = None) -> RowMask:
         """Return which of the twin's training images, or of those `among` them, may be sent."""
         among = np.ones(len(images), np.bool_) if among is None else among
-        counts = np.bincount(images.labels, weights=among)[images.labels]
+        counts = np.bincount(images.labels, among & images.find_key_slices())[images.labels]
         is_allowed = among & (counts >= self.policy.min_images_per_class)
         return self.ledger.select_exact(images, is_allowed, self.policy.min_patients)
 
     def compute_own_statistics(self, model: Vector, images: Cohort, round: int) -> Vector:
         """Return the class statistics of the twin's own images."""
-        rows, embeddings = (
-            self.select_rows(images),
-            self.task.embed_images(model, images, round),
-        )
-        return compute_class_statistics(embeddings[rows], images.labels[rows], self.task.classes)
+        rows = self.select_rows(self.mark_key_slices(model, images, round))
+        embeddings = self.task.embed_images(model, images, round)
+        return compute_class_statistics(embeddings, images.labels, self.task.classes, rows)
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
         """Return the logits of the model with the head computed from the statistics."""
-        return self.task.compute_logits(self._attach_head(vector), split, data, round)
+        logits, labels = self.task.compute_logits(self._attach_head(vector), split, data, round)
+        if (bags := self.find_bags(vector, data, round)) and bags.pooling.offsets:
+            logits = logits - logits.new_tensor(bags.pooling.offsets)
+        return logits, labels
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits of the model with the head computed from the statistics."""
@@ -227,7 +286,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
         Statistics of frozen features are thus averaged until all twins agree. An exact mean is
         taken anew in each round, since a twin that was absent from the first would else never be
-        in it. `teachers` are ignored.
+        in it. Key slices are chosen anew in the first rounds with the same data. `teachers` are
+        ignored.
 
         Raises:
             TrainingDiverged: E340
@@ -237,22 +297,31 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             model = self.split_vector(result.vector)[0]
             own = self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
+        earlier, state = optimizer_state or {}, dict[str, int]()
+        if self.task.cohort("train", data).bags:
+            passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
+            vector = self.start_key_slices(vector, round, data) if passes <= PASSES else vector
+            state = {"passes": passes + 1, "version": data.version}
         own = self.compute_frozen_statistics(vector, round, data)
         loss = float(self.score(vector, "train", data, round)["loss"])  # of the last merged head
-        state = {"statistics": zlib.crc32(own.data)}
-        has_changed = state["statistics"] != (optimizer_state or {}).get("statistics")
+        state["statistics"] = zlib.crc32(own.data)
+        has_changed = state["statistics"] != earlier.get("statistics")
         if has_changed or round < self.exact_rounds:
             vector = np.concatenate((self.split_vector(vector)[0], own))
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the statistics of the twin's present images, computed once for each cohort."""
-        cohort, known = self.task.cohort("train", data), self._frozen_statistics
-        if not (known and known[0][0] is cohort):
-            known[:] = [
-                (cohort, self._compute_statistics(self.split_vector(vector)[0], round, data))
-            ]
-        return known[0][1]
+        """Return the statistics of the twin's present images, computed once for each choice."""
+        cohort, model = self.task.cohort("train", data), self.split_vector(vector)[0]
+        compute = partial(self._compute_statistics, model, round, data)
+        return self._remember("statistics", cohort, model if cohort.bags else model[:0], compute)
+
+    def _remember(self, name: str, images: Cohort, model: Vector, compute: Callable[[], T]) -> T:
+        """Return the last result of this name if it is of these images and this model."""
+        known, checksum = self._known.get(name), zlib.crc32(model.data)
+        if not (known and known[0] is images and known[1] == checksum):
+            known = self._known[name] = images, checksum, compute()
+        return cast(T, known[2])
 
     def measure_losses(
         self, vector: Vector, round: int, data: CurrentData, total: Vector, weight: float
@@ -264,22 +333,32 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             weight: factor on the twin's own statistics in `total`
         """
         cohort, classes = self.task.cohort("train", data), self.task.classes
-        model, rows = self.split_vector(vector)[0], self.select_rows(cohort)
-        embeddings = self.task.embed_images(model, cohort, round)[rows]
-        labels, patients = cohort.labels[rows], cohort.get_patients()[rows]
+        model = self.split_vector(vector)[0]
+        rows = is_sent = self.select_rows(self.mark_key_slices(model, cohort, round))
+        if cohort.bags:  # a bag is judged by all of its slices
+            rows = np.isin(cohort.bags.keys, cohort.bags.keys[is_sent])
+        embeddings = self.task.embed_images(model, cohort, round)
+        labels, patients = cohort.labels, cohort.get_patients()[rows]
         # Ordered by class, so that each fold gets patients of each class.
         _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
-        folds = labels[first].argsort(kind="stable").argsort()[inverse] % CALIBRATION_FOLDS
+        folds = np.full(len(cohort), -1)
+        ranks = labels[rows][first].argsort(kind="stable").argsort()
+        folds[rows] = ranks[inverse] % CALIBRATION_FOLDS
         logits = np.full((len(labels), classes), ABSENT_CLASS_BIAS)
-        for fold in (folds == number for number in np.unique(folds)):
-            part = compute_class_statistics(embeddings[fold], labels[fold], classes)
+        for fold in (folds == number for number in np.unique(folds[rows])):
+            part = compute_class_statistics(embeddings, labels, classes, fold & is_sent)
             rest = weighted_sum([total, part], [1.0, -weight])
             counts = get_class_counts(rest, classes)
             counts[counts < weight / 2] = 0  # rounding errors
             if counts.any():
                 policy = self.policy
                 head, bias = fit_linear_discriminant(rest, classes, policy.shrink, policy.towards)
-                logits[fold] = np.where(counts > 0, embeddings[fold] @ head.T + bias, logits[fold])
+                logits[fold] = np.where(counts > 0, embeddings @ head.T + bias, logits)[fold]
+        logits, labels = logits[rows], labels[rows]
+        if cohort.bags:
+            bags = cohort.bags.select(np.flatnonzero(rows))
+            bags = _with_offsets(bags, measure_offsets(logits, labels, bags))
+            logits, labels = bags.pool(logits), labels[bags.first_rows]
         return (weight * sum_log_losses(logits, labels)).astype(np.float32)
 
     @property
@@ -300,7 +379,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             noise_share: share of the variance of the noise, if there is any, that this twin adds
         """
         embeddings, labels = self.embed_split(vector, "train", round, data)
-        statistics = compute_class_statistics(embeddings[rows], labels[rows], self.task.classes)
+        statistics = compute_class_statistics(embeddings, labels, self.task.classes, rows)
         return statistics.astype(np.float64)
 
     def apply_total(
@@ -313,9 +392,9 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         """
         model, classes = self.split_vector(vector)[0], self.task.classes
         if total is None:
-            total = compute_class_statistics(
-                *self.embed_split(vector, "train", round, data), classes
-            )
+            images = self.mark_key_slices(model, self.task.cohort("train", data), round)
+            embeddings, labels = self.embed_split(vector, "train", round, data)
+            total = compute_class_statistics(embeddings, labels, classes, images.find_key_slices())
         temperature = self.calibrate(np.concatenate((model, total)), round, data)
         return np.concatenate((model, apply_temperature(total, classes, temperature))), temperature
 
@@ -374,6 +453,13 @@ class PrivateLdaTask(LdaTask):
     def epsilon(self) -> float:
         return self.privacy.plan_release()[1]
 
+    def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
+        """Mark none, so that all slices are released with the label of their bag.
+
+        With a choice by a head that has no noise, one patient would change what all others add.
+        """
+        return images
+
     def train_locally(
         self,
         vector: Vector,
@@ -420,9 +506,13 @@ class PrivateLdaTask(LdaTask):
     ) -> tuple[Vector, float]:
         """Return the vector with the blend of the shared head and the twin's own."""
         embeddings, labels = self.embed_split(vector, "train", round, data)
-        is_finite = np.isfinite(embeddings).all(1)
-        embeddings, labels = embeddings[is_finite], labels[is_finite]
+        rows = np.flatnonzero(np.isfinite(embeddings).all(1))
         with np.errstate(all="ignore"):
+            if (bags := self.task.cohort("train", data).bags) and len(rows):
+                rows = rows[
+                    self._choose_own_slices(embeddings[rows], labels[rows], bags.select(rows))
+                ]
+            embeddings, labels = embeddings[rows], labels[rows]
             own = private.fit_own_head(embeddings, labels, self.task.classes)
             shared = None if total is None else self.fit_shared_head(total, embeddings)
         heads = [head for head in (shared, own) if head and np.isfinite(head[0]).all()]
@@ -438,3 +528,13 @@ class PrivateLdaTask(LdaTask):
 
         temperature = self.calibrate(assemble(1.0), round, data)
         return assemble(temperature), temperature
+
+    def _choose_own_slices(self, embeddings: Floats, labels: private.Labels, bags: Bags) -> RowMask:
+        """Return the key slices for the twin's own head; neither leaves the site."""
+        classes, shrink = self.task.classes, private.OWN_SHRINK
+        weight, bias = fit_key_slice_head(embeddings, labels, bags, classes, shrink, "diagonal")
+        return select_key_slices(embeddings @ weight.T + bias, labels, bags)
+
+
+def _with_offsets(bags: Bags, offsets: tuple[float, ...]) -> Bags:
+    return replace(bags, pooling=replace(bags.pooling, offsets=offsets))

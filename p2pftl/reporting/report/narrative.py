@@ -90,7 +90,10 @@ def describe_rates(classifier: SummaryDict) -> str:
     positive = classifier["positive_class"]
     whose = "mean over classes" if positive is None else f"for {positive}"
     whose += " (a guess: set evaluate.positive_class)" * classifier["positive_assumed"]
-    return f"{whose}, on {classifier['by_image']['images']:,} test images: {', '.join(rates)}"
+    cases = format_count(
+        classifier["by_image"]["images"], f"test {classifier.get('unit', 'image')}"
+    )
+    return f"{whose}, on {cases}: {', '.join(rates)}"
 
 
 def describe_site_scores(document: SummaryDict) -> list[str]:

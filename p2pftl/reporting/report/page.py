@@ -16,7 +16,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from p2pftl.core.metrics import Metric
-from p2pftl.core.utils.terminal_text import escape_control_characters, join_names
+from p2pftl.core.utils.terminal_text import escape_control_characters, join_names, pluralize
 from p2pftl.reporting.report.glossary import TERMS, explain_metric
 from p2pftl.reporting.results import formatting
 from p2pftl.reporting.results.table import Cell, Table
@@ -82,6 +82,7 @@ def _create_environment() -> Environment:
     environment.filters |= {
         "bytes": formatting.format_bytes,
         "count": formatting.format_count,
+        "plural": pluralize,
         "difference": formatting.format_difference,
         "metric": formatting.format_metric,
         "names": join_names,

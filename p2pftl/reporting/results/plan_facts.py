@@ -108,6 +108,11 @@ class PlanFacts:
         return self.data.get("group", "patient")
 
     @property
+    def unit(self) -> str:
+        """What is scored: "image", or what a label belongs to, such as "study"."""
+        return self.data.get("unit", "image")
+
+    @property
     def has_partners(self) -> bool:
         """Whether twins exchange anything, so that the local-only baseline is another run."""
         return self.exchange and len(self.twins) > 1

@@ -277,7 +277,7 @@ class StudyArchive:
         if selected == self._initial_studies[part]:
             return initial
         if not selected:
-            return select_rows(initial, ())
+            return initial.select(())
         pixels = np.concatenate(
             [self._read_pixels(self.patients[key], study) for key, study in selected]
         )
@@ -287,13 +287,13 @@ class StudyArchive:
             rows += self.patients[key].rows
             if study.number >= 0:
                 self._pixels_by_study[study.number] = pixels[start : len(rows)]
-        return replace(select_rows(initial, rows), pixels=pixels)
+        return replace(initial.select(rows), pixels=pixels)
 
     def _read_pixels(self, patient: ArchivedPatient, study: AcquiredStudy) -> Pixels:
         """Return the pixels of a study, which is acquired (again) if they are not in memory."""
         if study.number in self._pixels_by_study:
             return self._pixels_by_study[study.number]
-        stored = select_rows(self.initial_cohorts[patient.part], patient.rows)
+        stored = self.initial_cohorts[patient.part].select(patient.rows)
         if study.number < 0:
             return stored.pixels
         generator = make_generator(self.seed, "arrivals", self.name, "image", study.number)
@@ -319,15 +319,6 @@ class StudyArchive:
             )
             path = self._preview_folder / f"{self.name}-{change}.png"
             write_comparison(pair, path, f"{self.name}: {change}")
-
-
-def select_rows(cohort: Cohort, rows: Sequence[int]) -> Cohort:
-    """Return the images in `rows` with their labels and targets."""
-    chosen = list(rows)
-    targets = cohort.targets[chosen] if cohort.targets.size else cohort.targets
-    patients = None if cohort.patients is None else cohort.patients[chosen]
-    pixels, labels = cohort.pixels[chosen], cohort.labels[chosen]
-    return replace(cohort, pixels=pixels, labels=labels, targets=targets, patients=patients)
 
 
 class _PatientQueue:

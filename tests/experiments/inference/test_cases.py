@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,9 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
-from p2pftl.experiments.inference.card_checks import check_card
+from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
 from p2pftl.experiments.inference.prediction import MAX_EXAMPLES, predict_files
-from p2pftl.experiments.inference.series import UNFAMILIAR, join_rows
+from p2pftl.experiments.inference.series import KEY_SLICES, OUTPUTS, UNFAMILIAR, join_rows
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.run_folder import RunFolder
 from p2pftl.learning.tasks.out_of_distribution import (
@@ -123,20 +124,34 @@ def test_a_damaged_reference_is_refused(run: p2pftl.Run, change: dict[str, Any])
         check_card({**card, "familiar": card["familiar"] | change}, "file")
 
 
-def test_a_series_gets_the_mean_of_its_slices_and_the_flag_of_most(run: p2pftl.Run) -> None:
+def test_a_series_gets_the_answer_of_its_key_slices_and_the_flag_of_most(run: p2pftl.Run) -> None:
     model = load_model(run.path / "models/ct-01.safetensors")
-    slices = [("a", 0.4, True), ("a", 0.4, True), ("b", 0.1, False), ("a", 1.0, False)]
+    slices = [("a", 0.4, True), ("a", 0.4, True), ("b", 0.1, False), ("a", 0.9, False)]
     rows = [
-        {"study": "s", "series": series, "p(clear)": 1 - p, "p(lesion)": p, UNFAMILIAR: flag}
+        {"study": "s", "series": series, OUTPUTS: np.log([1 - p, p]), UNFAMILIAR: flag}
         for series, p, flag in slices
     ]
     columns = ("images", "prediction", "p(lesion)", UNFAMILIAR)
+    # Nothing says which of the classes is a finding, so the mean of the logits counts.
+    assert join_rows(model, rows, "series")[0]["p(lesion)"] == pytest.approx(0.6135, abs=1e-4)
+    pooling = {"unit": "image", "share": 0.05, "negative": 0, "offsets": []}
+    model = replace(model, card={**model.card, "pooling": pooling})
     found = [*join_rows(model, rows, "series"), *join_rows(model, rows, "study")]
     assert [[row[key] for key in columns] for row in found] == [
-        [3, "lesion", pytest.approx(0.6), True],
+        [3, "lesion", pytest.approx(0.9), True],
         [1, "clear", pytest.approx(0.1), False],
-        [4, "clear", pytest.approx(0.475), False],
+        [4, "lesion", pytest.approx(0.9), False],
     ]
+    assert found[2][KEY_SLICES] == rows[3:]
+
+
+@pytest.mark.parametrize("change", [{"share": 0.0}, {"negative": 2}, {"offsets": [1.0]}], ids=str)
+def test_a_damaged_pooling_is_refused(run: p2pftl.Run, change: dict[str, Any]) -> None:
+    model = load_model(run.path / "models/ct-01.safetensors")
+    card = {**model.card, "pooling": model.card["pooling"] | change}
+    with pytest.raises(P2pftlError, match=r"E502.*pooling"):  # noqa: PT012
+        check_card(card, "file")
+        check_card_for_task(card, model.task, "file")
 
 
 def test_dicom_rows_name_study_and_series_and_pictures_have_none(

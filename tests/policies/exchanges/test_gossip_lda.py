@@ -28,7 +28,6 @@ from p2pftl.policies.exchanges.gossip_lda import EQUIVOCATION, RecordExchange, R
 from p2pftl.policies.exchanges.record_store import HEAD_BYTES, RecordStore
 from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
 from p2pftl.policies.pace import Synchronous
-from p2pftl.scanner.synthetic.study_stream import select_rows
 from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, ErdosRenyi, Exponential, Line, Ring, Star
@@ -258,7 +257,7 @@ def test_a_small_site_publishes_nothing_and_gets_the_head_of_the_others(tmp_path
     run = make_sites(studies=studies, policy=replace(POLICY, min_patients=10))
     outcome = play(run, tmp_path)
     published = [  # without the classes of one or two patients, who have two images each
-        select_rows(one, np.flatnonzero(np.bincount(one.labels)[one.labels] > 4).tolist())
+        one.select(np.flatnonzero(np.bincount(one.labels)[one.labels] > 4).tolist())
         for one in draw_all(run, but="ct-02")
     ]
     assert_pooled(outcome, published)

@@ -23,7 +23,6 @@ from p2pftl.policies.exchanges.gossip_lda import RecordExchange, Records
 from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
-from p2pftl.scanner.synthetic.study_stream import select_rows
 from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring, Star
@@ -169,7 +168,7 @@ def test_only_the_release_depends_on_the_patients(kind: str, tmp_path: Path) -> 
 @pytest.mark.parametrize("kind", KINDS)
 def test_new_patients_are_released_once_in_batches(kind: str, tmp_path: Path) -> None:
     def studies(name: str, round: int) -> Cohort:
-        return select_rows(draw_site(name, 40), range(2 * (20 + 4 * round)))
+        return draw_site(name, 40).select(range(2 * (20 + 4 * round)))
 
     policy = LdaHead(privacy=KINDS[kind][0], new_patients=10)
     run = make_sites(kind, own={"studies": studies, "policy": policy}, rounds=6)

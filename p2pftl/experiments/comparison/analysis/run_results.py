@@ -100,6 +100,7 @@ class RunResult:
         epsilon: the most that a twin spent with DP-SGD, 0 without
         data_notes: what the data source left out, changed or guessed
         group: what the split keeps together: "patient", "block" or "image"
+        unit: what is scored, and what `test_images` counts: "image", or such as "study"
     """
 
     variant: str
@@ -120,6 +121,7 @@ class RunResult:
     epsilon: float = 0.0
     data_notes: tuple[str, ...] = ()
     group: str = "patient"
+    unit: str = "image"
 
     def get_value(self, metric: str, part: str | None = None) -> float | None:
         """Return a metric, or its value for a part such as a structure; None if undefined."""
@@ -197,6 +199,7 @@ def collect_run_result(
         synthetic=record.synthetic,
         status=str(summary["status"]),
         test_images=int(facts.data.get("test", 0)),
+        unit=facts.unit,
         metrics=record.metrics,
         predictions=predictions,
         test_scores=test_scores,

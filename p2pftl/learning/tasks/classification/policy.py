@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
+from annotated_types import Interval
 
 from p2pftl.core.metrics import ImageMetric, MetricSet
+from p2pftl.data.bags import KEY_SHARE, Floats, Pooling
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
 from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import (
@@ -35,8 +37,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Classification(NetworkTask):
-    """Classify images with the configured model."""
+    """Classify images with the configured model.
 
+    Attributes:
+        key_slices: where a label belongs to a series, study or patient: the share of a series'
+            slices that it is judged by, those most like a finding; 1 for the mean of all
+    """
+
+    key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
+    initial_settings: ClassVar[tuple[str, ...] | None] = ()
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
     has_class_logits: ClassVar[bool] = True
@@ -49,6 +58,11 @@ class Classification(NetworkTask):
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
         return True
+
+    def choose_pooling(self, negative: int | None) -> Pooling:
+        """Return the key slices against the negative class; without one the mean of all."""
+        is_whole = negative is None or self.key_slices == 1
+        return Pooling() if is_whole else Pooling(self.key_slices, negative)
 
     def describe_network(self) -> str:
         return ""
@@ -80,27 +94,25 @@ class Classification(NetworkTask):
 
     def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
         from p2pftl.learning.metrics import flatten_score, score_logits
-        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.image_network import compute_case_answers
 
-        logits = compute_answers(network, cohort)
+        logits = compute_case_answers(network, cohort)
         return flatten_score(score_logits(logits, cohort, with_predictions=False))
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[object, object]:
         """Return the true classes [N], and the probabilities [N, classes]."""
-        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.image_network import compute_case_answers
 
-        return cohort.labels, compute_answers(network, cohort).double().softmax(1).numpy()
+        logits = compute_case_answers(network, cohort)
+        return cohort.labels[cohort.case_rows], logits.double().softmax(1).numpy()
 
-    def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[object]]:
+    def tabulate_outputs(self, outputs: Floats, card: Mapping[str, Any]) -> dict[str, list[Any]]:
         """Return the predicted class, the probability of each, and that with a site's prior."""
-        from p2pftl.learning.tasks.image_network import compute_answers
+        import torch
 
-        logits = compute_answers(network, cohort)
-        return self.tabulate_probabilities(logits.double().softmax(1).numpy(), card)
+        return self.tabulate_probabilities(torch.from_numpy(outputs).softmax(1).numpy(), card)
 
     def tabulate_probabilities(
         self, probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.metrics import (
     compute_classification_metrics,
@@ -19,6 +20,7 @@ from p2pftl.learning.metrics import (
     flatten_score,
     iterate_logits,
     join_batches,
+    pool_outputs,
     score_logits,
 )
 from p2pftl.learning.tasks.network_learner import NetworkLearner
@@ -50,20 +52,28 @@ class ClassificationTask(NetworkLearner):
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
-        """Return logits [N, classes] without the site's class prior, and labels [N], of `split`."""
+        """Return logits [N, classes] without the site's class prior, and labels [N], of `split`.
+
+        A row stands for a bag if the images have bags.
+        """
         cohort = self.cohort(split, data)
+        logits = self.compute_image_logits(vector, cohort, round)
+        return pool_outputs(logits, cohort), cohort.labels[cohort.case_rows]
+
+    def compute_image_logits(self, vector: Vector, cohort: Cohort, round: int) -> Tensor:
+        """Return the logits [images, classes] of a cohort, which may be empty."""
         if not len(cohort):
-            return torch.empty(0, self.classes), cohort.labels
+            return torch.empty(0, self.classes)
         batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round))
-        return join_batches(batches, len(cohort)), cohort.labels
+        return join_batches(batches, len(cohort))
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
-        """Return the metrics of logits [N, classes] for the images of `split`, as `score` does."""
+        """Return the metrics of logits [N, classes] for the cases of `split`, as `score` does."""
         if not len(logits):
             return {}
         log_priors = None
         if self.recipe.own_prior and split in OWN_PATIENTS:
-            log_priors = compute_log_priors(self.cohort("train", data).labels, self.classes)
+            log_priors = self._compute_log_priors(data)
         score = score_logits(
             logits,
             self.cohort(split, data),
@@ -75,19 +85,25 @@ class ClassificationTask(NetworkLearner):
         rows = list(self.own_test_rows) if split == "test" else []
         has_own_test = bool(rows) and len(self.cohort("own_test", data)) > 0
         if has_own_test:  # so that no image is run twice
+            bags, own = self.cohort(split, data).bags, self.cohort("own_test", data)
+            rows = rows if bags is None else bags.numbers[rows][own.case_rows].tolist()
             metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
         # At a site of a live run, all test images are its own.
         is_own = split == "own_test" or (rows and not has_own_test)
         if is_own and self.recipe.own_prior:
-            labels = self.cohort(split, data).labels.copy()
-            metrics["own_prior"] = self._compare_priors(logits, labels, data)
+            own = self.cohort(split, data)
+            metrics["own_prior"] = self._compare_priors(logits, own.labels[own.case_rows], data)
         return metrics
+
+    def _compute_log_priors(self, data: CurrentData) -> npt.NDArray[np.float64]:
+        train = self.cohort("train", data)
+        return compute_log_priors(train.labels[train.case_rows], self.classes)
 
     def _compare_priors(
         self, logits: Tensor, labels: npt.NDArray[np.int64], data: CurrentData
     ) -> dict[str, Any]:
         """Return the fields of `OwnPriorCompared` for the test images of the own site."""
-        log_priors = compute_log_priors(self.cohort("train", data).labels, self.classes)
+        log_priors = self._compute_log_priors(data)
         scores = [
             compute_classification_metrics(logits + added, torch.from_numpy(labels))
             for added in (0.0, torch.from_numpy(log_priors).to(logits))

@@ -5,16 +5,18 @@ This module imports no torch, so that reading a scenario is fast.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
+from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.data.bags import KEY_SHARE, Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.learning.tasks.target_task import TargetTask
 
@@ -30,8 +32,13 @@ class Multilabel(TargetTask):
 
     The loss is the binary cross-entropy. A label that is unknown for an image is left out of loss
     and metrics.
+
+    Attributes:
+        key_slices: where labels belong to a series, study or patient: the share of a series'
+            slices that each is judged by, those where it is most probable; 1 for the mean of all
     """
 
+    key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
     needs_logits: ClassVar[bool] = True
     metrics: ClassVar[MetricSet] = MetricSet(
         (
@@ -55,6 +62,9 @@ class Multilabel(TargetTask):
                 fix="write 0, 1, or nothing if unknown; for other numbers use `task: regression`",
             )
 
+    def choose_pooling(self, negative: int | None) -> Pooling:
+        return Pooling(self.key_slices)
+
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to tell which labels an image has ({', '.join(classes)})"
 
@@ -69,23 +79,24 @@ class Multilabel(TargetTask):
         return (losses * known).sum() / known.sum().clamp(min=1)
 
     def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, object]:
-        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.image_network import compute_case_answers
         from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
 
-        logits = compute_answers(network, cohort).numpy()
-        return compute_label_metrics(logits, cohort.targets, cohort.target_names)
+        logits = compute_case_answers(network, cohort).numpy()
+        return compute_label_metrics(logits, cohort.targets[cohort.case_rows], cohort.target_names)
 
-    def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[object]]:
+    def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
         """Return the probability of each label."""
-        _, shares = self.list_answers(network, cohort)
+        import torch
+
+        shares = torch.from_numpy(outputs).sigmoid()
         return {f"p({name})": shares[:, k].tolist() for k, name in enumerate(card["classes"])}
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[Values, Values]:
         """Return the labels, and their probabilities, [N, labels] each; NaN for unknown labels."""
-        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.image_network import compute_case_answers
 
-        return cohort.targets, compute_answers(network, cohort).double().sigmoid().numpy()
+        logits = compute_case_answers(network, cohort)
+        return cohort.targets[cohort.case_rows], logits.double().sigmoid().numpy()

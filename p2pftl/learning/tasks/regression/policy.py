@@ -5,7 +5,7 @@ This module imports no torch, so that reading a scenario is fast.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
@@ -16,6 +16,7 @@ from annotated_types import Gt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
 from p2pftl.learning.tasks.interfaces import RowIndices, TwinSetup
 from p2pftl.learning.tasks.target_task import TargetTask
@@ -71,6 +72,10 @@ class Regression(TargetTask):
                 fix=f"for example targets: [{catalogue.classes[0]}]",
             )
 
+    def choose_pooling(self, negative: int | None) -> Pooling:
+        """Return the mean of all slices."""
+        return Pooling()
+
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to estimate {classes[0]}"
 
@@ -109,26 +114,23 @@ class Regression(TargetTask):
     ) -> Mapping[str, float | None]:
         return compute_errors(*self.list_answers(network, cohort))
 
-    def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[object]]:
+    def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
         """Return the estimate, in the unit of the training values."""
-        from p2pftl.learning.tasks.image_network import compute_answers
-
-        outputs, scale = compute_answers(network, cohort).double()[:, 0], card["outputs"]
-        return {card["classes"][0]: (outputs * scale["deviation"] + scale["mean"]).tolist()}
+        scale = card["outputs"]
+        return {card["classes"][0]: (outputs[:, 0] * scale["deviation"] + scale["mean"]).tolist()}
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[Values, Values]:
         """Return the values that are known, and their estimates, [N] each."""
-        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.image_network import compute_case_answers
 
         assert self.mean is not None
         assert self.deviation is not None
-        answers = compute_answers(network, cohort).double().numpy() * self.deviation + self.mean
-        known = np.isfinite(cohort.targets)
-        return cohort.targets[known], answers[known]
+        outputs = compute_case_answers(network, cohort).double().numpy()
+        values = cohort.targets[cohort.case_rows]
+        known = np.isfinite(values)
+        return values[known], (outputs * self.deviation + self.mean)[known]
 
 
 def compute_errors(values: Values, answers: Values) -> dict[str, float | None]:

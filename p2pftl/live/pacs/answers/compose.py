@@ -80,24 +80,27 @@ def compose_answer(order: Order) -> Answer:
 
 def _compose_report(model: TrainedModel, order: Order) -> Answer:
     from p2pftl.experiments.inference.prediction import predict_files
-    from p2pftl.experiments.inference.series import UNFAMILIAR, join_rows
+    from p2pftl.experiments.inference.series import UNFAMILIAR
     from p2pftl.live.pacs.answers.report import Findings, encode_report
 
-    predictions = predict_files(model, [order.folder], order.folder)  # it writes no masks
-    row = _take_only(join_rows(model, predictions.rows, "series"))
+    predictions = predict_files(model, [order.folder], order.folder, "series")  # it writes no masks
+    row = _take_only(predictions.rows)
     numbers = {name: value for name, value in row.items() if isinstance(value, float)}
     if not all(map(math.isfinite, numbers.values())):
         raise UsageError(codes.CANNOT_USE_MODEL, "the model's output is not a number")
     if threshold := model.card.get("threshold"):
         positive = model.data.classes[threshold["positive"]]
         numbers[f"Threshold for p({positive})"] = float(threshold["value"])
-    files, images = sorted({Path(one["file"]) for one in predictions.rows}), row["images"]
+    files, images = sorted({Path(one["file"]) for one in predictions.slices}), row["images"]
     if model.card["input"]["slices"]:  # a row stands for a volume, and names only its first file
         files = sorted(order.folder.glob("*.dcm"))
         images = len(files)
     is_unusual = row.get(UNFAMILIAR)
     choices = {"Class": row["prediction"]} if model.is_classifier else {}
-    findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images)
+    keys = [
+        (Path(one["file"]), one["frame"] * (one["frames"] > 1)) for one in predictions.key_slices
+    ]
+    findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images, keys)
     label = _complete_label(model, order, is_unusual, predictions.notes)
     return Answer(encode_report(findings, files, label, order.replaces), is_unusual)
 

@@ -37,11 +37,13 @@ class Findings:
         choices: question -> answer, such as the class
         numbers: name -> value, without a unit
         images: number of images that the model has seen
+        key_slices: file and frame of each, the most telling first; frame 0 if the file has one
     """
 
     choices: Mapping[str, str]
     numbers: Mapping[str, float]
     images: int
+    key_slices: Sequence[tuple[Path, int]] = ()
 
 
 def load_standard() -> None:
@@ -80,8 +82,12 @@ def encode_report(
         # highdicom takes only images with a content item of their own for the evidence of the
         # report itself; hundreds of such items would cost more time than the model does.
         if "PertinentOtherEvidenceSequence" in report:
-            report.CurrentRequestedProcedureEvidenceSequence = report.PertinentOtherEvidenceSequence
+            studies = report.PertinentOtherEvidenceSequence
             del report.PertinentOtherEvidenceSequence
+            for study in report.get("CurrentRequestedProcedureEvidenceSequence", ()):
+                images = study.ReferencedSeriesSequence[0].ReferencedSOPSequence
+                studies[0].ReferencedSeriesSequence[0].ReferencedSOPSequence.extend(images)
+            report.CurrentRequestedProcedureEvidenceSequence = studies
         texts = [*findings.choices.values(), *findings.numbers, *label.remarks]
         return encode_object(report, source, texts)
 
@@ -104,6 +110,7 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
             sr.QualitativeEvaluation(_make_code(question), _make_code(answer))
             for question, answer in findings.choices.items()
         ],
+        source_images=[_refer_to_slice(source, *one) for one in findings.key_slices] or None,
     )
     series = concepts.DCM.SeriesInstanceUID
     group[0].ContentSequence.extend(
@@ -119,6 +126,12 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
         observer_device_context=sr.ObserverContext(concepts.DCM.Device, device)
     )
     return sr.MeasurementReport(context, concepts.LN.CTUnspecifiedBodyRegion, [group])
+
+
+def _refer_to_slice(source: Dataset, file: Path, frame: int) -> sr.SourceImageForMeasurementGroup:
+    image = _read_reference(source, file)
+    frames = [frame] if frame else None
+    return sr.SourceImageForMeasurementGroup(image.SOPClassUID, image.SOPInstanceUID, frames)
 
 
 def _make_code(meaning: str) -> Code:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pftl.core.utils.terminal_text import escape_control_characters
+from p2pftl.core.utils.terminal_text import escape_control_characters, pluralize
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.devices import list_scanner_charts
 from p2pftl.reporting.report.figures.evaluation import list_classifier_charts
@@ -130,7 +130,8 @@ def _list_confusions(
         if twin["test"].get("confusion") and name not in run.facts.attacks
     }
     is_mean = len(matrices) > 1 and not run.site
-    title = "Test images by true and predicted class" + ", mean over the twins" * is_mean
+    title = f"Test {pluralize(run.facts.unit)} by true and predicted class"
+    title += ", mean over the twins" * is_mean
     if run.classifier:
         yield "confusion", title, run.classifier["confusion"], run.classes
     elif len(set(map(len, matrices.values()))) == 1 and not run.facts.has_domains:

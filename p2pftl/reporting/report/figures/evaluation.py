@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from p2pftl.core.utils.terminal_text import escape_control_characters
+from p2pftl.core.utils.terminal_text import escape_control_characters, pluralize
 from p2pftl.reporting.report.figures.figure import (
     BLUE,
     COLUMN_WIDTH,
@@ -70,14 +70,16 @@ class CalibrationChart:
 
     Attributes:
         bins: mean probability, images, observed share, and the limits of its interval or None
+        cases: what the bins count
     """
 
     bins: Sequence[Sequence[Any]]
     labels: tuple[str, str]
+    cases: str = "images"
     size = (COLUMN_WIDTH, 60.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        yield "probability", "images", "observed", "low", "high"
+        yield "probability", self.cases, "observed", "low", "high"
         yield from self.bins
 
     def draw(self, axes: Axes) -> None:
@@ -89,7 +91,7 @@ class CalibrationChart:
         axes.vlines(stated, [low or 0 for low in lows], highs, BLUE, lw=1, alpha=0.6)
         counts = axes.secondary_xaxis("top")
         counts.set_ticks(stated, [f"{count:.0f}" if count >= 1 else "<1" for count in images])
-        counts.set_xlabel("images", color=GREY)
+        counts.set_xlabel(self.cases, color=GREY)
         counts.spines["top"].set_visible(False)
         counts.tick_params(length=0, labelcolor=GREY)
         _label_unit_square(axes, *self.labels)
@@ -119,7 +121,8 @@ def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:
     labels = (f"stated probability of {name}", f"share that is {name}")
     if not name:
         labels = "stated probability of the predicted class", "share that is right"
-    yield "calibration", "Calibration", CalibrationChart(classifier["calibration"], labels)
+    cases = pluralize(classifier.get("unit", "image"))
+    yield "calibration", "Calibration", CalibrationChart(classifier["calibration"], labels, cases)
 
 
 def _label_unit_square(axes: Axes, x_label: str, y_label: str) -> None:

@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from p2pftl.core.metrics import Metric
+from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.pages.verdict import AUROC, Interval, format_limits, format_value
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_metric
@@ -41,9 +42,10 @@ def tabulate_performance(run: RunRecord) -> Table:
     classifier = run.classifier
     local = classifier.get("local_baseline", {})
     columns = {
-        "by image": classifier["by_image"],
-        "by patient": classifier["by_patient"],
-        "by image, at 0.5": classifier["at_half"],
+        f"by {run.facts.unit}": classifier["by_image"],
+        # if labels belong to patients, the column above has this title, and there is no other
+        **({"by patient": classifier["by_patient"]} if classifier["by_patient"] else {}),
+        f"by {run.facts.unit}, at 0.5": classifier["at_half"],
         "local training": local.get("by_image"),
         "difference": local.get("difference"),
     }
@@ -71,7 +73,11 @@ def tabulate_classes(run: RunRecord) -> Table:
         for name in run.classes
         if (entry := entries.get(name))
     ]
-    titles = ["images", *(metric.title for metric in CLASS_METRICS), "average precision"]
+    titles = [
+        pluralize(run.facts.unit),
+        *(metric.title for metric in CLASS_METRICS),
+        "average precision",
+    ]
     return Table(["class", *(f">{title}" for title in titles)], rows)
 
 
@@ -80,7 +86,7 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
     counted = [f">{run.facts.group}s"] * (run.facts.group != "image")
     for kind in ("site", "scanner", "vendor", "kernel"):
         groups = run.classifier["subgroups"].get(kind, {})
-        headings = [kind, *counted, f">images: {' / '.join(run.classes)}"]
+        headings = [kind, *counted, f">{pluralize(run.facts.unit)}: {' / '.join(run.classes)}"]
         headings += [f">{metric.title}" for metric in _SUBGROUP_METRICS]
         rows = [
             [
@@ -123,11 +129,17 @@ def tabulate_own_prior(run: RunRecord) -> Table:
     if run.local_baseline and (local := run.local_baseline.last_state.own_prior):
         with_prior = summarize_own_prior(local.values())["with"]
         scores["local-only baseline with the site's prior"] = with_prior
-    rare = format_count(int(summary["with"]["rare_images"] or 0), "test image")
+    rare = format_count(int(summary["with"]["rare_images"] or 0), f"test {run.facts.unit}")
     return Table(
-        ["", *_PRIOR_COLUMNS.values()],
+        [
+            "",
+            *(
+                text.replace("images", pluralize(run.facts.unit))
+                for text in _PRIOR_COLUMNS.values()
+            ),
+        ],
         [[title, *(row[key] for key in _PRIOR_COLUMNS)] for title, row in scores.items()],
-        f"On the test images of each twin's own site; {rare} are of a class that is rarer there.",
+        f"At each twin's own site; {rare} are of a class that is rarer there.",
     )
 
 

@@ -23,7 +23,9 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table
 
 # facts on the data that are told elsewhere, or are lists with an entry for each test image
-_UNLISTED_DATA_FACTS = ("classes", "group", "tests", "test_labels", "test_patients", "test_sites")
+_UNLISTED_DATA_FACTS = (
+    "classes", "group", "tests", "test_labels", "test_patients", "test_sites", "cases",
+)  # fmt: skip
 
 
 @dataclass(frozen=True)

@@ -103,6 +103,9 @@ def _list_overview(
         f"{graph['mixing']}, spectral gap {graph['spectral_gap']:.3f} (of {graph['gap_of']})",
     )
     yield "data", _describe_data(facts)
+    if facts.unit != "image":
+        cases = format_count(facts.data["cases"], facts.unit)
+        yield "labels", f"of {cases}; each is judged by {facts.data['pooling']}"
     if tests := format_test_sets(facts.data):
         yield "tests", tests
     yield "model", _describe_model(facts)

@@ -40,6 +40,7 @@ class HeldOutSet:
         is_assumed: whether neither the scenario nor the names of the classes tell the positive one
         owners: at a site the twin that tests each image, [N]; empty if every twin tests all
         has_patients: False if `patients` are only blocks of files, or single images
+        unit: what stands in the place of an image where labels belong to bags, such as "study"
     """
 
     flow: Mapping[str, object]
@@ -49,6 +50,7 @@ class HeldOutSet:
     is_assumed: bool = False
     owners: Sequence[str] = ()
     has_patients: bool = True
+    unit: str = "image"
 
 
 @dataclass(frozen=True)
@@ -127,6 +129,7 @@ def _summarize_classifier(
         "positive_class": None if positive is None else classes[positive],
         "positive_assumed": run.test.is_assumed,
         "twins": len(run.twins),
+        **({} if run.test.unit == "image" else {"unit": run.test.unit}),
         "thresholds": {name: asdict(threshold) for name, threshold in thresholds.items()},
         "by_image": _describe(answers),
         "by_patient": _describe(patients) if has_patients else None,

@@ -112,6 +112,10 @@ def test_a_report_says_what_predict_says(
     assert report.VerificationFlag == "UNVERIFIED"
     evidence = {uids[2] for uids in report.get_evidence(current_procedure_only=True)}
     assert evidence == {dcmread(one).SOPInstanceUID for one in files}
+    images = [one.ReferencedSOPSequence[0] for one in walk(report) if one.ValueType == "IMAGE"]
+    named = [dcmread(one).SOPInstanceUID for one in row.get("key slices", "").split("; ") if one]
+    assert [image.ReferencedSOPInstanceUID for image in images] == named
+    assert bool(named) == (kind in ("classifier", "multilabel"))
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])

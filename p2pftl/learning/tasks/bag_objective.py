@@ -1,0 +1,83 @@
+"""Batches and loss for images whose labels belong to their bags."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pftl.data.bags import Bags
+from p2pftl.learning.interfaces import Batch
+from p2pftl.learning.metrics import iterate_outputs, join_batches
+from p2pftl.learning.networks.deep_supervision import SeveralOutputs
+from p2pftl.learning.tasks.network_objective import NetworkObjective
+from p2pftl.learning.training_loop import RowIndices
+from p2pftl.learning.transfer import Phase
+
+SLICES_PER_BAG = 4  # in one batch, at most: so that it has several bags however long they are
+
+
+@dataclass
+class BagObjective(NetworkObjective):
+    """The loss of the mean output over each bag's key slices, which every epoch chooses anew.
+
+    A batch has as many images as without bags. They depend only on the model and on the bags that
+    were drawn, so DP-SGD protects a patient as before.
+    """
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._bags: Bags = self.cohort.bags
+        self._key_rows = [self._bags.rows]  # for each output that has key slices of its own
+        self._trained: tuple[str, ...] = ()
+        self._positions = np.zeros(len(self.cohort), np.int64)  # unlike rows, not moved by others
+        for rows in self._bags.rows:
+            self._positions[rows] = np.arange(len(rows))
+
+    def begin_phase(self, phase: Phase, frozen: int) -> None:
+        super().begin_phase(phase, frozen)
+        self._trained = phase.trained
+
+    def begin_epoch(self, epoch: int) -> None:
+        super().begin_epoch(epoch)
+        is_first = not (epoch or self.key[2])  # a new head would choose by chance
+        if is_first or self._bags.pooling.share == 1:
+            return
+        self.network.freeze()
+        outputs = join_batches(iterate_outputs(self._layers, self.cohort), len(self.cohort))
+        self.network.set_trainable(self._trained)
+        scores = self._bags.pooling.rank_images(outputs.double().numpy())
+        self._key_rows = [self._bags.find_key_rows(own) for own in scores.T]
+
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        """Return key slices of the bags of `rows`; a further column of the targets groups them."""
+        chosen: list[tuple[int, int, int]] = []
+        for group, row in enumerate(rows):
+            first, column = divmod(self._positions[row], len(self._key_rows))
+            keys = self._key_rows[column][self._bags.numbers[row]]
+            count = min(len(keys), SLICES_PER_BAG, len(rows) - len(chosen))
+            places = first + np.arange(count) * len(keys) // max(count, 1)
+            chosen += [(key, group, column) for key in keys[places % len(keys)]]
+        key_rows, groups, columns = np.array(chosen).T
+        batch = super().make_batch(key_rows, step)
+        targets = batch.targets.reshape(len(rows), -1)
+        if len(self._key_rows) > 1:  # the slices say nothing about the other labels
+            is_other = torch.from_numpy(columns[:, None] != np.arange(targets.shape[1]))
+            targets = targets.masked_fill(is_other.to(targets.device), torch.nan)
+        marks = torch.from_numpy(groups[:, None]).to(targets)
+        return replace(batch, targets=torch.cat((targets, marks), 1))
+
+    def compute_loss(self, outputs: Any, targets: Any) -> Tensor:
+        is_together = targets[:, -1:] == targets[:, -1]
+
+        def pool(values: Tensor) -> Tensor:
+            weights: Tensor = is_together.to(values)
+            return weights @ values / weights.sum(1, keepdim=True)
+
+        is_several = isinstance(outputs, SeveralOutputs)
+        pooled: Any = SeveralOutputs(map(pool, outputs)) if is_several else pool(outputs)
+        labels = targets[:, :-1] if self.cohort.target_names else targets[:, 0]
+        return super().compute_loss(pooled, labels)

@@ -1,0 +1,117 @@
+"""Test which images share a label, and the pooling of outputs over them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from p2pftl.data.bags import Bags, Pooling, group_rows
+from p2pftl.data.cohort import Catalogue
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.images import Images
+from tests.data.hospital import draw_slice, make_slice, save
+
+TOP = Pooling(0.05, negative=0)
+
+
+def make_bags(keys: Sequence[int], pooling: Pooling, series: Sequence[int] = ()) -> Bags:
+    return Bags("study", np.array(keys), np.array(series or keys), pooling)
+
+
+def as_logits(margins: Sequence[float]) -> np.ndarray:
+    return np.stack([np.zeros(len(margins)), margins], 1)
+
+
+def test_bag_scores_the_mean_of_its_top_five_percent_and_at_least_one_slice() -> None:
+    bags = make_bags([7] * 100 + [3] * 4, TOP)
+    pooled = bags.pool(as_logits([*range(100), -1, 2, 0, 1]))
+    assert pooled.tolist() == [[0, 97], [0, 2]]
+
+
+def test_study_scores_as_its_highest_series_however_long_the_others_are() -> None:
+    bags = make_bags([0] * 220, TOP, series=[0] * 200 + [1] * 20)
+    assert bags.pool(as_logits([-3] * 219 + [5])).tolist() == [[0, 5]]
+
+
+def test_key_slices_follow_the_negative_class_and_offsets_come_last() -> None:
+    bags = make_bags([0, 0, 0], Pooling(0.05, negative=1, offsets=(1, 0, 2)))
+    assert bags.pool(np.array([[0.0, 9, 0], [0, 1, 4], [2, 1, 0]])).tolist() == [[-1, 1, 2]]
+
+
+def test_each_label_has_its_own_key_slices_and_a_share_of_one_is_the_mean() -> None:
+    outputs = np.array([[4.0, -2], [0, 6]])
+    assert make_bags([0, 0], Pooling(0.05)).pool(outputs).tolist() == [[4, 6]]
+    assert make_bags([0, 0], Pooling(), series=[0, 1]).pool(outputs).tolist() == [[2, 2]]
+
+
+def test_slice_without_a_finite_output_spoils_its_bag() -> None:
+    assert np.isnan(make_bags([0] * 3, TOP).pool(as_logits([1, np.nan, 0]))[0, 1])
+
+
+@pytest.fixture(scope="module")
+def archive(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Patients A and B with two studies each, of two series of two slices."""
+    root = tmp_path_factory.mktemp("archive")
+    for seed, (study, series, number) in enumerate(np.ndindex(4, 2, 2)):
+        patient = "AB"[study // 2]
+        data = make_slice(draw_slice(seed), study, series, number, PatientID=patient)
+        save(data, root / "all" / patient / str(study) / str(series) / f"{number}.dcm")
+    return root
+
+
+def measure_bags(catalogue: Catalogue) -> tuple[str, list[int]]:
+    keys = [sample.place.bag for sample in catalogue.samples if sample.place]
+    return catalogue.label_unit, sorted(map(len, group_rows(keys)))
+
+
+FILES = [f"all/{'AB'[s // 2]}/{s}/0/{n}.dcm" for s in (0, 2) for n in (0, 1)]
+
+
+@pytest.mark.parametrize(
+    ("table", "unit", "sizes"),
+    [
+        ("PatientID,label A,x B,y", "patient", [8, 8]),
+        ("StudyInstanceUID,label 1.2.0,x 1.2.1,x 1.2.2,y", "study", [4, 4, 4]),
+        ("SeriesInstanceUID,label 1.2.0.0,x 1.2.0.1,y", "series", [2, 2]),
+        ("file,label all/A/0/0,x all/B/2/1,y", "series", [2, 2]),
+        ("file,label all/A/0,x all/B/2,y", "study", [4, 4]),
+        ("file,label all,x all/A/0,y", "patient", [4, 4, 8]),  # a class folder has many patients
+        ("file,label,study all/A/0/0,x,1 all/A/0/1,x,1 all/B/2/0,y,1", "study", [2, 4]),
+        ("file,label,study {},x,1 {},x,1 {},y,2 {},y,2".format(*FILES), "study", [2, 2]),
+        ("file,label,study {},x,1 {},y,1 {},y,2 {},y,2".format(*FILES), "image", []),
+        ("file,label {},x {},x {},y {},y".format(*FILES), "image", []),
+    ],
+)
+def test_dicom_table_says_what_a_label_belongs_to(
+    archive: Path, tmp_path: Path, table: str, unit: str, sizes: list[int]
+) -> None:
+    (tmp_path / "t.csv").write_text(table.replace(" ", "\n"))
+    source = Dicom(str(archive), size=16, manifest=str(tmp_path / "t.csv"))
+    assert measure_bags(source.list_samples({}, 0)) == (unit, sizes)
+
+
+@pytest.mark.parametrize(
+    ("table", "unit", "sizes"),
+    [
+        ("file,label a,x b,y", "folder", [2, 2]),
+        ("file,label,patient a,x,p b,y,p", "folder", [2, 2]),
+        ("file,label,patient,study a/0.png,x,p,1 a/1.png,x,p,1 b/0.png,y,q,2", "study", [1, 2]),
+        ("file,label,study a/0.png,x,1 a/1.png,x,1 b/0.png,y,2", "study", [1, 2]),
+        ("file,label,patient a/0.png,x,p a/1.png,x,p b/0.png,y,q", "image", []),
+    ],
+)
+def test_picture_table_says_what_a_label_belongs_to(
+    tmp_path: Path, table: str, unit: str, sizes: list[int]
+) -> None:
+    for seed, name in enumerate(("a/0.png", "a/1.png", "b/0.png", "b/1.png")):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        Image.fromarray(draw_slice(seed).astype(np.uint8)).save(tmp_path / name)
+    (tmp_path / "t.csv").write_text(table.replace(" ", "\n"))
+    catalogue = Images(manifest=str(tmp_path / "t.csv"), size=16).list_samples({}, 0)
+    assert measure_bags(catalogue) == (unit, sizes)
+    patients = {(sample.place and sample.place.bag, sample.patient) for sample in catalogue.samples}
+    assert not sizes or len(patients) == len(sizes)  # no split divides a bag

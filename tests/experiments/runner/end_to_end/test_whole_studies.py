@@ -1,0 +1,227 @@
+"""Learn from one label for each study, whose finding shows in few slices."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import p2pftl
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError
+from p2pftl.experiments.inference.scoring import score_model
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.experiments.runner.restored_plan import restore_plan
+from tests.data.hospital import make_enhanced, make_slice, save
+from tests.hub import require_hub_model
+
+STUDIES, SIZE = 36, 16
+SHAPES = {"finding": (0.15, -0.25, 300), "cyst": (-0.2, 0.3, -140)}
+
+
+def write_study(root: Path, study: int, slices: int, shown: Mapping[int, str]) -> None:
+    """Write a patient's series as one file; `shown` is slice -> name in SHAPES."""
+    generator, (y, x) = (
+        np.random.default_rng(study),
+        np.mgrid[-1 : 1 : SIZE * 1j, -1 : 1 : SIZE * 1j],
+    )
+    body = np.hypot(x / generator.uniform(0.8, 0.9), y / generator.uniform(0.6, 0.7)) < 1
+    images = []
+    for number in range(slices):
+        hu = np.where(body, 40.0, -1000.0)
+        if number in shown:
+            row, column, value = SHAPES[shown[number]]
+            hu[np.hypot(y - row, x - column) < 0.3] = value
+        noisy = np.rint(hu + generator.normal(0, 10, hu.shape)).clip(-1024)
+        images.append(make_slice(noisy, study, 1, number))
+    save(make_enhanced(images), root / f"{study}.dcm")
+
+
+def write_archive(
+    root: Path, classes: Sequence[str], *, everywhere: bool = False
+) -> dict[str, Any]:
+    """Write studies of 14 to 28 slices, one of which shows the class; return the section `data`."""
+    lines = ["StudyInstanceUID,label,has_finding,has_cyst,slices"]
+    for study in range(STUDIES):
+        number, slices = study % len(classes), 14 + study * 5 % 15
+        shape = [*SHAPES][number - 1]
+        shown = dict.fromkeys(range(slices) if everywhere else [study % 14], shape)
+        write_study(root / "ct", study, slices, shown if number else {})
+        lines.append(f"1.2.{study},{classes[number]},{number == 1:d},{number == 2:d},{number}")
+    (root / "t.csv").write_text("\n".join(lines))
+    keys = {"size": SIZE, "window": [100, 500], "test": 0.34, "validation": 0.1}
+    return {"use": "dicom", "path": root / "ct", "manifest": root / "t.csv", **keys}
+
+
+def train(out: Path, data: Mapping[str, Any], **settings: Any) -> p2pftl.Run:
+    scenario = {
+        "seed": 1,
+        "rounds": 2,
+        "topology": {"use": "complete", "twins": 2},
+        "data": data,
+        "model": {"backbone": "compact", "embedding": "all"},
+        "method": "gossip_lda",
+        "save_predictions": True,
+    }
+    return p2pftl.run({k: v for k, v in (scenario | settings).items() if v}, out=out, quiet=True)
+
+
+def read_summary(run: p2pftl.Run) -> Any:
+    return json.loads((run.path / "summary.json").read_text())
+
+
+def read_scores(run: p2pftl.Run) -> Any:
+    return read_summary(run)["evaluation"]["classifier"]["by_image"]
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return write_archive(tmp_path_factory.mktemp("studies"), ("normal", "finding"))
+
+
+@pytest.fixture(scope="module")
+def run(data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
+    return train(tmp_path_factory.mktemp("run"), data)
+
+
+def test_studies_are_learnt_scored_and_reported_as_studies(run: p2pftl.Run) -> None:
+    scores, evaluation = read_scores(run), read_summary(run)["evaluation"]
+    assert (scores["images"], scores["auroc"][0], scores["accuracy"][0]) == (12, 1, 1)
+    assert evaluation["flow"]["test"]["labels"] == [6, 6]
+    thresholds = evaluation["classifier"]["thresholds"].values()
+    assert {one["positives"] + one["negatives"] for one in thresholds} == {1}
+    assert "12 test studies" in (run.path / "report.html").read_text()
+
+
+def test_predict_answers_by_study_and_names_the_key_slices(run: p2pftl.Run, tmp_path: Path) -> None:
+    shown = {100: [], 101: [7, 8, 50, 60, 99], 102: range(40)}
+    for study, numbers in shown.items():
+        write_study(tmp_path, study, 100, dict.fromkeys(numbers, "finding"))
+    table = run.twin("ct-01").predict(tmp_path)
+    assert table["study"].tolist() == ["1.2.100", "1.2.101", "1.2.102"]
+    assert table["prediction"].tolist() == ["normal", "finding", "finding"]
+    frames = sorted(map(int, re.findall(r"101\.dcm frame (\d+)", table["key slices"][1])))
+    assert frames == [8, 9, 51, 61, 100]
+    by_patient = run.twin("ct-01").predict(tmp_path, by="patient")
+    assert by_patient["p(finding)"].tolist() == table["p(finding)"].tolist()
+    assert "patient" not in run.twin("ct-01").predict(tmp_path, by="image")
+
+
+def test_model_file_gives_the_loss_of_its_run_with_its_offsets(run: p2pftl.Run) -> None:
+    model, plan = load_model(run.path / "models/ct-01.safetensors"), restore_plan(run.path)
+    assert model.pooling is not None
+    assert model.pooling.offsets[0] > 0  # the classes are finding and normal
+    samples, source = plan.test_samples, plan.scenario.data.source
+    table = run.twin("ct-01").predict(sorted({sample.file for sample in samples}))
+    names = [("normal", "finding")[int(uid.split(".")[-1]) % 2] for uid in table["study"]]
+    loss = -np.mean([np.log(table[f"p({name})"][k]) for k, name in enumerate(names)])
+    assert loss == pytest.approx(read_summary(run)["twins"]["ct-01"]["test"]["loss"], abs=1e-5)
+    assert score_model(model, source.read(samples), samples) == 1
+
+
+SECURE = {"topology": {"use": "complete", "twins": 3}, "secure_aggregation": {"k": 3}}
+ADAM = {"optimizer": "adam", "lr": 0.003, "epochs": 2}
+VARIANTS = {
+    "secure_sum": SECURE,
+    "private": SECURE | {"privacy": {"epsilon": 50}},
+    "groups_of_patients": {"knowledge": {"use": "lda", "min_patients": 6}},
+    "trained_network": {"method": "fedavg", "rounds": 4, "training": ADAM},
+    "trained_body": {"method": "gossip", "knowledge": "lda", "rounds": 3, "training": ADAM},
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_finding_in_one_slice_is_learnt(data: dict[str, Any], tmp_path: Path, variant: str) -> None:
+    assert read_scores(train(tmp_path, data, **VARIANTS[variant]))["auroc"][0] >= 0.95
+
+
+def test_sites_with_one_class_each_find_the_key_slices_together(
+    data: dict[str, Any], tmp_path: Path
+) -> None:
+    scores = read_scores(train(tmp_path, data | {"split": "one_class"}, rounds=4))
+    assert scores["auroc"][0] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("classes", "everywhere", "share"),
+    [
+        (("normal", "finding", "cyst"), False, 0.05),
+        (("native", "contrast"), True, 0.05),  # the guess of the positive class is wrong
+        (("native", "arterial", "venous"), True, 1),
+    ],
+)
+def test_more_classes_and_properties_of_the_whole_series_are_learnt(
+    tmp_path: Path, classes: tuple[str, ...], everywhere: bool, share: float
+) -> None:
+    run = train(tmp_path / "run", write_archive(tmp_path, classes, everywhere=everywhere))
+    assert read_scores(run)["accuracy"][0] == 1
+    assert run.twin("ct-01").card["pooling"]["share"] == share
+
+
+@pytest.mark.slow
+def test_several_labels_of_a_study_have_their_own_key_slices(tmp_path: Path) -> None:
+    data = write_archive(tmp_path, ("normal", "finding", "cyst"))
+    settings = {"task": "multilabel", "method": "fedavg", "rounds": 8, "training": ADAM}
+    data |= {"targets": ["has_finding", "has_cyst"]}
+    run = train(tmp_path / "run", data, model="compact", save_predictions=None, **settings)
+    assert read_summary(run)["twins"]["ct-01"]["test"]["auroc"] >= 0.95
+    write_study(tmp_path / "new", 100, 20, {3: "finding", 11: "cyst"})
+    (keys,) = run.twin("ct-01").predict(tmp_path / "new")["key slices"]
+    assert sorted(re.findall(r"frame (\d+)", keys)) == ["12", "4"]
+
+
+@pytest.mark.slow
+def test_value_of_a_study_is_the_mean_of_its_slices(tmp_path: Path) -> None:
+    data = write_archive(tmp_path, "abc", everywhere=True) | {"targets": ["slices"]}
+    settings = {"task": "regression", "method": "fedavg", "rounds": 4, "training": ADAM}
+    run = train(tmp_path / "run", data, model="compact", save_predictions=None, **settings)
+    assert read_summary(run)["twins"]["ct-01"]["test"]["r2"] > 0.8
+    model, file = run.twin("ct-01"), tmp_path / "ct/1.dcm"
+    by_image = model.predict(file, by="image")["slices"]
+    assert model.predict(file)["slices"].tolist() == pytest.approx([by_image.mean()])
+
+
+@pytest.mark.slow
+def test_dp_sgd_protects_patients_with_studies_but_not_single_slices(
+    data: dict[str, Any], tmp_path: Path
+) -> None:
+    settings: dict[str, Any] = {"method": "fedavg", "model": "compact", "transfer": "head"}
+    assert read_scores(train(tmp_path / "a", data, privacy={"epsilon": 8}, **settings))["images"]
+    with pytest.raises(P2pftlError, match=f"{codes.PRIVACY_LEAK}.*privacy.unit"):
+        train(tmp_path / "b", data, privacy={"epsilon": 8, "unit": "image"}, **settings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("min_patients", [1, 10])
+def test_two_real_covid_slices_of_forty_are_found_by_four_sites(
+    real_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_patients: int
+) -> None:
+    require_hub_model("timm/resnet18.a1_in1k")
+    monkeypatch.chdir(Path(__file__).parent)
+    scores = []
+    for fold in range(3):
+        folder, classes = str(real_data / "sars_cov2_ct"), ("NonCOVID", "COVID")
+        run = train(
+            tmp_path / str(fold),
+            {
+                "use": "covid_bags:CovidBags",
+                "path": folder,
+                "size": 160,
+                "classes": classes,
+                "fold": fold,
+            },
+            model={"use": "timm/resnet18.a1_in1k"},
+            topology={"use": "complete", "twins": 4},
+            knowledge={"use": "lda", "min_patients": min_patients},
+            rounds=3,
+        )
+        scores.append([read_scores(run)[key][0] for key in ("auroc", "accuracy")])
+    print("AUROC and accuracy by fold:", scores)
+    assert np.mean(scores, 0)[0] >= 0.85

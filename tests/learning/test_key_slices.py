@@ -1,0 +1,128 @@
+"""Test the choice of key slices, and attack the privacy of what is released of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pftl.core.params import Vector
+from p2pftl.data.bags import Bags, Pooling
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import ModelSpec, TrainingConfig
+from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.lda.key_slices import measure_offsets, select_key_slices
+from p2pftl.learning.lda.projection import Projection
+from p2pftl.learning.privacy.settings import Privacy
+from p2pftl.learning.transfer import Head, Phase
+from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
+from tests.learning.classifiers import build_classifier, flatten_module
+
+SLICES, SIDE = 20, 4
+DATA = CurrentData()
+
+
+def draw_studies(patients: Iterable[int], finding: int = 100) -> Cohort:
+    """Return noise; patients with odd numbers have a brighter corner in slice 3."""
+    numbers = np.array([*patients])
+    shape = SLICES, SIDE, SIDE
+    pixels = np.stack([np.random.default_rng(k).integers(0, 100, shape) for k in numbers])
+    pixels[numbers % 2 == 1, 3, 0, :2] += finding
+    owners = numbers.repeat(SLICES)
+    bags = Bags("study", owners, owners, Pooling(0.05, negative=0))
+    flat = pixels.reshape(-1, SIDE, SIDE).astype(np.uint8)
+    return Cohort(flat, owners % 2, "grey", patients=owners, bags=bags)
+
+
+def build_learner(cohort: Cohort) -> Any:
+    torch.manual_seed(0)
+    body = nn.Sequential(nn.Flatten(), nn.Linear(SIDE**2, SIDE**2))
+    module = nn.Sequential(body, nn.Linear(SIDE**2, 2))
+    model = flatten_module(module, torch.zeros(2, 1, SIDE, SIDE), ("0", "1"))
+    fields = model, model.to_vector(), {"train": cohort}, TrainingConfig(), Head(), 1, 2
+    return build_classifier("ct-01", *fields)
+
+
+def build_task(cohort: Cohort, policy: LdaHead, **fields: Any) -> LdaTask:
+    learner, kind = build_learner(cohort), PrivateLdaTask if policy.privacy else LdaTask
+    return kind(learner, policy, extend_layout(learner.layout, ModelSpec(), policy), **fields)
+
+
+def choose_rows(task: LdaTask, cohort: Cohort) -> tuple[Vector, np.ndarray]:
+    """Return a twin's vector after its first round's training, and the images that it sends."""
+    vector = task.train_locally(task.initial_parameters(), 0, DATA, None).vector
+    marked = task.mark_key_slices(task.split_vector(vector)[0], cohort, 0)
+    return vector, task.select_batch(marked, np.ones(len(cohort), bool))
+
+
+def test_site_finds_the_slices_with_the_finding_at_home() -> None:
+    cohort = draw_studies(range(40))
+    rows = choose_rows(build_task(cohort, LdaHead()), cohort)[1].reshape(40, SLICES)
+    assert rows[::2].all()
+    assert np.argwhere(rows[1::2])[:, 1].tolist() == [3] * 20
+
+
+def test_head_that_lacks_a_class_chooses_nothing() -> None:
+    cohort = draw_studies([1, 3])
+    logits = np.column_stack((np.full(40, -1e6), np.arange(40.0)))
+    assert cohort.bags is not None
+    assert select_key_slices(logits, cohort.labels, cohort.bags).all()
+    assert measure_offsets(logits, cohort.labels, cohort.bags) == ()
+
+
+def test_offset_is_half_of_what_key_slices_add_to_negative_bags() -> None:
+    cohort = draw_studies([0, 1, 2])
+    logits = np.zeros((60, 2))
+    logits[[5, 25, 45], 1] = 20, 1000, 60
+    assert cohort.bags is not None
+    assert measure_offsets(logits, cohort.labels, cohort.bags) == (0, (40 - 2) / 2)
+
+
+@pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
+def test_later_versions_show_no_single_slices_of_released_patients(
+    min_patients: int, is_exposed: bool
+) -> None:
+    # The finding is faint, so that a head from more patients would choose other slices.
+    first, second = draw_studies(range(20), finding=20), draw_studies(range(40), finding=20)
+    task = build_task(first, LdaHead(min_patients=min_patients))
+    before = choose_rows(task, first)[1]
+    after = choose_rows(build_task(second, task.policy, ledger=task.ledger), second)[1]
+    assert before.sum() == 10 * SLICES + 10
+    assert after.sum() == 2 * before.sum()
+    assert (before != after[: len(before)]).any() == is_exposed
+
+
+def test_one_patient_changes_a_private_release_by_at_most_one() -> None:
+    policy = LdaHead(privacy=Privacy(epsilon=3))
+    projection, releases = Projection(np.zeros(SIDE**2), np.eye(SIDE**2)), []
+    for patients in (range(41), range(42), [*range(41), 99]):
+        cohort = draw_studies(patients, finding=20)
+        task = build_task(cohort, policy, projection=projection)
+        vector, rows = choose_rows(task, cohort)
+        releases.append(task.compute_batch(vector, 0, DATA, rows, noise_share=1e-12))
+    for other in releases[1:]:
+        assert np.linalg.norm(other - releases[0]) == pytest.approx(1, abs=1e-3)
+
+
+def test_batch_of_a_patient_does_not_depend_on_others_and_its_loss_is_pooled() -> None:
+    batches = []
+    for patients in ([5, 6], [2, 3, 5]):
+        cohort = draw_studies(patients)
+        cohort = cohort.select(np.arange(1 if patients[0] == 2 else 0, len(cohort)))
+        assert cohort.bags is not None
+        cohort = replace(cohort, bags=replace(cohort.bags, pooling=Pooling(0.3, negative=0)))
+        learner = build_learner(cohort)
+        objective = learner.make_objective(cohort, learner.recipe, (1, "ct-01", 1))
+        objective.begin_phase(Phase(()), 0)
+        objective.begin_epoch(0)
+        batches.append(objective.make_batch(np.flatnonzero(cohort.get_patients() == 5)[:6], 0))
+    assert torch.equal(batches[0].inputs, batches[1].inputs)
+    assert batches[0].targets.tolist() == [[1, 0]] * 4 + [[1, 1]] * 2
+    outputs = torch.tensor([[0.0, 4], [0, -4], [0, 1], [0, -1], [0, 9], [0, -9]])
+    assert objective.compute_loss(outputs, batches[0].targets) == pytest.approx(np.log(2))
