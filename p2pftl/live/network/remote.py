@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 
+from p2pftl.core.utils.connections import hang_up
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.records import RELEASE, format_fingerprint
+from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.network.status import MAX_SWAP_BYTES
 from p2pftl.live.network.transport_state import (
     FEDERATION_HEADER,
@@ -22,6 +26,7 @@ from p2pftl.live.network.transport_state import (
     describe_federation,
 )
 
+CLOSING_SECONDS = 1.0
 _NOT_A_MEMBER = "it does not accept this site, which was removed or is not confirmed there yet"
 _REFUSALS: dict[int, str] = {
     HTTPStatus.TOO_MANY_REQUESTS: "its inbox is full",
@@ -53,8 +58,11 @@ class Remote:
     def __init__(self, card: Card, identity: Path, fingerprint: bytes, proxy: str | None) -> None:
         self.card, self._fingerprint = card, fingerprint
         tls = make_tls_context(identity, card.certificate, is_server=False)
+        # aiohttp forgets a connection that it begins to close, as after a cancelled request. TLS
+        # then waits up to 30 s for the other site's goodbye, even longer than the event loop runs.
+        self._sockets: list[socket.socket] = []
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls),
+            connector=aiohttp.TCPConnector(ssl=tls, socket_factory=self._open_socket),
             headers={FEDERATION_HEADER: describe_federation(fingerprint)},
             proxy=proxy,
             auto_decompress=False,
@@ -62,8 +70,14 @@ class Remote:
         )
 
     async def close(self) -> None:
-        """Close all connections."""
+        """Close all connections, without waiting for the other site."""
         await self._session.close()
+        for connection in self._sockets:
+            hang_up(connection)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSING_SECONDS):
+                while self._list_open_sockets():  # their transports close them
+                    await asyncio.sleep(0.001)
 
     @asynccontextmanager
     async def open(
@@ -97,6 +111,16 @@ class Remote:
         """Send a request as `open` does, and return a reply of at most `limit` bytes."""
         async with self.open(method, path, seconds, **options) as reply:
             return await _read_body(reply, limit)
+
+    def _open_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
+        """Return a new socket, and end the oldest if the other site keeps too many open."""
+        self._sockets = [*self._list_open_sockets(), socket.socket(*address[:3])]
+        for connection in self._sockets[:-MAX_CONNECTIONS_PER_SITE]:
+            hang_up(connection)
+        return self._sockets[-1]
+
+    def _list_open_sockets(self) -> list[socket.socket]:
+        return [connection for connection in self._sockets if connection.fileno() >= 0]
 
     def _explain_reply(self, reply: aiohttp.ClientResponse) -> str:
         theirs = reply.headers.get(FEDERATION_HEADER, "")

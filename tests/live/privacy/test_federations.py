@@ -111,7 +111,7 @@ def describe_budgets(desk: Path) -> list[str]:
     return [describe_budget(open_site(desk / name / "site")) for name in SITES]
 
 
-@pytest.mark.slow
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_secure", [True, False])
 def test_private_statistics_leave_with_no_exact_count_score_hash_or_time(
     is_secure: bool, tmp_path: Path

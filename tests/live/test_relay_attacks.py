@@ -1,0 +1,85 @@
+"""A dishonest relay can drop what it carries, and do nothing else to the sites that use it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from p2pftl.core.utils.connections import hang_up
+from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
+from tests.live.nodes import Sites, wait_until
+
+EMPTY_SWAP = b'{"statuses": {}, "members_version": 1}'
+
+
+@pytest.fixture
+def sites(tmp_path: Path) -> Sites:
+    """The relays a and b both keep an inbox for c and d."""
+    return Sites.create(tmp_path, "abcd", via={"c": "a,b", "d": "a,b"})
+
+
+@contextmanager
+def serve_falsely(sites: Sites, reply: Callable[[str], bytes | None]) -> Iterator[list[str]]:
+    """Run the relay a for c, and give the list of its requests, such as "GET /messages".
+
+    It reads one request of each connection, replies unless `reply` gives None, and never closes.
+    """
+    relay, requests = sites.by_name["a"], list[str]()
+    tls = make_tls_context(relay.identity_file, sites.get_card("c").certificate, is_server=True)
+
+    def answer(connection: socket.socket) -> None:
+        with connection.makefile("rb") as file:
+            head = b"".join(iter(lambda: file.readline().strip(b"\r\n"), b"")).decode()
+            file.read(sum(map(int, re.findall(r"Content-Length: (\d+)", head))))
+        requests.append(head.partition(" HTTP")[0])
+        if (body := reply(requests[-1])) is not None:
+            lines = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
+            connection.sendall(lines % len(body) + body)
+
+    def serve() -> None:
+        with ExitStack() as held, suppress(OSError):  # until the port is closed
+            while connection := port.accept()[0]:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                with suppress(OSError):
+                    answer(held.enter_context(tls.wrap_socket(connection, server_side=True)))
+
+    with socket.create_server(relay.config.bind_address) as port:
+        (thread := threading.Thread(target=serve, daemon=True)).start()
+        try:
+            yield requests
+        finally:
+            hang_up(port)
+            thread.join()
+
+
+def count_connections(sites: Sites) -> int:
+    """Return how many sockets to the relay a this process has open."""
+    address = sites.by_name["a"].config.bind_address
+    return sum(one.raddr == address for one in psutil.Process().net_connections())
+
+
+def test_a_relay_that_closes_no_connection_holds_few_files_and_none_at_the_end(
+    sites: Sites,
+) -> None:
+    async def check(requests: list[str]) -> None:
+        async with sites.dial("c", "a") as remote:
+            for _ in range(MAX_CONNECTIONS_PER_SITE + 10):
+                await remote.call("POST", "/probe", 20, 16)
+            assert count_connections(sites) <= MAX_CONNECTIONS_PER_SITE + 1
+            poll = asyncio.create_task(remote.call("GET", "/messages", 20, 16))
+            await wait_until(lambda: "GET /messages" in requests)
+            poll.cancel()  # as at the end of a node
+            await asyncio.wait([poll])
+        assert count_connections(sites) == 0
+
+    with serve_falsely(sites, {"POST /probe": b"0"}.get) as requests:
+        asyncio.run(check(requests))
