@@ -16,7 +16,8 @@ import pytest
 from p2pftl.core.utils.connections import hang_up
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
-from tests.live.nodes import Sites, wait_until
+from tests.live.nodes import Sites, make_id, wait_until
+from tests.live.test_peer_client import run_client
 
 EMPTY_SWAP = b'{"statuses": {}, "members_version": 1}'
 
@@ -82,4 +83,20 @@ def test_a_relay_that_closes_no_connection_holds_few_files_and_none_at_the_end(
         assert count_connections(sites) == 0
 
     with serve_falsely(sites, {"POST /probe": b"0"}.get) as requests:
+        asyncio.run(check(requests))
+
+
+def test_a_relay_that_is_removed_during_an_upload_ends_no_node(sites: Sites) -> None:
+    sender, message = sites.make_station("c"), make_id("d", "c")
+
+    async def check(requests: list[str]) -> None:
+        async with sites.serve("b") as second, run_client(sender) as client:
+            client.outbox.get_path(message).write_bytes(b"model")
+            client.send(message)
+            await wait_until(lambda: any(line.startswith("PUT") for line in requests))
+            sender.members.confirm(sites.get_card(name).fingerprint for name in "bcd")
+            client.connect_members()
+            await wait_until(second.inbox.list_messages)
+
+    with serve_falsely(sites, {"POST /status": EMPTY_SWAP}.get) as requests:
         asyncio.run(check(requests))

@@ -91,6 +91,8 @@ class Remote:
         Raises:
             RequestFailed: for any other reply, and for errors of the connection in the block
         """
+        if self._session.closed:  # an upload can outlast the other site's card
+            raise RequestFailed("it is no member any more")
         timeout = aiohttp.ClientTimeout(seconds, connect=STALL_SECONDS, sock_read=STALL_SECONDS)
         try:
             async with self._session.request(
