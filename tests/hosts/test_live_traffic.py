@@ -185,8 +185,8 @@ def test_a_large_message_is_resumed_after_resets(net: Network, route: str) -> No
             wait_until(lambda: measure_part(inbox) > share * LARGE)  # noqa: B023
             receiver.host.reset_connections(PORT)
             assert measure_part(inbox) < LARGE
-        wait_until((inbox / str(message)).exists)
+        wait_until(lambda: [*inbox.glob(f"{message}*")])  # noqa: B023
     ratios = [round(site.host.bytes_sent / LARGE, 3) for site in path[:-1]]
     print(f"{route}: {ratios} times the bytes, {time.monotonic() - began:.0f} s")
-    assert (inbox / str(message)).read_bytes() == content
+    assert [file.read_bytes() for file in inbox.glob(f"{message}*")] == [content]
     assert max(ratios) <= 1.6

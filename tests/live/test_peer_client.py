@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -80,7 +81,7 @@ def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
             )
 
     asyncio.run(check())
-    assert receiver.inbox.get_path(message).read_bytes() == CONTENT
+    assert receiver.inbox.get_path(replace(message, relay="a")).read_bytes() == CONTENT
     assert (up.resets, down.resets) == (3, 3)
     assert max(up.carried, down.carried) < 1.6 * len(CONTENT)  # starting anew would take 1.86
 

@@ -16,6 +16,7 @@ import pytest
 from p2pftl.core.utils.connections import hang_up
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
+from p2pftl.live.network.spool import MessageId
 from tests.live.nodes import Sites, make_id, wait_until
 from tests.live.test_peer_client import run_client
 
@@ -100,3 +101,21 @@ def test_a_relay_that_is_removed_during_an_upload_ends_no_node(sites: Sites) -> 
 
     with serve_falsely(sites, {"POST /status": EMPTY_SWAP}.get) as requests:
         asyncio.run(check(requests))
+
+
+@pytest.mark.parametrize("forged", [make_id("c", "d"), make_id("c", "d", 2, round=99)], ids=str)
+def test_a_relay_neither_replaces_nor_displaces_what_came_another_way(
+    sites: Sites, forged: MessageId
+) -> None:
+    receiver = sites.make_station("c")
+
+    async def hand_over(name: str, message: MessageId, content: bytes) -> None:
+        async with sites.serve(name) as relay:
+            relay.inbox.get_path(message).write_bytes(content)
+            async with run_client(receiver):
+                await wait_until(lambda: not relay.inbox.list_messages())
+
+    asyncio.run(hand_over("b", make_id("c", "d"), b"model"))
+    asyncio.run(hand_over("a", forged, b"junk"))
+    files = map(receiver.inbox.get_path, receiver.inbox.list_messages())
+    assert b"model" in map(Path.read_bytes, files)

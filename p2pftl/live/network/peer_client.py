@@ -7,6 +7,7 @@ import io
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
+from dataclasses import replace
 from http import HTTPStatus
 from typing import BinaryIO
 
@@ -244,6 +245,7 @@ class PeerClient:
         message = MessageId.parse(name)
         if message is None or not (digits.isascii() and digits.isdigit() and len(digits) < 16):
             return False
+        message = replace(message, relay=site)
         is_wanted = (
             transport_state.is_own(message.receiver)
             and transport_state.members.find_owner(message.sender) is not None

@@ -8,7 +8,7 @@ import shutil
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import make_private_folder
@@ -34,22 +34,29 @@ class MessageId:
     Attributes:
         number: see `Send`
         round: round that the sender was in
+        relay: the site from which it was collected, "" if its sender has brought it. A relay can
+            invent all other fields, so its messages have files and a quota of their own
     """
 
     receiver: str
     sender: str
     number: int
     round: int
+    relay: str = ""
 
     @classmethod
     def parse(cls, text: str) -> MessageId | None:
-        """Return the identifier that `str` gave; None for any other text."""
+        """Return the identifier that another site gave; None if it is malformed."""
         match = _MESSAGE_ID.fullmatch(text)
         return cls(match[1], match[2], int(match[3]), int(match[4])) if match else None
 
     @property
     def pair(self) -> tuple[str, str]:
         return self.receiver, self.sender
+
+    @property
+    def route(self) -> tuple[str, str, str]:
+        return self.receiver, self.sender, self.relay
 
     def __str__(self) -> str:
         return f"{self.receiver}~{self.sender}~{self.number}~{self.round}"
@@ -74,15 +81,16 @@ class Spool:
 
     def get_path(self, message: MessageId) -> Path:
         """Return the file of a complete message."""
-        return self.folder / str(message)
+        return self.folder / (f"{message}@{message.relay}" if message.relay else str(message))
 
     def list_messages(self) -> dict[MessageId, int]:
         """Return the size of each complete message; those of one pair in the order of sending."""
         sizes = {}
         for file in self.folder.iterdir():
+            name, _, relay = file.name.partition("@")
             with suppress(FileNotFoundError):
-                if message := MessageId.parse(file.name):
-                    sizes[message] = file.stat().st_size
+                if message := MessageId.parse(name):
+                    sizes[replace(message, relay=relay)] = file.stat().st_size
         return dict(sorted(sizes.items()))
 
     def remove(self, message: MessageId) -> None:
@@ -95,9 +103,9 @@ class Spool:
             self.remove(message)
 
     def drop_outdated(self, newest: MessageId) -> None:
-        """Remove the messages of the same pair that are too old to be merged."""
+        """Remove the messages of the same route that are too old to be merged."""
         last = newest.round - KEPT_ROUNDS
-        self.remove_where(lambda other: other.pair == newest.pair and other.round <= last)
+        self.remove_where(lambda other: other.route == newest.route and other.round <= last)
 
     def has_completed(self, source: str, message: MessageId) -> bool:
         """Return whether the site `source` has delivered this message lately."""
@@ -123,9 +131,9 @@ class Spool:
         return part
 
     def make_room(self, message: MessageId, size: int) -> None:
-        """Remove older messages of a pair until a new one fits, or raise QuotaExceeded."""
+        """Remove older messages of a route until a new one fits, or raise QuotaExceeded."""
         self.drop_outdated(message)
-        held = {m: n for m, n in self.list_messages().items() if m.pair == message.pair}
+        held = {m: n for m, n in self.list_messages().items() if m.route == message.route}
         quota = QUOTA_MESSAGES * self.message_bytes
         while len(held) >= MAX_FILES_PER_PAIR or sum(held.values()) + size > quota:
             oldest = min(held, key=lambda other: (other.round, other.number))
