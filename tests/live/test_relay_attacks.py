@@ -6,6 +6,7 @@ import asyncio
 import re
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -119,3 +120,22 @@ def test_a_relay_neither_replaces_nor_displaces_what_came_another_way(
     asyncio.run(hand_over("a", forged, b"junk"))
     files = map(receiver.inbox.get_path, receiver.inbox.list_messages())
     assert b"model" in map(Path.read_bytes, files)
+
+
+def measure_load(sites: Sites, seconds: float) -> float:
+    """Run the client of c, and return the share of the time in which it computed."""
+
+    async def run() -> float:
+        async with run_client(sites.make_station("c")):
+            began, computed = time.monotonic(), time.thread_time()
+            await asyncio.sleep(seconds)
+            return (time.thread_time() - computed) / (time.monotonic() - began)
+
+    return asyncio.run(run())
+
+
+def test_a_list_of_a_million_messages_keeps_no_node_busy(sites: Sites) -> None:
+    replies = {"POST /status": EMPTY_SWAP, "GET /messages": b"\n" * 10**6}
+    with serve_falsely(sites, replies.get) as requests:
+        assert measure_load(sites, 1.0) < 0.2
+    assert "GET /messages" in requests

@@ -28,6 +28,7 @@ QUICK_PIECE_SECONDS = 2.0  # pieces grow while they take less, so that none near
 RETRY_SECONDS = 0.5
 MAX_UPLOADS_PER_SITE = 8
 MAX_LISTING_BYTES = 1 << 22
+COLLECT_SECONDS = 0.01  # least time for each listed message, so that no relay keeps the node busy
 SWAP_SECONDS = 2.0
 MIN_SWAP_GAP = 0.1
 
@@ -233,8 +234,11 @@ class PeerClient:
                 listing = await remote.call("GET", "/messages", STALL_SECONDS, MAX_LISTING_BYTES)
             except RequestFailed:
                 listing = b""
-            lines = listing.decode(errors="replace").splitlines()
-            collected = [await self._collect(remote, line) for line in lines]
+            collected = []
+            for line in io.BytesIO(listing):
+                next_at = time.monotonic() + COLLECT_SECONDS
+                collected.append(await self._collect(remote, line.decode(errors="replace").strip()))
+                await asyncio.sleep(next_at - time.monotonic())
             if not (collected and all(collected)):
                 await asyncio.sleep(RETRY_SECONDS)
 
