@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import socket
 import threading
@@ -139,3 +140,19 @@ def test_a_list_of_a_million_messages_keeps_no_node_busy(sites: Sites) -> None:
     with serve_falsely(sites, replies.get) as requests:
         assert measure_load(sites, 1.0) < 0.2
     assert "GET /messages" in requests
+
+
+def test_replies_with_many_statuses_keep_no_node_busy(sites: Sites) -> None:
+    junk = {"status": {"content": "", "signature": ""}, "age": 0}
+    swap = {"statuses": {f"s{n}": junk for n in range(20_000)}, "members_version": 1}
+
+    async def hurry(requests: list[str]) -> None:
+        async with run_client(sites.make_station("c")) as client:
+            await wait_until(lambda: "POST /status" in requests)
+            for _ in range(20):
+                client.urgent.notify()  # as a working twin does
+                await asyncio.sleep(0.04)
+
+    with serve_falsely(sites, {"POST /status": json.dumps(swap).encode()}.get) as requests:
+        asyncio.run(hurry(requests))
+    assert requests.count("POST /status") == 1

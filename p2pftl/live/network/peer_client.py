@@ -6,7 +6,8 @@ import asyncio
 import io
 import time
 from collections import Counter, defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from http import HTTPStatus
 from typing import BinaryIO
@@ -15,7 +16,7 @@ from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MessageId, QuotaExceeded, Spool
-from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
+from p2pftl.live.network.status import MAX_SWAP_BYTES, SWAP_PAUSE_FACTOR, Swap
 from p2pftl.live.network.transport_state import (
     MAX_PIECE_BYTES,
     STALL_SECONDS,
@@ -67,6 +68,7 @@ class PeerClient:
             lambda: asyncio.Semaphore(MAX_UPLOADS_PER_SITE)
         )
         self._piece_bytes: dict[str, int] = defaultdict(lambda: FIRST_PIECE_BYTES)
+        self._next_swaps: dict[str, float] = {}
         # bytes and seconds by pair, and by whether all members were present
         self._bytes: Counter[tuple[str, str, bool]] = Counter()
         self._seconds: dict[tuple[str, str, bool], float] = defaultdict(float)
@@ -145,6 +147,7 @@ class PeerClient:
             seconds = max(SWAP_SECONDS, len(self._remotes) / 2)
             await asyncio.sleep(MIN_SWAP_GAP * len(self._remotes))
             await self.urgent.wait(min(seconds, self.transport_state.board.absent_after / 4), since)
+            await asyncio.sleep(self._next_swaps.get(remote.card.site, 0.0) - time.monotonic())
 
     async def _swap(self, remote: Remote, known_version: int) -> int:
         """Swap statuses; take and return the version of the other site's member list."""
@@ -153,19 +156,31 @@ class PeerClient:
         seconds = min(STALL_SECONDS, board.absent_after)
         try:
             body = await remote.call("POST", "/status", seconds, MAX_SWAP_BYTES, data=request)
-            reply = Swap.model_validate_json(body)
+            with self._delay_next_swap(site):
+                reply = Swap.model_validate_json(body)
+                board.take_swap(reply)
         except RequestFailed as error:
             self.problems[site] = str(error)
-            with suppress(ValueError):  # the list from which this site was removed
+            # Its body may be the list from which this site was removed.
+            with self._delay_next_swap(site), suppress(ValueError):
                 board.members.update(Signed.model_validate_json(error.body))
             return 0
         except ValueError:
             self.problems[site] = "its reply is malformed"
             return 0
         self.problems[site] = ""
-        board.take_swap(reply)
         self.transport_state.news.notify()
         return reply.members_version
+
+    @contextmanager
+    def _delay_next_swap(self, site: str) -> Iterator[None]:
+        """Time the reading of a reply, so that no site keeps the node busy with large ones."""
+        began = time.thread_time()
+        try:
+            yield
+        finally:
+            pause = SWAP_PAUSE_FACTOR * (time.thread_time() - began)
+            self._next_swaps[site] = time.monotonic() + pause
 
     async def _send_all(self, pair: tuple[str, str]) -> None:
         while waiting := [m for m in self.outbox.list_messages() if m.pair == pair]:

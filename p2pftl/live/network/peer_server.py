@@ -27,7 +27,7 @@ from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.listener import Listener, get_certificate
 from p2pftl.live.network.spool import MessageId, QuotaExceeded
-from p2pftl.live.network.status import MAX_SWAP_BYTES, Swap
+from p2pftl.live.network.status import MAX_SWAP_BYTES, SWAP_PAUSE_FACTOR, Swap
 from p2pftl.live.network.transport_state import (
     FEDERATION_HEADER,
     MAX_PIECE_BYTES,
@@ -37,7 +37,6 @@ from p2pftl.live.network.transport_state import (
 )
 
 MIN_SWAP_PAUSE = 0.05  # s between two swaps with one site; an honest one waits longer by itself
-SWAP_PAUSE_FACTOR = 20  # times the CPU time of its last swap
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
 _SILENT = logging.getLogger("aiohttp.p2pftl")  # not below ours: its records quote requests

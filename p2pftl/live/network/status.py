@@ -15,6 +15,7 @@ from p2pftl.live.membership.records import Amount, Count, Name, Signed, StrictMo
 
 MAX_STATUS_BYTES = 1 << 18
 MAX_SWAP_BYTES = 1 << 24
+SWAP_PAUSE_FACTOR = 20  # between two swaps with one site, times the CPU time of the last
 _Images = Annotated[int, Field(ge=0, le=10**9)]
 TwinState = Literal[
     "starting", "ready", "training", "waiting", "alone", "idle", "disk full", "done"
