@@ -156,3 +156,21 @@ def test_replies_with_many_statuses_keep_no_node_busy(sites: Sites) -> None:
     with serve_falsely(sites, {"POST /status": json.dumps(swap).encode()}.get) as requests:
         asyncio.run(hurry(requests))
     assert requests.count("POST /status") == 1
+
+
+def test_a_relay_that_confirms_single_bytes_does_not_hold_up_a_message(sites: Sites) -> None:
+    message = make_id("d", "c")
+
+    def reply(request: str) -> bytes | None:
+        _, is_piece, offset = request.partition("offset=")
+        return b"%d" % (int(offset) + 1) if is_piece else {"POST /status": EMPTY_SWAP}.get(request)
+
+    async def check(requests: list[str]) -> None:
+        async with sites.serve("b") as second, run_client(sites.make_station("c")) as client:
+            client.outbox.get_path(message).write_bytes(bytes(100_000))
+            client.send(message)
+            await wait_until(lambda: second.inbox.list_messages() or len(requests) > 20)
+            assert second.inbox.list_messages()
+
+    with serve_falsely(sites, reply) as requests:
+        asyncio.run(check(requests))

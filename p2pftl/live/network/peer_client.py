@@ -228,7 +228,7 @@ class PeerClient:
                     raise
                 asks, failed_at = True, offset
                 continue
-            if piece and held <= offset:
+            if piece and held < offset + len(piece):
                 raise RequestFailed("it does not keep the message")
             if len(piece) == self._piece_bytes[site]:
                 is_quick = time.monotonic() - sent_at < QUICK_PIECE_SECONDS
