@@ -174,3 +174,17 @@ def test_a_relay_that_confirms_single_bytes_does_not_hold_up_a_message(sites: Si
 
     with serve_falsely(sites, reply) as requests:
         asyncio.run(check(requests))
+
+
+def test_a_relay_cannot_keep_a_silent_site_present(sites: Sites) -> None:
+    c, d = (sites.make_station(name).board for name in "cd")
+    c.absent_after = 0.05
+    older, last = d.make_swap(1), d.make_swap(1)
+    c.take_swap(last)
+    time.sleep(2 * c.absent_after)
+    for replayed in (older, last):  # each with an age of 0
+        c.take_swap(replayed)
+        assert not c.is_present("d")
+    c.absent_after = c.measure_age("d")
+    c.take_swap(d.make_swap(1))
+    assert c.is_present("d")

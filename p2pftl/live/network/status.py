@@ -108,9 +108,12 @@ class Swap(StrictModel):
 
 @dataclass(frozen=True)
 class _Entry:
+    """A status, when its site was last heard, and when this status first came in."""
+
     signed: Signed
     status: SiteStatus
     heard_at: float
+    received_at: float
 
 
 class StatusBoard:
@@ -199,11 +202,14 @@ class StatusBoard:
             if site == self.site:
                 self._continue_above(status)
                 continue
-            entry = _Entry(relayed.status, status, time.monotonic() - relayed.age)
+            now = time.monotonic()
+            entry = _Entry(relayed.status, status, now - relayed.age, now)
             known = self._entries.get(site, entry)
             newest = entry if status.version > known.status.version else known
-            # An age is only its carrier's word, so that no member can make another look absent.
-            self._entries[site] = replace(newest, heard_at=max(known.heard_at, entry.heard_at))
+            # An age is only its carrier's word. It makes no site look absent, and a replay makes
+            # none look present.
+            heard_at = min(max(known.heard_at, entry.heard_at), newest.received_at)
+            self._entries[site] = replace(newest, heard_at=heard_at)
 
     def forget_others(self) -> None:
         """Forget the statuses of removed sites, and those signed with a key that was replaced."""
