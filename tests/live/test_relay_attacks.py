@@ -9,8 +9,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -18,8 +20,11 @@ import pytest
 from p2pftl.core.utils.connections import hang_up
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
-from p2pftl.live.network.spool import MessageId
-from tests.live.nodes import Sites, make_id, wait_until
+from p2pftl.live.network.spool import MAX_FILES_PER_PAIR, MessageId
+from p2pftl.live.node.host import Arrival, Host
+from p2pftl.live.node.node import Node
+from tests.live.nodes import LiveToy, Sites, make_id, wait_until
+from tests.live.test_node import make_toy
 from tests.live.test_peer_client import run_client
 
 EMPTY_SWAP = b'{"statuses": {}, "members_version": 1}'
@@ -188,3 +193,44 @@ def test_a_relay_cannot_keep_a_silent_site_present(sites: Sites) -> None:
     c.absent_after = c.measure_age("d")
     c.take_swap(d.make_swap(1))
     assert c.is_present("d")
+
+
+def forge(node: Node, number: int) -> None:
+    """Put junk in the name of ct-03 into the inbox, as the client does for the relay ct-01."""
+    state, message = node.transport_state, MessageId("ct-02", "ct-03", number, number, "ct-01")
+    (part := state.inbox.open_part("ct-01", message, 4)).write_bytes(b"junk")
+    state.accept("ct-01", message, part)
+
+
+def attack_node(folder: Path, attack: Callable[[LiveToy, Node], Any]) -> LiveToy:
+    """Run ct-02 alone, and await `attack` once its twin waits for partners."""
+    run = make_toy()
+    live = LiveToy(run, Sites.create(folder, run.names, via={"ct-02": "ct-01"}))
+
+    async def watch(node: Node) -> None:
+        node.started.set()
+        await wait_until(lambda: node.drivers["ct-02"].state == "alone")
+        await attack(live, node)
+
+    with ThreadPoolExecutor(1) as pool:
+        asyncio.run(live.make_node("ct-02", pool, pool).run(watch))
+    return live
+
+
+def test_a_flood_of_forged_messages_leaves_a_twin_no_backlog(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inputs, handle = [], Host.handle
+
+    def note_input(host: Host, now: float, event: Any, *others: Any) -> Any:
+        inputs.append(event)
+        return handle(host, now, event, *others)
+
+    async def flood(live: LiveToy, node: Node) -> None:
+        for number in range(5 * MAX_FILES_PER_PAIR):  # faster than the twin reads them
+            forge(node, number)
+        await wait_until(lambda: not node.transport_state.inbox.list_messages())
+
+    monkeypatch.setattr(Host, "handle", note_input)
+    attack_node(tmp_path, flood)
+    assert 0 < sum(isinstance(one, Arrival) for one in inputs) <= MAX_FILES_PER_PAIR

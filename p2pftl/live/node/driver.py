@@ -136,6 +136,12 @@ class Driver:
 
     def deliver(self, message: MessageId) -> None:
         """Queue a message that is complete in the inbox."""
+        # Newer messages have displaced some; a flood would leave a backlog without end.
+        self._queue = sorted(
+            (at, order, event)
+            for at, order, event in self._queue
+            if not isinstance(event, Arrival) or event.file.exists()
+        )
         now = self.node.clock()
         self._push(now, Arrival(message, self.node.transport_state.inbox.get_path(message), now))
 
