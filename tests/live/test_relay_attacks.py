@@ -17,12 +17,16 @@ from typing import Any
 import psutil
 import pytest
 
+from p2pftl.core import codes, events
 from p2pftl.core.utils.connections import hang_up
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.network.spool import MAX_FILES_PER_PAIR, MessageId
+from p2pftl.live.node import driver
 from p2pftl.live.node.host import Arrival, Host
 from p2pftl.live.node.node import Node
+from p2pftl.twin.endpoint import Endpoint
+from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.live.nodes import LiveToy, Sites, make_id, wait_until
 from tests.live.test_node import make_toy
 from tests.live.test_peer_client import run_client
@@ -234,3 +238,26 @@ def test_a_flood_of_forged_messages_leaves_a_twin_no_backlog(
     monkeypatch.setattr(Host, "handle", note_input)
     attack_node(tmp_path, flood)
     assert 0 < sum(isinstance(one, Arrival) for one in inputs) <= MAX_FILES_PER_PAIR
+
+
+def test_forged_messages_frame_nobody_name_the_relay_and_hide_no_evidence(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def flood(live: LiveToy, node: Node) -> None:
+        for number in range(15):
+            forge(node, number)
+            await wait_until(lambda: not node.transport_state.inbox.list_messages())
+        monkeypatch.setattr(Endpoint, "receive", refuse_as_signed)
+        forge(node, 15)
+        await wait_until(lambda: not node.transport_state.inbox.list_messages())
+
+    def refuse_as_signed(*arguments: Any) -> tuple[events.MessageRefused, None]:
+        return events.MessageRefused(
+            t=0.0, twin="ct-02", sender="ct-03", round=0, code=codes.SECOND_UPDATE, reason=""
+        ), None
+
+    monkeypatch.setattr(driver, "RECORDED_PER_ROUND", 1)
+    *forged, last = attack_node(tmp_path, flood).of(events.MessageRefused)
+    assert len(forged) == 10
+    assert all("ct-01" in one.reason and one.code not in DISHONEST_CODES for one in forged)
+    assert last.code == codes.SECOND_UPDATE

@@ -8,7 +8,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, count
 from pathlib import Path
@@ -29,6 +29,7 @@ from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.live.pacs.store import Tone
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
+from p2pftl.twin.transport.messages import DISHONEST_CODES
 
 IDLE_SECONDS = 1.0  # between two looks at the host, the partners and a full disk
 RECORDED_PER_ROUND = 100  # messages of one sender; its status counts all refused ones
@@ -117,7 +118,7 @@ class Driver:
         self._known_seats: object = None
         self._known_steps = 0
         self._tell_alone_at = math.inf
-        self._recorded: Counter[str] = Counter()  # messages, by sender
+        self._recorded: Counter[tuple[str, bool]] = Counter()  # messages, see `_record`
 
     def describe(self) -> TwinStatus:
         """Return the status of the twin."""
@@ -280,7 +281,7 @@ class Driver:
             self._end_pause()
         self._release_messages(event, step)
         for one in step.events:
-            self._record(one)
+            self._record(_name_relay(one, event))
         self._update_state(event, step)
         return step
 
@@ -381,11 +382,25 @@ class Driver:
             # A twin that has missed cycles can only send late messages.
             if isinstance(event, events.MessageReceived) or event.code == codes.LATE_MESSAGE:
                 self._planner.note_message(event.sender)
-            # Far more than any protocol sends; so a flood cannot fill the disk.
-            if self._recorded[event.sender] >= RECORDED_PER_ROUND * (self._completed + 10):
+            # Far more than any protocol sends; so a flood cannot fill the disk. What a relay can
+            # forge is counted apart, or it would crowd out what the sender has signed.
+            key = event.sender, _may_be_forged(event)
+            if self._recorded[key] >= RECORDED_PER_ROUND * (self._completed + 10):
                 return
-            self._recorded[event.sender] += 1
+            self._recorded[key] += 1
         self.node.record(event)
 
     def _tell(self, text: str, tone: Tone = "warn") -> None:
         self.node.record(events.Notice(t=self.node.clock(), twin=self.name, text=text, tone=tone))
+
+
+def _may_be_forged(event: events.MessageReceived | events.MessageRefused) -> bool:
+    return isinstance(event, events.MessageRefused) and event.code not in DISHONEST_CODES
+
+
+def _name_relay(event: events.Event, cause: io.Input | Arrival) -> events.Event:
+    """Add to a refusal the relay that may have caused it."""
+    relay = cause.message.relay if isinstance(cause, Arrival) else ""
+    if relay and isinstance(event, events.MessageRefused) and _may_be_forged(event):
+        return replace(event, reason=f"{event.reason}; it came through {relay}")
+    return event
