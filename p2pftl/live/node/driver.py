@@ -215,7 +215,8 @@ class Driver:
             for site in suspects:
                 self._tell(
                     f"{site} is suspect: it claims rounds that no message shows, so {self.name}"
-                    " does not follow it; tell the organiser, who can remove it",
+                    " does not follow it; unless a relay drops its messages, tell the organiser,"
+                    " who can remove it",
                     "bad",
                 )
             if self._goal == completed:
