@@ -50,6 +50,7 @@ class PacsLink:
             # `trusted` may be the PACS's own certificate, without the authority that signed it
             self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         self._association: Association | None = None
+        self._is_rejected = False
 
     @contextmanager
     def associate(self) -> Iterator[Association]:
@@ -64,7 +65,7 @@ class PacsLink:
             except (OSError, UnicodeError):
                 raise self.make_error("cannot be reached", "check its host name") from None
             stack.callback(association.release)
-            if association.is_rejected:
+            if self._is_rejected:
                 fix = f"let it accept the AE title {self._title}, and check its own in answers.to"
                 raise self.make_error("rejects this node", fix)
             if not (association.is_established or association.rejected_contexts):
@@ -86,6 +87,7 @@ class PacsLink:
     def _request(self, stack: ExitStack) -> Association:
         """Ask for an association; `stack` will close its socket, also if it never connects."""
         from pynetdicom import AE, evt
+        from pynetdicom.pdu import A_ASSOCIATE_RJ
 
         def remember(event: Any) -> None:
             if self._association is not event.assoc:  # the request is about to be sent
@@ -96,6 +98,11 @@ class PacsLink:
             # pynetdicom's own limits do not end a write to a PACS that has stopped reading
             event.assoc.dul.socket.socket.settimeout(REPLY_TIMEOUT_S)
 
+        def note_rejection(event: Any) -> None:
+            # pynetdicom takes a rejection that comes before it waits for a failure to connect
+            self._is_rejected |= isinstance(event.pdu, A_ASSOCIATE_RJ)
+
+        self._is_rejected = False
         logging.getLogger("pynetdicom").propagate = False  # its lines quote data
         entity, (title, host, port) = AE(self._title), self._destination
         entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
@@ -107,7 +114,11 @@ class PacsLink:
             port,
             ae_title=title,
             tls_args=(self._context, host) if self._context else None,
-            evt_handlers=[(evt.EVT_ACSE_SENT, remember), (evt.EVT_CONN_OPEN, limit_waiting)],
+            evt_handlers=[
+                (evt.EVT_ACSE_SENT, remember),
+                (evt.EVT_CONN_OPEN, limit_waiting),
+                (evt.EVT_PDU_RECV, note_rejection),
+            ],
         )
 
 

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, SegmentationStorage
 from pynetdicom import AE, evt
+from pynetdicom.acse import ACSE
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
@@ -205,7 +206,12 @@ def test_a_class_that_is_not_accepted_is_refused(desk: Desk, pacs: Pacs, accepte
     assert bool(pacs.stored) == (accepted == ComprehensiveSRStorage)
 
 
-def test_a_rejected_node_keeps_its_answers(desk: Desk, pacs: Pacs) -> None:
+@pytest.mark.parametrize("delay", [0.0, 0.2])
+def test_a_rejected_node_keeps_its_answers(
+    desk: Desk, pacs: Pacs, delay: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = ACSE.send_request  # on a busy machine the rejection is in before its caller goes on
+    monkeypatch.setattr(ACSE, "send_request", lambda acse: (send(acse), time.sleep(delay)))
     pacs.start(caller="OTHER")
     queue(desk, "1.1")
     make_outbox(desk, pacs.describe()).work(1)
