@@ -160,12 +160,14 @@ class ReceivingFactory:
             ledger.unbooked = TrainingPatients.of_shard(studies.catalogue, studies.shard)
             return replace(studies, cohorts=cohorts, description=factory.describe(name, cohorts))
 
+        is_private = scenario.releases_private_statistics
         twin.device_link = SiteLink(
             name,
             self.site.open_store(),
             read,
-            scenario.live.new_studies or 1,
+            1 if is_private else scenario.live.new_studies or 1,
             by_mask=scenario.data.source.has_masks,
+            batch_patients=self.site.config.limits.batch_patients if is_private else 0,
         )
         return twin
 

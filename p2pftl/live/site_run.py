@@ -349,7 +349,7 @@ class _SiteRun:
         if not node.started.is_set() and (awaited := node.presence.list_awaited()):
             return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
         if {driver.state for name, driver in node.drivers.items() if name != CLOUD} == {"idle"}:
-            return f"idle until a twin has {node.outline.new_studies} new labelled studies"
+            return f"idle until a twin has {node.outline.describe_news()}"
         if self._saved_models and self._has_report and (twins := node.presence.list_unfinished()):
             return f"done here, and serving until {', '.join(twins)} finished; Ctrl-C loses nothing"
         return ""
@@ -469,7 +469,8 @@ class _SiteRun:
         for event in earlier:
             if event.twin == name:
                 accumulator(event)
-        outline, least = self.admission.file.terms.outline, site.config.limits.min_patients
+        outline, has_noise = self.admission.file.terms.outline, accumulator.is_private
+        least = site.config.limits.find_min_patients(has_noise=has_noise)
         factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
         if name in site.config.twins:
             opener = make_ledger_opener(site, plan, name, self.admission.file.terms.fingerprint)

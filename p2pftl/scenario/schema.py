@@ -252,8 +252,7 @@ class Scenario:
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
         if self.knowledge is not None:
             privacy = self.privacy if self.sends_statistics_once else None
-            knowledge = self.knowledge.with_privacy(privacy, self.live.new_studies or 1)
-            object.__setattr__(self, "knowledge", knowledge)
+            object.__setattr__(self, "knowledge", self.knowledge.with_privacy(privacy))
 
     def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return the scanner of a twin, which knows the added kernels."""

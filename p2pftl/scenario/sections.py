@@ -143,7 +143,8 @@ class LiveSection:
         round_seconds: least time from the start of one round of a twin to the next, seconds; the
             simulator obeys it too
         new_studies: null to end after `rounds`; else a federation has no last round: its twins
-            idle, and run `rounds` more whenever one has received so many new labelled studies
+            idle, and run `rounds` more whenever one has received so many new labelled studies.
+            With privacy each site's `limits.batch_patients` decides, which must be no lower
     """
 
     start_with: Annotated[int, Ge(1)] | None = None

@@ -81,12 +81,8 @@ class DistillationPolicy(Component, ABC):
     disclosure: ClassVar[str] = ""
     min_patients: int | None = None
 
-    def with_privacy(self, privacy: Privacy | None, new_patients: int) -> DistillationPolicy:
-        """Return the policy for an exchange that releases its statistics once, with `privacy`.
-
-        Args:
-            new_patients: fewest patients of a release after the first
-        """
+    def with_privacy(self, privacy: Privacy | None) -> DistillationPolicy:
+        """Return the policy for an exchange that releases its statistics once, with `privacy`."""
         return self
 
     @abstractmethod

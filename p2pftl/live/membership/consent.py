@@ -155,6 +155,19 @@ def check_terms(file: FederationFile, site: Site) -> None:
         return
     check_secure_sums(file.terms, site)
     check_privacy_terms(scenario, site)
+    _check_batch_size(file.terms, site)
+
+
+def _check_batch_size(terms: Terms, site: Site) -> None:
+    """Raise E644 if the site's batches would bring more noise than the organiser has planned."""
+    wanted, own = terms.outline.new_studies or 0, site.config.limits.batch_patients
+    if terms.outline.has_private_statistics and site.config.scanners and own < wanted:
+        problem = f"the federation asks for batches of {wanted} patients, and this site's are {own}"
+        fix = (
+            "raise limits.batch_patients to a number that you will keep: members see whether it is"
+            " reached; or ask the organiser to lower live.new_studies"
+        )
+        raise UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / "site.yaml"), fix=fix)
 
 
 def check_secure_sums(terms: Terms, site: Site) -> None:
@@ -197,8 +210,8 @@ def describe_terms(file: FederationFile, members: Members, site: Site) -> list[t
     terms, cards = file.terms, members.listed.cards
     covered = list_covered_cards(terms, members, site)
     rounds = f"{terms.outline.rounds} rounds"
-    if studies := terms.outline.new_studies:
-        rounds += f" whenever a twin has {studies} new labelled studies"
+    if terms.outline.new_studies:
+        rounds += f" whenever a twin has {terms.outline.describe_news()}"
     rows = [("federation", f"{terms.name}: {rounds}, until {terms.ends}")]
     for index, card in enumerate(cards):
         roles = " (organiser)" * (card.key == terms.organiser)

@@ -89,6 +89,12 @@ class Outline(StrictModel):
         """Upper bound for a message: 8 bytes per value, with header, signatures and encryption."""
         return 8 * self.shared + (1 << 16)
 
+    def describe_news(self) -> str:
+        """Say what a twin needs to begin a cycle."""
+        if self.has_private_statistics:
+            return "a batch of new patients"
+        return f"{self.new_studies} new labelled studies"
+
 
 class Terms(StrictModel):
     """What the sites agree on. The SHA-256 of these terms is the federation's fingerprint.

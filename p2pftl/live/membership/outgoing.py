@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from p2pftl.core.utils.terminal_text import quote_text
+from p2pftl.core.utils.terminal_text import format_count, quote_text
 from p2pftl.live.membership.federation_file import Outline
 from p2pftl.live.membership.site import SiteConfig
 
@@ -85,7 +85,11 @@ def list_outgoing_values(outline: Outline, config: SiteConfig) -> Iterator[str]:
     shares = config.limits.share_scores and not is_private
     yield f"to all members: {'; '.join(SCORE_VALUES)}" if shares else "no scores on test patients"
     if is_private:
-        yield "to all members: when a twin is ready, and whether it has the patients for a batch"
+        least = format_count(config.limits.find_min_patients(has_noise=True), "training patient")
+        yield f"to all members: when a twin is ready, and whether it can release {least} or more"
+        if config.scanners:
+            size = config.limits.batch_patients
+            yield f"to all members: when a scanner has limits.batch_patients ({size}) new patients"
         yield "no exact count, and not this site's model"
     yield "no image file, file name or private key"
 

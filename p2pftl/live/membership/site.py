@@ -42,6 +42,7 @@ limits:                     # no federation can lift these
   max_epsilon: null         # per patient in all federations; null: 8, or none if non-private
   require_secure_aggregation: false
   min_patients: 10          # fewest patients in class statistics, and in the difference of two
+  batch_patients: 20        # new patients for which a scanner's twin waits, with privacy
   share_scores: {share_scores:<11} # whether the other sites see this site's test scores
 """
 
@@ -83,6 +84,8 @@ class SiteLimits:
         max_delta: largest sum of a patient's deltas, while epsilon is limited
         require_secure_aggregation: whether to refuse terms without a secure sum of three sites
         min_patients: fewest patients in class statistics, and in the difference of two versions
+        batch_patients: with private statistics, a twin takes its received studies in groups of at
+            least so many new patients
         share_scores: whether the other sites see the test scores of this site
     """
 
@@ -92,12 +95,21 @@ class SiteLimits:
     max_delta: Annotated[float, Gt(0), Lt(1)] = 1e-4
     require_secure_aggregation: bool = False
     min_patients: Annotated[int, Ge(1)] = 10
+    batch_patients: Annotated[int, Ge(1)] = 20
     share_scores: bool = False
 
     @property
     def epsilon_budget(self) -> float:
         """The epsilon that a patient may lose in all; inf if nothing limits it."""
         return self.max_epsilon or (math.inf if self.allow_non_private else DEFAULT_EPSILON_BUDGET)
+
+    def find_min_patients(self, *, has_noise: bool) -> int:
+        """Return the fewest training patients of class statistics.
+
+        Within a budget the noise protects them. A threshold would show their number, since the
+        organiser chooses which classes and what share of them train.
+        """
+        return 1 if has_noise and math.isfinite(self.epsilon_budget) else self.min_patients
 
 
 @dataclass(frozen=True)

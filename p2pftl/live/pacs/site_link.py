@@ -61,6 +61,8 @@ class SiteLink:
     Args:
         new_studies: how many new labelled studies are a reason for a cycle of rounds
         by_mask: whether the labels are masks
+        batch_patients: new series wait until they are of so many new patients. Members see when
+            they do no longer, so these are counted before the scenario selects and splits them
 
     Attributes:
         studies: what the twin has now
@@ -68,10 +70,21 @@ class SiteLink:
     """
 
     def __init__(
-        self, name: str, store: StudyStore, read: StudyReader, new_studies: int, *, by_mask: bool
+        self,
+        name: str,
+        store: StudyStore,
+        read: StudyReader,
+        new_studies: int,
+        *,
+        by_mask: bool,
+        batch_patients: int = 0,
     ) -> None:
         self.name, self._store, self._read = name, store, read
-        self._new_studies, self._by_mask = new_studies, by_mask
+        self._new_studies, self._by_mask, self._batch_patients = (
+            new_studies,
+            by_mask,
+            batch_patients,
+        )
         self.scanner, self.studies = ScannerStatus(), read(())
         self._version: int | None = None
         self._available: list[LabelledSeries] = []
@@ -90,7 +103,7 @@ class SiteLink:
         """
         if (version := self._store.version) == self._version:
             return self._has_news
-        self._available = select_series(self._store, self.name, by_mask=self._by_mask)
+        self._available = self._select_batches()
         self.scanner, self._version = self._store.get_scanner(self.name), version
         new = {one.study for one in self._available if one.digest not in self._shared}
         has_more = self._has_withheld or len(new) >= self._new_studies
@@ -123,6 +136,13 @@ class SiteLink:
             self._used &= digests
             self._shared = self._shared & digests if is_withheld else digests
             self._has_withheld, self._version = is_withheld, None
+
+    def _select_batches(self) -> list[LabelledSeries]:
+        """Return the labelled series; without the new ones, if those are too few for a batch."""
+        series = select_series(self._store, self.name, by_mask=self._by_mask)
+        used = [one for one in series if one.digest in self._used]
+        new = {one.patient for one in series} - {one.patient for one in used}
+        return series if len(new) >= self._batch_patients else used
 
     def _has_lost_series(self) -> bool:
         return not self._used <= {one.digest for one in self._available}

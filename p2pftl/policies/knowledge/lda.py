@@ -80,10 +80,9 @@ class LdaHead(ParameterExtension):
         towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
             `diagonal`, its own diagonal
         min_patients: fewest patients in a twin's statistics, and in the difference of two versions.
-            Above 1, a class with only one or two patients is held back too
+            Above 1, a class with only one or two patients is held back too. Not with privacy
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
         privacy: that of its releases, None for exact statistics; not a key of the file
-        new_patients: fewest patients of a private release after the first; not a key of the file
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] = 0.3
@@ -91,7 +90,6 @@ class LdaHead(ParameterExtension):
     min_patients: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
     privacy: Privacy | None = field(default=None, metadata={"key": False})
-    new_patients: int = field(default=1, metadata={"key": False})
 
     prefix = "lda."
     uses_embeddings = has_closed_form_head = True
@@ -126,12 +124,15 @@ class LdaHead(ParameterExtension):
         if self.privacy and self.min_images_per_class > 1:
             leak = "one patient could decide whether a whole class is sent"
             yield report_leak("knowledge.min_images_per_class", leak, "leave it out")
+        if self.privacy and self.min_patients > 1:
+            leak = "members would see whether a twin has exactly so many patients"
+            yield report_leak("knowledge.min_patients", leak, "leave it out")
         for key in ("shrink", "towards") if self.privacy else ():
             if getattr(self, key) != getattr(LdaHead, key):
                 yield Conflict(f"knowledge.{key}", "with privacy the noise decides the shrinkage")
 
-    def with_privacy(self, privacy: Privacy | None, new_patients: int) -> LdaHead:
-        return replace(self, privacy=privacy, new_patients=new_patients if privacy else 1)
+    def with_privacy(self, privacy: Privacy | None) -> LdaHead:
+        return replace(self, privacy=privacy)
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
         classes, width = get_last_weight_shape(layout)[:2]
@@ -474,9 +475,9 @@ class PrivateLdaTask(LdaTask):
         return LocalTrainingResult(vector, loss, 0, 0, 0.0)
 
     def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
-        # Each batch brings the whole noise again, so later ones wait for more patients.
-        least = max(self.policy.min_patients, 1 if unreleased.all() else self.policy.new_patients)
-        return unreleased & (len(np.unique(images.get_patients()[unreleased])) >= least)
+        # Members see the outcome, so only a site that lets exact counts leave has a limit here.
+        patients = len(np.unique(images.get_patients()[unreleased]))
+        return unreleased & (patients >= self.policy.min_patients)
 
     def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float

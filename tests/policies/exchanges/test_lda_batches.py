@@ -168,9 +168,9 @@ def test_only_the_release_depends_on_the_patients(kind: str, tmp_path: Path) -> 
 @pytest.mark.parametrize("kind", KINDS)
 def test_new_patients_are_released_once_in_batches(kind: str, tmp_path: Path) -> None:
     def studies(name: str, round: int) -> Cohort:
-        return draw_site(name, 40).select(range(2 * (20 + 4 * round)))
+        return draw_site(name, 40).select(range(2 * (20 + 12 * (round // 3))))
 
-    policy = LdaHead(privacy=KINDS[kind][0], new_patients=10)
+    policy = LdaHead(privacy=KINDS[kind][0])
     run = make_sites(kind, own={"studies": studies, "policy": policy}, rounds=6)
     outcome = play(run, tmp_path)
     if kind == "secure":

@@ -30,7 +30,7 @@ E = TypeVar("E", bound=events.Event)
 
 @dataclass
 class PrivateSite(WatchedSite):
-    """A site with the default limits, and the studies that it was sent."""
+    """A site with the default budget, and the studies that it was sent."""
 
     studies: list[Study] = field(default_factory=list)
     numbers: Iterator[int] = field(default_factory=itertools.count)  # of its patients
@@ -39,7 +39,7 @@ class PrivateSite(WatchedSite):
     def create(self, answers: Address | None, **pacs: Any) -> None:
         super().create(answers, quiet_seconds=0.5, **pacs)
         settings = yaml.safe_load((self.folder / SITE_FILE).read_text())
-        settings["limits"] = {}
+        settings["limits"] = {"batch_patients": 10}
         (self.folder / SITE_FILE).write_text(yaml.safe_dump(settings))
 
     def start(self, federation: Federation) -> None:

@@ -1,0 +1,103 @@
+"""Members see whether a twin releases. The organiser tries to count its patients with that."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core import codes, events
+from p2pftl.live.admission import admit
+from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.membership.site import Site, open_site
+from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.pacs.store import StudyStore
+from p2pftl.live.privacy.budget import make_ledger_opener
+from p2pftl.live.received import ReceivingFactory
+from p2pftl.live.site_plan import plan_site, read_site_data
+from p2pftl.twin.security.key_files import KeyFolder
+from tests.live.nodes import federate, p2pftl, read_error, read_fingerprint, write_pictures
+from tests.live.pacs.test_site_link import KEY, TWIN, add_series, read_keys, run_cycle
+from tests.live.privacy.test_federations import (
+    list_events,
+    list_last_merges,
+    make_private,
+    make_sites,
+    run_federation,
+)
+
+SCANNER = f"--scanner={TWIN}=CT1", "--caller=PACS", "--url=https://127.0.0.1:1"
+
+
+def federate_for_scanner(desk: Path, new_studies: int, **changes: Any) -> Any:
+    """Make a private federation for north, which has a scanner and the default limits."""
+    if not (desk / "north").exists():
+        write_pictures(desk / "public", 0, learnable=True, count=100)
+        (desk / "north").mkdir()
+        assert p2pftl(desk / "north", "site", "init", "north", *SCANNER).exit_code == 0
+    data = {"use": "dicom", "classes": ["a", "b"], "size": 16}
+    live = {"new_studies": new_studies}
+    return federate(desk, sites="north", data=data, live=live, **make_private(desk), **changes)
+
+
+def test_the_organiser_can_set_no_threshold_above_the_sites_own(tmp_path: Path) -> None:
+    refusal = federate_for_scanner(tmp_path, 1, knowledge={"use": "lda", "min_patients": 37})
+    assert read_error(refusal).startswith(codes.PRIVACY_LEAK)
+    accept = "--accept", read_fingerprint(federate_for_scanner(tmp_path, 21))
+    refusal = p2pftl(tmp_path, "site", "service", "lung.federation", "--site=north/site", *accept)
+    assert read_error(refusal).startswith(codes.SITE_LIMIT)
+    assert "limits.batch_patients" in read_error(refusal)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("new_studies", [1, 13])
+def test_a_cycle_begins_at_the_sites_threshold_whatever_the_organisers_is(
+    tmp_path: Path, new_studies: int
+) -> None:
+    fingerprint = read_fingerprint(federate_for_scanner(tmp_path, new_studies))
+    site = open_site(tmp_path / "north/site")
+    admission = admit(site, tmp_path / "lung.federation", lambda rows: fingerprint)
+    terms, found = admission.file.terms, read_site_data(admission.file, site, admission.folder)
+    plan = plan_site(admission.file, found, lambda function: function()).twins[TWIN]
+    keys = KeyFolder(admission.members.make_key_ring(), folder=site.keys_folder)
+    factory = replace(
+        make_live_factory(plan, keys, terms.outline, site=site.folder),
+        open_ledger=make_ledger_opener(site, plan, TWIN, terms.fingerprint),
+    )
+    link: Any = ReceivingFactory(factory, Site(site.folder, site.config))(TWIN).device_link
+    seen = []
+    with closing(site.open_store()) as store:
+        for patient in range(22):
+            add_series(store, patient)
+            seen.append(link.look())
+    assert seen == [False] * 19 + [True] * 3
+
+
+def test_a_cycle_of_another_site_releases_no_patient_before_the_batch_is_full(
+    tmp_path: Path,
+) -> None:
+    with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
+        link, sizes = SiteLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=3), []
+        for patient in range(7):
+            add_series(store, patient)
+            sizes.append((link.look(), len(run_cycle(link))))
+        assert [size for _, size in sizes] == [0, 0, 3, 3, 3, 6, 6]
+        assert [patient for patient, (is_news, _) in enumerate(sizes) if is_news] == [2, 5]
+        add_series(store, 7, 8)
+        store.query("UPDATE series SET patient = 'p0' WHERE key IN ('7', '8')")  # follow-ups
+        assert not link.look()
+
+
+@pytest.mark.slow
+def test_a_small_training_share_does_not_show_whether_a_site_has_min_patients(
+    tmp_path: Path,
+) -> None:
+    make_sites(tmp_path)
+    data = {"use": "images", "classes": ["healthy", "ill"], "size": 16}
+    run_federation(tmp_path, **make_private(tmp_path), data=data | {"test": 0.6, "validation": 0.5})
+    trained = [event.train for event in list_events(tmp_path, events.TwinReady)]
+    assert min(trained) < open_site(tmp_path / "north/site").config.limits.min_patients
+    assert [event.used for event in list_last_merges(tmp_path)] == [3] * 3
