@@ -58,7 +58,9 @@ def join_rows(model: TrainedModel, rows: Sequence[Row], by: str) -> list[Row]:
         problem = f"{missing} of {len(rows)} images name no {by}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="give DICOM files, or use --by image")
     return [
-        names[group[0]] | join_group(model, [rows[k] for k in group])
+        _name_group(rows[group[0]], "folder")  # which people know better than UIDs
+        | names[group[0]]
+        | join_group(model, [rows[k] for k in group])
         for group in group_rows(tuple(name.values()) for name in names)
     ]
 
@@ -115,5 +117,5 @@ def _find_key_rows(bags: Bags, outputs: Any, pooled: Any) -> Rows:
 
 def _name_group(row: Row, by: str) -> dict[str, str]:
     if by == "folder":
-        return {by: str(Path(row["file"]).parent)}
+        return {by: str(Path(row.get("file", "")).parent)}
     return {key: row.get(key, "") for key in LEVEL_COLUMNS[by]}

@@ -176,7 +176,7 @@ def test_examples_come_in_even_steps_from_all_images(run: p2pftl.Run, pictures: 
     found = predict_files(model, [pictures] * 3, Path(), with_examples=True)
     assert found.images == 72 > MAX_EXAMPLES
     assert [example.number for example in found.examples] == [*range(1, 73, 2)]
-    assert all(example.row is found.rows[example.number - 1] for example in found.examples)
+    assert all(example.row is found.slices[example.number - 1] for example in found.examples)
 
 
 @pytest.mark.slow

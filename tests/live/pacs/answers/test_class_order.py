@@ -54,10 +54,10 @@ def test_predict_table_names_the_true_class(
     result = p2pftl(tmp_path, "predict", model.file, *classes, "--out", "table.csv")
     assert result.exit_code == 0, result.output
     rows = [*csv.DictReader((tmp_path / "table.csv").read_text().splitlines())]
-    assert len(rows) == 2 * len(classes)
+    assert sum(int(row.get("images", 1)) for row in rows) == 2 * len(classes)
     for row in rows:
-        truth = Path(row["file"]).parent.name
-        assert (row["prediction"], row["series prediction"]) == (truth, truth)
+        truth = Path(row.get("folder") or Path(row["file"]).parent).name
+        assert row["prediction"] == row.get("series prediction", truth) == truth
         assert float(row[f"p({truth})"]) > 0.5
 
 
