@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
@@ -45,7 +46,7 @@ class Sample:
         targets: values of the columns that `Catalogue.classes` names instead of classes, None for
             an unknown one; empty if the image has a class
         acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
-        place: its bag, if labels belong to series, studies or the like; then all samples have one
+        place: its bag, if labels belong to series, studies or the like
     """
 
     file: str
@@ -122,10 +123,10 @@ class Catalogue:
                     fix="rename its folder",
                 )
 
-    @property
+    @cached_property
     def label_unit(self) -> Unit:
         """What a label belongs to."""
-        return place.unit if self.samples and (place := self.samples[0].place) else "image"
+        return next((sample.place.unit for sample in self.samples if sample.place), "image")
 
     def map_identities(self) -> dict[Sample, Identity]:
         """Return the identity of each sample; empty if there are no `identities`."""

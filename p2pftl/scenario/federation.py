@@ -108,6 +108,15 @@ class Federation:
         return tuple(sample for test in tests for sample in test)
 
     @property
+    def test_cases(self) -> Sequence[Sample]:
+        """`list_cases` of the `test_samples`; each twin of a site numbers its own bags."""
+        if not self.scenario.at_site:
+            return self.list_cases(self.test_samples)
+        return [
+            one for shard in self.acquired_shards.values() for one in self.list_cases(shard.test)
+        ]
+
+    @property
     def left_out_samples(self) -> tuple[Sample, ...]:
         """The test samples of the sites that nobody trains on."""
         return tuple(sample for shard in self.left_out_shards.values() for sample in shard.test)
@@ -275,7 +284,7 @@ class Federation:
         """Return the samples that are scored: all, or the first of each bag."""
         if self.label_unit == "image":
             return samples
-        bags = group_rows((s.patient, s.place and s.place.bag) for s in samples)
+        bags = group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
         return [samples[rows[0]] for rows in bags]
 
     @property

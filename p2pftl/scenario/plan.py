@@ -216,7 +216,7 @@ class Plan(Federation):
         if self.label_unit != "image":
             facts["unit"], facts["cases"] = self.label_unit, len(self.list_cases(samples))
             facts["pooling"] = self._describe_pooling()
-        facts["test"] = len(self.list_cases(self.test_samples))
+        facts["test"] = len(self.test_cases)
         if has_common_test:
             facts["tests"] = self._count_test_patients()
         return facts | self._describe_test_images()
@@ -281,7 +281,7 @@ class Plan(Federation):
         """
         if not self.settings.save_predictions:
             return {}
-        test, numbers = self.list_cases(self.test_samples), dict[str, int]()
+        test, numbers = self.test_cases, dict[str, int]()
         patients = [numbers.setdefault(sample.patient, len(numbers)) for sample in test]
         sites = {
             sample.patient: site

@@ -106,9 +106,8 @@ def _compute_probabilities(
 def describe_test_set(plan: Plan) -> HeldOutSet:
     """Return patients and subgroups of the test images, and how all images were divided."""
     tests = {name: plan.list_cases(shard.test) for name, shard in plan.acquired_shards.items()}
-    samples, owners = plan.list_cases(plan.test_samples), list[str]()
+    samples, owners = plan.test_cases, list[str]()
     if plan.scenario.at_site or plan.catalogue.classes_by_twin:
-        samples = [sample for test in tests.values() for sample in test]
         owners = sites = [name for name, test in tests.items() for _ in test]
     else:
         own = {s.patient: name for name, one in plan.acquired_shards.items() for s in one.own_test}
