@@ -1,7 +1,8 @@
 """DICOM receiver (storage SCP) for CT images and dose reports: C-STORE and C-ECHO.
 
-It hands each object to a `Recipient`. It listens on the loopback address by default; on another
-address it needs a list of the senders (AE titles) to accept. Needs the extra `pacs` (pynetdicom).
+It hands these to a `Recipient`. Objects of any other class are acknowledged and dropped, since a
+PACS ends its whole job at the first refusal. It listens on the loopback address by default; on
+another it needs a list of the senders (AE titles) to accept. Needs the extra `pacs` (pynetdicom).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from os import SEEK_END
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from weakref import WeakKeyDictionary
 
@@ -23,15 +25,10 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.connections import WaitingConnections
 from p2pftl.core.utils.optional import require_extra
-from p2pftl.data.dicom.dicom_file import (
-    EXPLICIT_LITTLE_ENDIAN,
-    IMPLICIT_LITTLE_ENDIAN,
-    FileMeta,
-    read_data_set,
-)
+from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
-from p2pftl.data.dicom.pixels import can_decode
+from p2pftl.scanner.monitor.storage_contexts import assign_to_storage, offer_contexts
 
 if TYPE_CHECKING:
     from pynetdicom import AE, association
@@ -40,40 +37,33 @@ if TYPE_CHECKING:
     from p2pftl.scanner.monitor.association_server import GuardedServer
 
 DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
-MAX_OBJECT_BYTES = 64 * 2**20  # a CT slice has 0.5 to 2 MB, a dose report less
+MAX_OBJECT_BYTES = 2**30  # enhanced CT of 2,000 slices of 512 x 512 pixels
+LARGE_OBJECT_BYTES = 64 * 2**20  # only one association at a time may hold more
 MAX_ASSOCIATIONS = 8  # each may hold one object in memory
 MAX_OPEN_REQUESTS = 16  # association requests that have begun and are not complete
-MAX_OVERHEAD_BYTES = 2**16  # bytes sent besides the object: the request, headers of fragments
 MAX_PDU_BYTES = 2**17  # few large fragments cost less than many of the default 16 kB
 IDLE_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 10.0  # for the association request to begin, and again for it to end
 ABORT_TIMEOUT_S = 5.0
+TURN_TIMEOUT_S = 0.8 * IDLE_TIMEOUT_S  # for which a large object waits for another one
 
 # SOP classes
 VERIFICATION = "1.2.840.10008.1.1"
 IMAGE_CLASSES = (*CT_IMAGE_CLASSES, "1.2.840.10008.5.1.4.1.1.7")  # secondary capture: dose pages
-UNCOMPRESSED_TRANSFER_SYNTAXES = (EXPLICIT_LITTLE_ENDIAN, IMPLICIT_LITTLE_ENDIAN)
-COMPRESSED_TRANSFER_SYNTAXES = (
-    "1.2.840.10008.1.2.4.70",
-    "1.2.840.10008.1.2.4.57",
-    "1.2.840.10008.1.2.4.90",
-    "1.2.840.10008.1.2.4.80",
-    "1.2.840.10008.1.2.5",
-)
 _UIDS = ("SOPClassUID", "SOPInstanceUID")
 
 # status of a C-STORE, PS3.4 table B.2-1 and PS3.7 annex C
 SUCCESS = 0x0000
-NOT_SUPPORTED = 0x0122
-NOT_AUTHORIZED = 0x0124
 LOCAL_LIMIT_EXCEEDED = (0x02, 0x03, 0x02)  # rejection of an association, PS3.8 table 9-21
 OUT_OF_RESOURCES = 0xA700
 MISMATCH = 0xA900
 CANNOT_UNDERSTAND = 0xC000
 
-Refusal = Literal["caller", "tls", "busy", "unsupported", "too_large", "mismatch", "broken"]
+Refusal = Literal[
+    "caller", "tls", "busy", "unsupported", "unneeded", "too_large", "mismatch", "broken"
+]
+# for CT images only; no other object is worth the end of the sender's job
 _STATUSES: dict[Refusal, int] = {
-    "unsupported": NOT_SUPPORTED,
     "too_large": OUT_OF_RESOURCES,
     "mismatch": MISMATCH,
     "broken": CANNOT_UNDERSTAND,
@@ -90,6 +80,7 @@ class Association:
         requests: number of its C-STORE and C-ECHO requests
         pending: bytes received since the last request
         heard: when its last bytes came, monotonic seconds
+        is_discarding: whether bytes of the object that is arriving were thrown away
     """
 
     address: str
@@ -98,13 +89,14 @@ class Association:
     requests: int = 0
     pending: int = 0
     heard: float = 0.0
+    is_discarding: bool = False
 
 
 class Recipient(Protocol):
     """Keeper of what a receiver gets; it is called from one thread for each association.
 
     Attributes:
-        classes: SOP classes to accept besides those of CT images and dose reports
+        classes: SOP classes to hand on besides those of CT images and dose reports
     """
 
     classes: tuple[str, ...]
@@ -113,7 +105,7 @@ class Recipient(Protocol):
         """Keep the bytes of a DICOM file, and return the status of its C-STORE."""
 
     def note_refusal(self, reason: Refusal, association: Association) -> None:
-        """Take note of an association or object that the receiver itself has refused."""
+        """Take note of an association or object that the receiver has refused or dropped."""
 
     def end_association(self, association: Association, is_cut: bool) -> None:
         """Take note of the end of an association; `is_cut` if it broke off while in use."""
@@ -151,6 +143,8 @@ class DicomReceiver:
             raise UsageError(codes.OPEN_RECEIVER, problem, where=f"{host}:{port}", fix=fix)
         self.limit = limit
         self._lock = threading.Lock()
+        self._turn = threading.Condition()
+        self._large: Association | None = None  # the one that may hold a large object
         self._recipient = recipient
         self.classes = (*IMAGE_CLASSES, *DOSE_REPORT_CLASSES, *recipient.classes)
         self._peers: WeakKeyDictionary[association.Association, Association] = WeakKeyDictionary()
@@ -181,6 +175,8 @@ class DicomReceiver:
         server, self._server = self._server, None
         if server is None:
             return
+        with self._turn:
+            self._turn.notify_all()
         with self._quiet:
             server.shutdown()
             self._requesting.hang_up_all()
@@ -196,25 +192,42 @@ class DicomReceiver:
 
     def on_store(self, event: Event) -> int:
         """Hand on one object and return the status of the C-STORE."""
+        peer = self._get_peer(event)
         self.on_echo(event)  # counts the request, and resets the count of bytes
-        if reason := self._check_request(event):
-            self._note_refusal(reason, event)
-            return _STATUSES[reason]
-        return self._recipient.store(event.encoded_dataset(), self._get_peer(event))
+        try:
+            if reason := self._check_request(event):
+                self._note_refusal(reason, event)
+                is_ct = event.request.AffectedSOPClassUID in CT_IMAGE_CLASSES
+                return _STATUSES[reason] if is_ct else SUCCESS
+            return self._recipient.store(event.encoded_dataset(), peer)
+        finally:
+            peer.is_discarding = False
+            self._end_turn(peer)
 
     def on_echo(self, event: Event) -> int:
         peer = self._get_peer(event)
         peer.requests, peer.pending = peer.requests + 1, 0
         return SUCCESS
 
-    def on_data(self, event: Event) -> None:
-        """Abort the association when an object exceeds the limit, before it fills the memory."""
+    def on_data(self, event: Any) -> None:
+        """Keep large objects from filling the memory: they take turns, or are thrown away."""
         peer = self._get_peer(event)
-        before, peer.heard = peer.pending, time.monotonic()
-        peer.pending += len(event.data)
-        if before <= self.limit + MAX_OVERHEAD_BYTES < peer.pending:
+        message = event.assoc.dimse.message
+        held = message.data_set.tell() if message else 0
+        peer.pending, peer.heard = peer.pending + len(event.data), time.monotonic()
+        if peer.pending - held > LARGE_OBJECT_BYTES:  # so many bytes that are no object
+            peer.pending = 0
             self._note_refusal("too_large", event)
             event.assoc.abort()
+        elif held > min(self.limit, LARGE_OBJECT_BYTES):
+            is_wanted = message.command_set.get("AffectedSOPClassUID") in self.classes
+            fits = held <= self.limit and not peer.is_discarding
+            if is_wanted and fits and self._await_turn(peer):
+                return
+            peer.pending, peer.is_discarding = peer.pending - held, True
+            message.data_set.seek(0)
+            message.data_set.truncate()
+            self._end_turn(peer)
 
     def on_open(self, event: Any) -> None:
         """Keep the socket, to close it in `on_close`, and limit the unfinished requests.
@@ -225,7 +238,7 @@ class DicomReceiver:
         self._requesting.add(connection, event.assoc.requestor.address)
 
     def on_request(self, event: Any) -> None:
-        """Reject an association beyond MAX_ASSOCIATIONS.
+        """Offer all storage classes that are proposed, or reject beyond MAX_ASSOCIATIONS.
 
         The limit of pynetdicom would count connections that never ask for one as well.
         """
@@ -235,6 +248,7 @@ class DicomReceiver:
             self._associations = [link for link in self._associations if link.is_alive()]
             if len(self._associations) < MAX_ASSOCIATIONS:
                 self._associations.append(event.assoc)
+                offer_contexts(event.assoc)
                 return
         self._note_refusal("busy", event)
         event.assoc.acse.send_reject(*LOCAL_LIMIT_EXCEEDED)
@@ -246,7 +260,7 @@ class DicomReceiver:
     def on_end(self, event: Event) -> None:
         """Tell the recipient how an association has ended."""
         peer = self._get_peer(event)
-        # many senders propose every class they know, so a rejected one alone means nothing
+        # many senders propose every service they know, so a rejected one alone means nothing
         if event.assoc.rejected_contexts and not peer.requests:
             self._note_refusal("unsupported", event)
         was_idle = not peer.pending and time.monotonic() - peer.heard > 0.9 * IDLE_TIMEOUT_S
@@ -255,6 +269,7 @@ class DicomReceiver:
         self._recipient.end_association(peer, is_cut)
 
     def on_close(self, event: Any) -> None:
+        self._end_turn(self._get_peer(event))
         if event.assoc.requestor.primitive is None:
             # Its thread would wait for the request until the timeout, and count as an association.
             event.assoc.dul.to_user_queue.put(None)
@@ -267,6 +282,21 @@ class DicomReceiver:
                 self._peers[event.assoc] = Association(event.assoc.requestor.address)
             return self._peers[event.assoc]
 
+    def _await_turn(self, peer: Association) -> bool:
+        """Stop reading from a sender until no other holds a large object; say if none does."""
+        with self._turn:
+            self._turn.wait_for(
+                lambda: self._large in (None, peer) or self._server is None, TURN_TIMEOUT_S
+            )
+            self._large = self._large or peer
+            return self._large is peer
+
+    def _end_turn(self, peer: Association) -> None:
+        with self._turn:
+            if self._large is peer:
+                self._large = None
+                self._turn.notify_all()
+
     def _note_refusal(self, reason: Refusal, event: Event) -> None:
         self._recipient.note_refusal(reason, self._get_peer(event))
 
@@ -277,8 +307,8 @@ class DicomReceiver:
     def _check_request(self, event: Any) -> Refusal | None:
         request = event.request
         if str(request.AffectedSOPClassUID) not in self.classes:
-            return "unsupported"
-        if len(request.DataSet.getbuffer()) > self.limit:
+            return "unneeded"
+        if self._get_peer(event).is_discarding or request.DataSet.seek(0, SEEK_END) > self.limit:
             return "too_large"
         uids, syntax = ("", ""), FileMeta(str(event.context.transfer_syntax))
         request.DataSet.seek(0)
@@ -295,16 +325,12 @@ class DicomReceiver:
 def _create_application_entity(
     receiver: DicomReceiver, title: str, callers: Sequence[str]
 ) -> tuple[AE, list[EventHandlerType]]:
-    """Create an application entity that accepts the classes of `receiver` and C-ECHO only."""
+    """Create an application entity for C-ECHO; `on_request` adds the storage classes."""
     require_extra("pacs", "receiving DICOM", code=codes.DICOMNET_EXTRA_MISSING)
     from pynetdicom import AE, evt
 
     entity = AE(ae_title=title)
     entity.add_supported_context(VERIFICATION)
-    syntaxes = [*UNCOMPRESSED_TRANSFER_SYNTAXES, *filter(can_decode, COMPRESSED_TRANSFER_SYNTAXES)]
-    for sop_class in receiver.classes:
-        own = syntaxes if sop_class in IMAGE_CLASSES else list(UNCOMPRESSED_TRANSFER_SYNTAXES)
-        entity.add_supported_context(sop_class, own)
     entity.maximum_pdu_size = MAX_PDU_BYTES
     entity.require_called_aet = True
     entity.require_calling_aet = list(callers)
@@ -317,6 +343,7 @@ def _create_application_entity(
         (evt.EVT_DATA_RECV, receiver.on_data),
         (evt.EVT_CONN_OPEN, receiver.on_open),
         (evt.EVT_REQUESTED, receiver.on_request),
+        (evt.EVT_SOP_COMMON, assign_to_storage),
         (evt.EVT_REJECTED, receiver.on_reject),
         (evt.EVT_RELEASED, receiver.on_end),
         (evt.EVT_ABORTED, receiver.on_end),

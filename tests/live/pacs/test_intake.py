@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydicom.uid import RLELossless
+from pydicom.uid import MPEG2MPML, RLELossless, SecondaryCaptureImageStorage
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.data.dicom.series_choice import SeriesChoice
@@ -70,10 +70,10 @@ def test_a_series_is_complete_after_the_quiet_time_and_kept_once(bench: Bench) -
         ({"BurnedInAnnotation": "YES"}, 0, "burned_in"),
         ({"RescaleType": "US"}, 0, "unusable"),
         ({"RescaleType": "MGML"}, 0, "unusable"),
-        ({"Modality": "MR"}, 0xA900, "mismatch"),
+        ({"Modality": "MR"}, 0, "mismatch"),
         ({"PixelData": bytes(100)}, 0xC000, "broken"),
         ({"SeriesInstanceUID": ""}, 0xC000, "broken"),
-        ({"StationName": "CT02"}, 0x0124, "unrouted"),
+        ({"StationName": "CT02"}, 0, "unrouted"),
     ],
 )
 def test_bad_input_gets_its_status_and_one_line(
@@ -102,7 +102,22 @@ def test_files_that_are_cut_short_are_refused(bench: Bench) -> None:
     assert bench.receive(files) == [0xC000, 0xC000, 0xC000, 0]
 
 
-def test_the_more_specific_rule_routes_and_a_tie_is_refused(tmp_path: Path) -> None:
+def test_a_damaged_object_that_is_no_ct_image_stops_no_sender(bench: Bench) -> None:
+    picture = make_series(SOPClassUID=SecondaryCaptureImageStorage)[0]
+    picture.file_meta.MediaStorageSOPClassUID = SecondaryCaptureImageStorage
+    assert (bench.receive([encode(picture)[:-2]]), bench.outcomes) == ([0], {"unreadable": 1})
+
+
+def test_an_image_without_a_decoder_names_the_extra_and_its_series_waits(bench: Bench) -> None:
+    *slices, last = make_series()
+    last.compress(RLELossless, encoding_plugin="pydicom")
+    last.file_meta.TransferSyntaxUID = MPEG2MPML
+    assert bench.receive([*slices, last]) == [0] * 6
+    assert (bench.work(), bench.outcomes) == ([("incomplete", 5)], {"no_decoder": 1})
+    assert "extra compressed" in bench.lines[0]
+
+
+def test_the_more_specific_rule_routes_and_a_tie_is_set_aside(tmp_path: Path) -> None:
     long = "c_" * 32
     rules = {
         "a": ScannerRule(station="synth"),
@@ -112,7 +127,8 @@ def test_the_more_specific_rule_routes_and_a_tie_is_refused(tmp_path: Path) -> N
     with open_bench(tmp_path, scanners=rules) as bench:
         statuses = [bench.receive(make_series(name)[:1], caller=name) for name in "ABC"]
         bench.work()
-        assert statuses == [[0], [0x0124], [0]]
+        assert statuses == [[0], [0], [0]]
+        assert bench.outcomes == {"ambiguous": 1}
         assert [row[0] for row in bench.store.query("SELECT twin FROM series")] == ["a", long]
 
 

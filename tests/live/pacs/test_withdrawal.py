@@ -39,7 +39,7 @@ def test_all_of_the_patient_goes_and_nothing_of_another(tmp_path: Path) -> None:
         (store.outgoing / "1.2.dcm").write_bytes(encode(make_series()[0]))
         assert withdraw_patient(store, PATIENT) == Withdrawal(1, 6, 1, 2, 1, False)
         assert list_files(store.folder) == others
-        assert bench.receive([make_series(study=2)[0], mask]) == [0x0124] * 2
+        assert bench.receive([make_series(study=2)[0], mask]) == [0] * 2
         assert bench.work() == [("complete", 6)]
         assert len(store.query("SELECT * FROM instances")) == 6
         assert store.query("SELECT * FROM masks") == []
@@ -51,7 +51,7 @@ def test_a_study_whose_patient_id_was_corrected_goes_under_the_new_one(tmp_path:
         bench.receive(make_series())
         assert (bench.work(), bench.outcomes) == ([("complete", 6)], {"conflict": 6})
         assert withdraw_patient(bench.store, PATIENT).images == 6
-        assert bench.receive(make_series(series=1, PatientID="Emergency 7")[:1]) == [0x0124]
+        assert bench.receive(make_series(series=1, PatientID="Emergency 7")[:1]) == [0]
         assert bench.work() == []
         assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 

@@ -2,9 +2,11 @@ from __future__ import annotations
 
 import logging
 import socket
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -19,12 +21,13 @@ from p2pftl.scanner.monitor import receive
 from p2pftl.scanner.monitor.receive import VERIFICATION, Association, DicomReceiver, Refusal
 from tests.data.ct_file import PIXELS, SECRET, encode, text, uid
 from tests.floods import count_open, flood, wait_briefly
+from tests.live.pacs.studies import send as send_objects
 from tests.scanner.ct_headers import event, image, report
 
 pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
 
 CT_IMAGE, DOSE_REPORT = "1.2.840.10008.5.1.4.1.1.2", "1.2.840.10008.5.1.4.1.1.88.67"
-MR_IMAGE = "1.2.840.10008.5.1.4.1.1.4"
+MR_IMAGE, EXPLICIT = "1.2.840.10008.5.1.4.1.1.4", "1.2.840.10008.1.2.1"
 
 
 def ct(number: int = 1, **more: Any) -> pydicom.FileDataset:
@@ -120,10 +123,26 @@ def test_enhanced_reports_and_images_and_dose_pages_are_taken(receiver: DicomRec
     assert len(KEPT.objects) == 4
 
 
-def test_what_is_neither_ct_nor_dose_report_is_not_even_negotiated(receiver: DicomReceiver) -> None:
-    other = ct(tags={0x00080016: ("UI", uid(MR_IMAGE))})
-    assert send(receiver.port, other, contexts=(MR_IMAGE,)) == []
-    assert KEPT.objects == []
+@pytest.mark.parametrize(
+    "sop_class", [MR_IMAGE, "1.2.840.10008.5.1.4.1.1.104.1", "1.3.12.2.1107.5.9.1"]
+)
+@pytest.mark.parametrize("syntax", [EXPLICIT, "1.2.840.10008.1.2.4.102"])
+def test_any_other_class_is_acknowledged_and_dropped(
+    receiver: DicomReceiver, sop_class: str, syntax: str
+) -> None:
+    other = ct(tags={0x00080016: ("UI", uid(sop_class))})
+    other.file_meta.TransferSyntaxUID = syntax
+    assert send_objects(receiver.port, [other, ct()]) == [0, 0]
+    assert (len(KEPT.objects), KEPT.refusals) == (1, ["unneeded"])
+
+
+def test_negotiation_prefers_no_loss_and_takes_no_other_service(receiver: DicomReceiver) -> None:
+    entity = pynetdicom.AE()
+    entity.add_requested_context(CT_IMAGE, ["1.2.3", "1.2.840.10008.1.2.4.91", EXPLICIT])
+    entity.add_requested_context("1.2.840.10008.1.20.1")  # storage commitment
+    link = entity.associate("127.0.0.1", receiver.port, ae_title="P2PFTL")
+    assert [own.transfer_syntax for own in link.accepted_contexts] == [[EXPLICIT]]
+    link.release()
 
 
 def renamed(request: Any) -> None:
@@ -146,7 +165,7 @@ def with_noise(request: Any) -> None:
     ("change", "status", "reason"),
     [
         (renamed, 0xA900, "mismatch"),
-        (of_another_class, 0x0122, "unsupported"),
+        (of_another_class, 0, "unneeded"),
         (with_another_content, 0xA900, "mismatch"),
         (with_noise, 0xC000, "broken"),
     ],
@@ -178,14 +197,51 @@ def test_an_object_above_the_limit_is_refused_for_lack_of_resources() -> None:
         assert KEPT.objects == []
 
 
-def test_a_sender_that_sends_without_end_is_hung_up_on() -> None:
-    with DicomReceiver(KEPT, port=0, limit=20_000) as receiver:
-        big = ct()
-        big.PixelData = bytes(2_000_000)
-        assert send(receiver.port, big) == [None]
-        assert KEPT.refusals == ["too_large"]
-        assert send(receiver.port, ct()) == [0]
-        assert len(KEPT.objects) == 1
+def test_objects_above_the_limit_are_not_held_and_the_sender_goes_on() -> None:
+    big, other = ct(), ct(tags={0x00080016: ("UI", uid(MR_IMAGE))})
+    big.PixelData = other.PixelData = bytes(2_000_000)
+    held = []
+
+    class Measuring(DicomReceiver):
+        def on_store(self, event: Any) -> int:
+            held.append(len(event.encoded_dataset()))
+            return super().on_store(event)
+
+    with Measuring(KEPT, port=0, limit=20_000) as receiver:
+        assert send_objects(receiver.port, [big, other, ct()]) == [0xA700, 0, 0]
+    assert (KEPT.refusals, len(KEPT.objects)) == (["too_large", "unneeded"], 1)
+    assert max(held) < 3 * receive.MAX_PDU_BYTES
+
+
+def test_a_sender_of_a_command_without_end_is_hung_up_on(
+    receiver: DicomReceiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receive, "LARGE_OBJECT_BYTES", 200_000)
+    entity = pynetdicom.AE()
+    entity.add_requested_context(CT_IMAGE)
+    link = entity.associate("127.0.0.1", receiver.port, ae_title="P2PFTL")
+    with link.dul.socket.socket as connection:
+        connection.sendall(3 * (struct.pack(">BxIIBB", 4, 70_006, 70_002, 1, 1) + bytes(70_000)))
+        wait_briefly(lambda: not link.is_alive())
+    assert KEPT.refusals == ["too_large"]
+
+
+def test_large_objects_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receive, "LARGE_OBJECT_BYTES", 200_000)
+    big, inside, most = ct(), [], []
+    big.PixelData = bytes(1_000_000)
+
+    class Slow(Kept):
+        def store(self, data: bytes, association: Association) -> int:
+            inside.append(association)
+            time.sleep(0.2)
+            most.append(len(inside))
+            inside.remove(association)
+            return receive.SUCCESS
+
+    with DicomReceiver(Slow(), port=0) as receiver, ThreadPoolExecutor(3) as pool:
+        assert [*pool.map(lambda _: send(receiver.port, big), range(3))] == [[0]] * 3
+    assert most == [1, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -288,5 +344,6 @@ def test_nothing_that_was_sent_reaches_a_log(
     assert SECRET not in "".join(capfd.readouterr())
 
 
-def test_the_limits_leave_room_for_every_ct_slice() -> None:
-    assert receive.MAX_OBJECT_BYTES > 2 * 2048 * 2048
+def test_the_limits_leave_room_for_every_slice_and_for_enhanced_ct() -> None:
+    assert receive.LARGE_OBJECT_BYTES > 2 * 2048 * 2048
+    assert receive.MAX_OBJECT_BYTES > 2000 * 2 * 512 * 512

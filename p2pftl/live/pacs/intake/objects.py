@@ -20,6 +20,7 @@ from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES
 from p2pftl.data.dicom.header_parser import HeaderParser
 from p2pftl.data.dicom.patient_ids import names_nobody
+from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import find_references
 from p2pftl.live.pacs.intake.inbox import Keys
@@ -42,7 +43,7 @@ _NOT_FOR_TRAINING: dict[str, Kind] = {
 
 Kind = Literal[
     "image", "mask", "report", "scout", "burned_in", "unusable",
-    "other", "own_answer", "mask_unplaced", "mismatch", "broken",
+    "other", "own_answer", "mask_unplaced", "mismatch", "broken", "unreadable", "no_decoder",
 ]  # fmt: skip
 """Each but the first three is a key of `OUTCOMES`."""
 
@@ -73,19 +74,24 @@ class ReceivedObject:
 
 def inspect_object(data: bytes) -> ReceivedObject:
     """Read the header of a DICOM file, and check that the file is whole. Pixels are not decoded."""
-    file, elements = BytesIO(data), Elements({})
+    file, elements, meta = BytesIO(data), Elements({}), FileMeta("")
+    kind: Kind
     try:
         meta = read_file_meta(file, "")
         header = read_data_set(file, meta, "")
         elements = header.elements
         kind = "broken" if _is_cut_short(header, data) else _classify(header)
-        return ReceivedObject(
-            kind, elements, _parse_slices(header, meta) if kind == "image" else ()
-        )
+        if kind in ("image", "mask") and header.bulk and not can_decode(meta.syntax):
+            kind = "no_decoder"
+        if kind == "image":
+            return ReceivedObject(kind, elements, _parse_slices(header, meta))
     except DataError as problem:
-        return ReceivedObject(_NOT_FOR_TRAINING.get(problem.code, "broken"), elements)
+        kind = _NOT_FOR_TRAINING.get(problem.code, "broken")
     except Exception:  # whatever an odd header brings about; its text may quote the header
-        return ReceivedObject("broken", elements)
+        kind = "broken"
+    if kind == "broken" and meta.sop_class not in ("", *CT_IMAGE_CLASSES):
+        kind = "unreadable"
+    return ReceivedObject(kind, elements)
 
 
 def _is_cut_short(header: DicomHeader, data: bytes) -> bool:

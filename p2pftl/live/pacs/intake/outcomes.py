@@ -26,18 +26,22 @@ OUTCOMES = {
     "caller": "associations rejected: caller not in pacs.callers, or called AE not pacs.title",
     "tls": "connections closed: no TLS, or no certificate that pacs.tls trusts",
     "busy": "associations rejected: too many at once",
-    "unsupported": "refused: classes or encodings that this node does not take, such as MR",
-    "mismatch": "refused (0xA900): not what their class or request says, such as MR sent as CT",
-    "broken": "refused (0xC000): damaged or cut short",
-    "unrouted": "refused (0x0124): station, serial or caller is missing, or matches no twin",
-    "ambiguous": "refused (0x0124): of a scanner that two twins in site.yaml match equally well",
-    "withdrawn": "refused (0x0124): of a patient who is withdrawn",
-    "too_large": f"refused (0xA700): above {MAX_OBJECT_BYTES >> 20} MB; send each slice by itself",
+    "unsupported": "associations for a service other than storage and C-ECHO",
+    "unneeded": "set aside: classes that are not needed, such as MR, PDF or presentation states",
+    "no_decoder": "set aside: images whose transfer syntax has no decoder here; install the extra"
+    " compressed, or send them uncompressed",
+    "mismatch": "not kept: not what their class or request says, such as MR sent as CT",
+    "broken": "not kept: damaged or cut short; CT images are refused (0xC000)",
+    "unrouted": "set aside: station, serial or caller is missing, or matches no twin",
+    "ambiguous": "set aside: of a scanner that two twins in site.yaml match equally well",
+    "withdrawn": "set aside: of a patient who is withdrawn",
+    "too_large": f"not kept: above {MAX_OBJECT_BYTES >> 20} MB, or large while another large one"
+    " took long; CT images are refused (0xA700)",
     "backlog": "refused (0xA700): too many objects wait; the sender must try again",
     "disk_full": "refused (0xA700): the disk is almost full, or cannot be written",
     "aborted": "associations that broke off",
 }
-_HARMLESS = ("scout", "other", "repeated", "own_answer")
+_HARMLESS = ("scout", "other", "unneeded", "repeated", "own_answer")
 
 
 class OutcomeLog:

@@ -17,17 +17,16 @@ from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.monitor import receive
 from p2pftl.scanner.monitor.receive import Association, Refusal
 
+# A PACS ends its whole job at a refusal, so only an object that we want again gets one.
 _STATUSES = {
     "broken": receive.CANNOT_UNDERSTAND,
-    "mismatch": receive.MISMATCH,
-    "unrouted": receive.NOT_AUTHORIZED,
-    "ambiguous": receive.NOT_AUTHORIZED,
-    "withdrawn": receive.NOT_AUTHORIZED,
     "backlog": receive.OUT_OF_RESOURCES,
     "disk_full": receive.OUT_OF_RESOURCES,
 }
-_NOT_QUEUED = ("broken", "mismatch", "other", "own_answer", "mask_unplaced")
-_LEAVE_A_GAP = ("broken", "backlog", "disk_full")
+_NOT_QUEUED = (
+    "broken", "unreadable", "no_decoder", "mismatch", "other", "own_answer", "mask_unplaced",
+)  # fmt: skip
+_LEAVE_A_GAP = ("broken", "no_decoder", "backlog", "disk_full")
 
 
 @dataclass
