@@ -15,6 +15,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.tables import Table, read_table
@@ -53,6 +54,7 @@ class ManifestRow:
         targets: numbers in the columns asked for, None where a cell is empty
         id: the DICOM id that the line names in place of a file, else ""
         bag: its cell of the column `study` or `series`, "" if the table has neither
+        issuer: of a PatientID, "" if the table has no column IssuerOfPatientID
     """
 
     where: str
@@ -64,6 +66,7 @@ class ManifestRow:
     targets: tuple[float | None, ...] = ()
     id: str = field(default="", repr=False)
     bag: str = field(default="", repr=False)
+    issuer: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True)
@@ -106,13 +109,17 @@ def read_manifest(
     header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")
     table.require_columns((key, *(columns or ("label",))), header)
     rows: list[ManifestRow] = []
-    first: dict[tuple[Path, str], int] = {}
     bag_column = next((name for name in BAG_COLUMNS if name in table.columns and not id_field), "")
+    first: dict[tuple[Path, str, str], int] = {}
+    plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
+    issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
     for number, cells in table.lines:
         if table.has_decimal_comma:
             cells = cells | {name: cells[name].replace(",", ".") for name in columns}
         row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
-        if (line := first.setdefault((row.file, row.id), number)) != number:
+        if issuers:
+            row = replace(row, issuer=simplify_issuer(cells[issuers]))
+        if (line := first.setdefault((row.file, row.id, row.issuer), number)) != number:
             problem = f"this {'id' if row.id else 'file'} is already in line {line}"
             raise DataError(
                 codes.INVALID_MANIFEST, problem, where=row.where, fix="keep one of the lines"

@@ -13,6 +13,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
+    from p2pftl.live.pacs.store import StudyStore
     from p2pftl.live.pacs.withdrawal import Withdrawal
 
 NOT_UNDONE = (
@@ -43,6 +44,10 @@ def withdraw(
         ),
     ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,
+    issuer: Annotated[
+        str,
+        option("--issuer", metavar="NAME", help="IssuerOfPatientID, if patients share the id."),
+    ] = "",
     in_advance: Annotated[
         bool, option("--in-advance", help="Also withdraw a patient who has no study here yet.")
     ] = False,
@@ -51,7 +56,7 @@ def withdraw(
     from p2pftl.data.dicom.patient_ids import names_nobody
     from p2pftl.live.membership.site import open_site
     from p2pftl.live.pacs.store import PACS_FOLDER
-    from p2pftl.live.pacs.withdrawal import is_known_patient, withdraw_patient
+    from p2pftl.live.pacs.withdrawal import withdraw_patient
 
     site = open_site(folder)
     if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():
@@ -62,14 +67,28 @@ def withdraw(
         problem, fix = "the PatientID is empty or a placeholder", "give it as the PACS shows it"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     with closing(site.open_store()) as store:
-        if not (in_advance or is_known_patient(store, patient)):
-            raise UsageError(
-                codes.INVALID_OPTIONS,
-                "this site has no study with this PatientID, and nothing was changed",
-                fix="check capitals and leading zeros; --in-advance refuses later studies",
-            )
-        _print_result(withdraw_patient(store, patient))
+        _print_result(withdraw_patient(store, _find_patient(store, patient, issuer, in_advance)))
     return 0
+
+
+def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: bool) -> str:
+    """Return the key of the patient who is meant, or raise a UsageError."""
+    from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
+    from p2pftl.live.pacs.withdrawal import find_namesakes
+
+    named = store.pseudonymize_patient(patient_id, issuer)
+    found = {key for key in find_namesakes(store, patient_id) if may_be_same(key, named)}
+    with_issuer = found - {drop_issuer(named)}
+    if len(with_issuer) > 1:
+        problem = f"{len(with_issuer)} patients have this PatientID, and nothing was changed"
+        fix = "name the IssuerOfPatientID with --issuer, as the PACS shows it"
+    elif not (found or in_advance):
+        problem = f"this site has no study with this PatientID{' and issuer' * bool(issuer)},"
+        problem += " and nothing was changed"
+        fix = "check capitals and leading zeros; --in-advance refuses later studies"
+    else:
+        return with_issuer.pop() if with_issuer else named
+    raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
 
 
 def _ask_for_id() -> str:
@@ -81,7 +100,7 @@ def _ask_for_id() -> str:
 def _print_result(done: Withdrawal) -> None:
     if done.is_empty and not done.was_withdrawn:
         print_text("nothing deleted: this site has no study with this PatientID.")
-        print_text("Objects with this PatientID are refused from now on.")
+        print_text("Objects of this patient are dropped from now on.")
         return
     if done.was_withdrawn:
         print_text("this patient was withdrawn before")
@@ -91,6 +110,6 @@ def _print_result(done: Withdrawal) -> None:
         f" {format_count(done.answers, 'unsent answer')}, with their originals and labels"
     )
     print_text("cleared the caches of decoded images and features")
-    print_text("Objects with this PatientID are refused from now on. This is not undone:")
+    print_text("Objects of this patient are dropped from now on. This is not undone:")
     for line in NOT_UNDONE:
         print_text(f"  - {line}")

@@ -19,6 +19,7 @@ from p2pftl.data.archives import explain_other_file
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceFacts
+from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -137,7 +138,9 @@ class FolderReader:
         Raises:
             DataError: E334 for a line whose id no slice has
         """
-        rows = {row.id: row for row in manifest.rows}
+        rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
+        for row in manifest.rows:
+            rows[row.id][row.issuer] = row
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
         present = set(ids)
         for row in manifest.rows:
@@ -146,9 +149,12 @@ class FolderReader:
                 raise DataError(
                     codes.INVALID_MANIFEST, "no CT slice has this id", where=row.where, fix=fix
                 )
-        self.notes.reasons["slices"] += [NOT_IN_TABLE for key in ids if key not in rows]
         for entry, key in zip(slices, ids, strict=True):
-            entry.row = rows.get(key)
+            lines, issuer = rows[key], simplify_issuer(entry.header.issuer)
+            entry.row = lines.get(issuer) or lines.get("")
+            if len(lines) == 1 and not issuer:
+                (entry.row,) = lines.values()
+        self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
         return [entry for entry in slices if entry.row]
 
     def choose_series(self, slices: Sequence[ListedSlice]) -> list[ListedSlice]:

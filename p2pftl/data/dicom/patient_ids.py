@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from p2pftl.core import codes
+from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
 from p2pftl.data.patients import merge_keys
@@ -86,7 +87,7 @@ def _tell_people_apart(
         return {study: f"2{study}" for study in studies}, _ONE_ID if patient else _NO_ID
     has_issuers = all(header.issuer for header in studies.values())
     origins = [h.issuer if has_issuers else h.institution for h in studies.values()]
-    origins = [re.sub(r"[\W_]", "", name.casefold()) for name in origins]  # typed at each scanner
+    origins = [*map(simplify_issuer, origins)]
     if not all(origins):
         origins = [""] * len(origins)
     # the same id and birthday at two institutions are one person who went to both

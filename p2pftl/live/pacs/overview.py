@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pftl.live.pacs.intake.outcomes import OUTCOMES
+from p2pftl.live.pacs.patient_keys import PATIENT_LABEL
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 
 MAX_MODELS = 200  # of a twin, the newest
@@ -77,7 +78,7 @@ class AnswerCounts:
     """Numbers of answers.
 
     Attributes:
-        states: by state: queued, sent, refused, failed or expired
+        states: by state: queued, sent, refused, failed, expired or void
         recent: the same for those made in the last 24 hours
         unusual: flagged for unusual input
         in_quarantine: flagged for a quarantine of the scanner
@@ -155,13 +156,14 @@ def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> Stud
                 WHEN state != 'complete' THEN {unselected}
                 WHEN {was_quarantined} THEN {kept_out}
                 WHEN study IN (SELECT key FROM labels) OR key IN (SELECT key FROM labels)
-                    OR patient IN (SELECT key FROM labels) OR key IN (SELECT series FROM masks)
+                    OR {patient_label} IS NOT NULL OR key IN (SELECT series FROM masks)
                     THEN {unused}
                 ELSE {waiting} END
             ) AS field FROM series NOT INDEXED WHERE twin = ? GROUP BY study
         ) GROUP BY field
         """.format(
             was_quarantined=was_quarantined,
+            patient_label=PATIENT_LABEL,
             **{name: number for number, name in enumerate(StudyCounts._fields)},
         ),
         *(t for window in windows for t in window),

@@ -27,6 +27,8 @@ from typing import Literal
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
+from p2pftl.data.dicom.issuers import simplify_issuer
+from p2pftl.live.pacs.patient_keys import ID_LENGTH, drop_issuer
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
@@ -40,7 +42,7 @@ _SCHEMA = """
 CREATE TABLE IF NOT EXISTS series (
     key TEXT PRIMARY KEY,            -- pseudonymous SeriesInstanceUID
     study TEXT NOT NULL,             -- pseudonymous StudyInstanceUID
-    patient TEXT NOT NULL,           -- pseudonymous PatientID
+    patient TEXT NOT NULL,           -- see patient_keys.py
     twin TEXT NOT NULL,
     images INTEGER NOT NULL,
     acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log
@@ -73,8 +75,15 @@ CREATE TABLE IF NOT EXISTS masks (
     patient TEXT NOT NULL,
     arrived REAL NOT NULL
 );
-CREATE TABLE IF NOT EXISTS aliases (  -- other patients under whom a study was sent again
+CREATE TABLE IF NOT EXISTS aliases (  -- patients under whom a study was sent again
     patient TEXT NOT NULL, study TEXT NOT NULL, PRIMARY KEY (patient, study)
+);
+CREATE INDEX IF NOT EXISTS aliases_by_study ON aliases (study);
+CREATE TABLE IF NOT EXISTS identities (  -- of each series: see `hash_identity`
+    key TEXT PRIMARY KEY, identity TEXT NOT NULL
+);
+CREATE TABLE IF NOT EXISTS former_identities (
+    study TEXT NOT NULL, identity TEXT NOT NULL, PRIMARY KEY (study, identity)
 );
 CREATE TABLE IF NOT EXISTS withdrawn (patient TEXT PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS erased (key TEXT PRIMARY KEY);  -- their studies and series
@@ -86,7 +95,7 @@ CREATE TABLE IF NOT EXISTS answers (
     images INTEGER NOT NULL,         -- of the series when it was answered
     model TEXT NOT NULL,
     created REAL NOT NULL,
-    state TEXT NOT NULL,             -- queued, sent, refused, failed or expired
+    state TEXT NOT NULL,             -- queued, sent, refused, failed, expired; void if corrected
     is_unusual INTEGER NOT NULL DEFAULT 0,
     in_quarantine INTEGER NOT NULL DEFAULT 0
 );
@@ -189,9 +198,10 @@ class StudyStore:
         """Return the UID that replaces `uid` at this site: 128 keyed bits under the root 2.25."""
         return f"2.25.{int.from_bytes(self._sign('uid', uid)[:16], 'big')}"
 
-    def pseudonymize_patient(self, patient_id: str) -> str:
-        """Return the pseudonym of a PatientID at this site."""
-        return self._sign("patient", patient_id)[:12].hex()
+    def pseudonymize_patient(self, patient_id: str, issuer: str = "") -> str:
+        """Return the key of a patient at this site; see `patient_keys`."""
+        key, issuer = self._sign("patient", patient_id).hex()[:ID_LENGTH], simplify_issuer(issuer)
+        return f"{key}-{self._sign('issuer', f'{key} {issuer}')[:6].hex()}" if issuer else key
 
     def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
         """Run one statement; outside `transaction` it is committed at once."""
@@ -222,10 +232,17 @@ class StudyStore:
         )
 
     def is_withdrawn(self, patient: str, series: str, study: str = "") -> bool:
-        """Return whether a patient is withdrawn, or a series or study was deleted for that."""
-        sql = "SELECT 1 FROM withdrawn WHERE patient = ?"
-        sql += " UNION SELECT 1 FROM erased WHERE key IN (?, ?)"
-        return bool(self.query(sql, patient, series, study))
+        """Return whether a patient is withdrawn, or a series or study was deleted for that.
+
+        Without an issuer it may be a withdrawn one, unless another issuer has this study.
+        """
+        sql = """
+            SELECT 1 FROM withdrawn WHERE patient IN (?1, ?2)
+            UNION SELECT 1 FROM erased WHERE key IN (?3, ?4)
+            UNION SELECT 1 FROM withdrawn WHERE patient BETWEEN ?1 AND ?1 || '.' AND NOT EXISTS (
+                SELECT 1 FROM series WHERE (key = ?3 OR study = ?4) AND patient GLOB ?1 || '-*'
+            )"""
+        return bool(self.query(sql, patient, drop_issuer(patient), series, study))
 
     def get_scanner(self, twin: str) -> ScannerStatus:
         """Return the last status of a twin's scanner."""

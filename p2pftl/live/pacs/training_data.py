@@ -17,13 +17,15 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Catalogue, DataSource, Shard
+from p2pftl.data.cohort import Catalogue, DataSource, Identity, Shard
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts
 from p2pftl.data.manifest import NOT_IN_TABLE
+from p2pftl.data.patients import make_identity
 from p2pftl.data.site import list_site_samples
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.live.pacs.patient_keys import PATIENT_LABEL, drop_issuer
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
@@ -33,7 +35,7 @@ _BY_TABLE = f"""
 SELECT key, study, patient, images, acquired, coalesce(
     (SELECT cells FROM labels WHERE labels.key = series.key),
     (SELECT cells FROM labels WHERE labels.key = series.study),
-    (SELECT cells FROM labels WHERE labels.key = series.patient)
+    {PATIENT_LABEL}
 ) AS label FROM series WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """
 _BY_MASK = f"""
@@ -115,7 +117,16 @@ def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: 
         table.unlink(missing_ok=True)  # a withdrawal would miss it
     # The table is our own: what it leaves out waits or is in quarantine, and is counted as such.
     notes = tuple(note for note in catalogue.notes if NOT_IN_TABLE.text not in note)
-    return replace(catalogue, notes=notes)
+    return replace(catalogue, notes=notes, identities=_name_by_series(catalogue, series))
+
+
+def _name_by_series(catalogue: Catalogue, series: Sequence[LabelledSeries]) -> tuple[Identity, ...]:
+    """Add its series to each sample's names: a corrected one takes along its part and charges."""
+    keys, identities = {one.key for one in series}, []
+    for sample, own in zip(catalogue.samples, catalogue.identities, strict=True):
+        names = make_identity(keys.intersection(Path(sample.file).parts[-2:]), ()).patient
+        identities.append(replace(own, patient=(*own.patient, *names)))
+    return tuple(identities)
 
 
 def find_odd_series(
@@ -158,7 +169,10 @@ def record_parts(store: StudyStore, twin: str, shard: Shard) -> None:
 
 
 def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:
+    # As in folders, split and privacy budget go by the id alone: an issuer may be missing, or one
+    # person may have the id from two. So a patient from before issuers were read keeps both.
+    patient = drop_issuer(series.patient)
     if by_mask:
         image, mask = f"studies/{twin}/{series.key}", f"masks/{series.label}.dcm"
-        return {"image": image, "mask": mask, "patient": series.patient}
-    return {"file": series.key, "patient": series.patient, **json.loads(series.label)}
+        return {"image": image, "mask": mask, "patient": patient}
+    return {"file": series.key, "patient": patient, **json.loads(series.label)}

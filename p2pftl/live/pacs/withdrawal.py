@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sqlite3
 from collections.abc import Iterable, Set
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,10 +13,9 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.inventory import delete_item, list_cache
 from p2pftl.data.dicom.dicom_file import read_elements
-from p2pftl.live.pacs.intake.inbox import Inbox
+from p2pftl.live.pacs.intake.inbox import Inbox, Keys
+from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
 from p2pftl.live.pacs.store import StudyStore
-
-_OWN = "patient = ?1 OR study IN (SELECT study FROM aliases WHERE patient = ?1)"
 
 
 @dataclass(frozen=True)
@@ -41,66 +41,131 @@ class Withdrawal:
         return not (self.series or self.masks or self.waiting or self.answers)
 
 
-def is_known_patient(store: StudyStore, patient_id: str) -> bool:
-    """Return whether the site has any object of a patient, or has withdrawn them before."""
-    patient = store.pseudonymize_patient(patient_id)
+def find_namesakes(store: StudyStore, patient_id: str) -> set[str]:
+    """Return the keys of all patients with an id who have any object here, or are withdrawn."""
+    tables = ("series", "masks", "aliases", "withdrawn")
+    sql = " UNION ".join(f"SELECT patient FROM {table}" for table in tables)
     with store.transaction():  # so that no object moves from the queue to the index meanwhile
-        return bool(
-            any(store.incoming.glob(f"*_{patient}_*"))
-            or store.query(f"SELECT 1 FROM series WHERE {_OWN}", patient)
-            or store.query("SELECT 1 FROM masks WHERE patient = ?", patient)
-            or store.is_withdrawn(patient, "")
-            or any(_read_patient(store, path) == patient for path in store.outgoing.iterdir())
-        )
+        keys = {row[0] for row in store.query(sql)}
+        keys |= {entry.keys.patient for entry in Inbox(store.incoming).list_entries()}
+        keys |= {_read_patient(store, path) for path in store.outgoing.iterdir()}
+    wanted = store.pseudonymize_patient(patient_id)
+    return {key for key in keys if drop_issuer(key) == wanted}
 
 
-def withdraw_patient(store: StudyStore, patient_id: str) -> Withdrawal:
+def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
     """Refuse a patient's objects from now on, and delete their files and rows, and the caches.
 
     Rows go after their files, so a second call finishes one that was interrupted.
+
+    Args:
+        patient: key; what has this id and no issuer may be theirs, and goes too
 
     Raises:
         CheckpointError: E509 if something cannot be deleted
         DataError: E307 if the cache cannot be cleared
     """
-    patient = store.pseudonymize_patient(patient_id)
     was_withdrawn = store.is_withdrawn(patient, "")
     store.query("INSERT OR IGNORE INTO withdrawn VALUES (?)", patient)
     with store.transaction():
-        rows = store.query(f"SELECT key, study, images FROM series WHERE {_OWN}", patient)
-        queued = [e for e in Inbox(store.incoming).list_entries() if e.keys.patient == patient]
+        queued = [
+            entry
+            for entry in Inbox(store.incoming).list_entries()
+            if may_be_same(entry.keys.patient, patient)
+            and store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study)
+        ]
+        rows = _select_series(
+            store, patient, _find_studies(store, (e.keys for e in queued if e.twin))
+        )
         # a kill can leave the copy of a queued object without its row
         series = {row["key"] for row in rows} | {e.keys.series for e in queued if e.twin}
-        _delete(store.incoming.glob(f"*_{patient}_*"))
+        delete_paths(entry.path for entry in queued)
+        delete_paths(store.incoming.glob(f".*_{drop_issuer(patient)}*"))  # half written
         masks = _delete_masks(store, patient, series, {e.keys.instance for e in queued})
         answers = _delete_answers(store, patient, series)
-        for key in series:
-            _delete([store.originals / key, *store.studies.glob(f"*/{key}")])
-            for table in ("instances", "transfers", "answers"):
-                store.query(f"DELETE FROM {table} WHERE series = ?", key)
-        for key in series | {row["study"] for row in rows}:
-            store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)
-        store.query("DELETE FROM labels WHERE key = ? OR key IN erased", patient)
-        store.query(f"DELETE FROM series WHERE {_OWN}", patient)
-        store.query("DELETE FROM aliases WHERE study IN erased")
+        _erase_series(store, series, {row["study"] for row in rows})
+        for (key,) in store.query("SELECT key FROM labels"):
+            if may_be_same(key, patient):
+                store.query("DELETE FROM labels WHERE key = ?", key)
     images, waiting = sum(row["images"] for row in rows), sum(not e.is_cut for e in queued)
     result = Withdrawal(len(rows), images, masks, waiting, answers, was_withdrawn)
     if was_withdrawn or not result.is_empty:
-        cache = str(store.site / SITE_CACHE)
-        for item in list_cache(cache):
-            if item.part in ("decoded", "features"):
-                delete_item(item, cache)
+        _clear_cache(store)
     return result
+
+
+def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
+    """Delete a study that has come again under a withdrawn patient; return whether it had.
+
+    Call it within a transaction. It raises as `withdraw_patient`.
+    """
+    if not store.is_withdrawn(keys.patient, keys.series, keys.study):
+        return False
+    studies = _find_studies(store, [keys])
+    sql = "SELECT key FROM series WHERE study = ?"
+    if not (series := {row[0] for study in studies for row in store.query(sql, study)}):
+        return False
+    _delete_masks(store, keys.patient, series, set())
+    _delete_answers(store, keys.patient, series)
+    _erase_series(store, series, studies)
+    _clear_cache(store)
+    return True
+
+
+def _find_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
+    """Return the studies that images name, and those in which the index has them."""
+    sql = "SELECT study FROM instances JOIN series ON series = series.key WHERE instances.key = ?"
+    sql += " UNION SELECT ?"
+    return {row[0] for keys in images for row in store.query(sql, keys.instance, keys.study)}
+
+
+def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sqlite3.Row]:
+    """Return the series of a patient, and of the studies that came, or wait, under them again."""
+    aliases = store.query("SELECT patient, study FROM aliases")
+    moved = queued | {study for other, study in aliases if may_be_same(other, patient)}
+    return [
+        row
+        for row in store.query("SELECT key, study, patient, images FROM series")
+        if may_be_same(row["patient"], patient) or row["study"] in moved
+    ]
+
+
+def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> None:
+    """Delete the images and rows of series, and bar them and their studies."""
+    for key in series:
+        delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
+        for table in ("instances", "transfers", "answers"):
+            store.query(f"DELETE FROM {table} WHERE series = ?", key)
+        store.query("DELETE FROM series WHERE key = ?", key)
+    for key in series | studies:
+        store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)
+    for table in ("labels", "identities"):
+        store.query(f"DELETE FROM {table} WHERE key IN erased")
+    for table in ("aliases", "former_identities"):
+        store.query(f"DELETE FROM {table} WHERE study IN erased")
+
+
+def _clear_cache(store: StudyStore) -> None:
+    cache = str(store.site / SITE_CACHE)
+    for item in list_cache(cache):
+        if item.part in ("decoded", "features"):
+            delete_item(item, cache)
 
 
 def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set[str]) -> int:
     """Delete the masks of a patient or on their series, and return how many the index had."""
-    rows = store.query("SELECT key, series, patient FROM masks")
-    own = {row["key"] for row in rows if row["patient"] == patient or row["series"] in series}
+    sql = "SELECT key, patient FROM series WHERE patient GLOB ?"
+    namesakes = store.query(sql, f"{drop_issuer(patient)}-*")  # their masks may name no issuer
+    spared = {key for key, other in namesakes if not may_be_same(other, patient)}
+    own = {
+        key
+        for key, drawn_on, other in store.query("SELECT key, series, patient FROM masks")
+        if drawn_on in series or (may_be_same(other, patient) and drawn_on not in spared)
+    }
     for key in own:
         store.query("DELETE FROM masks WHERE key = ?", key)
     uids = {key.partition("-")[0] for key in own} | queued
-    _delete(p for p in store.masks.iterdir() if p.name.lstrip(".").partition("-")[0] in uids)
+    delete_paths(p for p in store.masks.iterdir() if p.name.lstrip(".").partition("-")[0] in uids)
     return len(own)
 
 
@@ -111,19 +176,21 @@ def _delete_answers(store: StudyStore, patient: str, series: Set[str]) -> int:
     paths = [
         path
         for path in store.outgoing.iterdir()
-        if path.stem in uids or _read_patient(store, path) == patient
+        if path.stem in uids or may_be_same(_read_patient(store, path), patient)
     ]
-    _delete(paths)
+    delete_paths(paths)
     return len(paths)
 
 
 def _read_patient(store: StudyStore, path: Path) -> str:
     with suppress(DataError):
-        return store.pseudonymize_patient(read_elements(path, "", "PatientID").text("PatientID"))
+        keywords = "PatientID", "IssuerOfPatientID"
+        return store.pseudonymize_patient(*map(read_elements(path, "", *keywords).text, keywords))
     return ""
 
 
-def _delete(paths: Iterable[Path]) -> None:
+def delete_paths(paths: Iterable[Path]) -> None:
+    """Delete files and folders, also those that are gone meanwhile."""
     for path in list(paths):
         # the node may delete in the same folder, so go on until it is gone
         while path.is_dir():

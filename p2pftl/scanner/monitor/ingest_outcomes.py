@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, P2pftlError
-from p2pftl.data.dicom.dicom_file import open_dicom_file
+from p2pftl.data.dicom.dicom_file import MULTI_FRAME_FILE_CAP, open_dicom_file
 from p2pftl.data.files import translate_os_error
 
 FILE_GONE = "gone"  # the file was deleted before it was read
@@ -20,7 +20,7 @@ NOT_DICOM = "other"  # not DICOM, and its name does not suggest it
 def open_readable(path: Path, where: str) -> Iterator[BinaryIO]:
     """Open a DICOM file; any error in reading it becomes a DataError without path or values."""
     try:
-        with open_dicom_file(path, where) as file:
+        with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file:
             yield file
         return
     except OSError as failure:

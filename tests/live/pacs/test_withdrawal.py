@@ -12,6 +12,7 @@ from p2pftl.cli.main import app
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.membership.site import create_site
+from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.withdrawal import Withdrawal, withdraw_patient
 from tests.live.pacs.studies import (
     ANSWERS,
@@ -23,6 +24,10 @@ from tests.live.pacs.studies import (
     open_bench,
 )
 from tests.live.pacs.test_labels import write_table
+
+
+def withdraw(store: StudyStore, patient: str = PATIENT, issuer: str = "") -> Withdrawal:
+    return withdraw_patient(store, store.pseudonymize_patient(patient, issuer))
 
 
 def test_all_of_the_patient_goes_and_nothing_of_another(tmp_path: Path) -> None:
@@ -37,7 +42,7 @@ def test_all_of_the_patient_goes_and_nothing_of_another(tmp_path: Path) -> None:
         bench.work()
         bench.receive(make_series(study=1)[:2])
         (store.outgoing / "1.2.dcm").write_bytes(encode(make_series()[0]))
-        assert withdraw_patient(store, PATIENT) == Withdrawal(1, 6, 1, 2, 1, False)
+        assert withdraw(store) == Withdrawal(1, 6, 1, 2, 1, False)
         assert list_files(store.folder) == others
         assert bench.receive([make_series(study=2)[0], mask]) == [0] * 2
         assert bench.work() == [("complete", 6)]
@@ -49,8 +54,11 @@ def test_a_study_whose_patient_id_was_corrected_goes_under_the_new_one(tmp_path:
     with open_bench(tmp_path, answers=ANSWERS) as bench:
         bench.receive(make_series(PatientID="Emergency 7"))
         bench.receive(make_series())
-        assert (bench.work(), bench.outcomes) == ([("complete", 6)], {"conflict": 6})
-        assert withdraw_patient(bench.store, PATIENT).images == 6
+        assert (bench.work(), bench.outcomes) == (
+            [("complete", 6)],
+            {"corrected": 1, "repeated": 5},
+        )
+        assert withdraw(bench.store).images == 6
         assert bench.receive(make_series(series=1, PatientID="Emergency 7")[:1]) == [0]
         assert bench.work() == []
         assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
@@ -60,7 +68,7 @@ def test_an_object_that_the_worker_holds_is_not_filed(tmp_path: Path) -> None:
     with open_bench(tmp_path, answers=ANSWERS) as bench:
         bench.receive(make_series())
         feed = bench.twins.feed
-        bench.twins.feed = lambda entries: (feed(entries), withdraw_patient(bench.store, PATIENT))  # type: ignore[assignment,method-assign,func-returns-value]
+        bench.twins.feed = lambda entries: (feed(entries), withdraw(bench.store))  # type: ignore[assignment,method-assign,func-returns-value]
         assert bench.work() == []
         assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 
@@ -81,7 +89,7 @@ def test_labels_go_for_good_and_a_reader_survives_the_cleared_cache(tmp_path: Pa
         bench.receive(gone)
         bench.work()
         assert list_files(tmp_path / "cache")
-        withdraw_patient(bench.store, PATIENT)
+        withdraw(bench.store)
         assert list_files(tmp_path / "cache") == []
         assert np.array_equal(reader.read(samples).pixels, before)
         assert len(bench.store.query("SELECT * FROM labels")) == 1

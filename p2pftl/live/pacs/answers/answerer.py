@@ -23,6 +23,7 @@ RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 _WAITING = """
 SELECT series.* FROM series JOIN serving USING (twin) WHERE state = 'complete' AND NOT EXISTS (
     SELECT 1 FROM answers WHERE answers.series = series.key AND answers.images = series.images
+    AND answers.state != 'void'
 )"""
 
 
@@ -117,8 +118,6 @@ class Answerer:
                 self._say(f"{series['twin']}: a series gets no answer: {reason}", "warn")
             return False
         del self._deaths[key]
-        if self._lacks_originals(series):  # some were deleted while they were read
-            return False
         return self._record(series, hash, now, "queued", answer, bool(order.quarantine))
 
     def _make_order(self, series: sqlite3.Row, hash: str) -> Order:
@@ -143,10 +142,12 @@ class Answerer:
         )
 
     def _label_answer(self, key: str, images: int, hash: str) -> ObjectLabel:
-        """Return UIDs that are the same after a crash, and others for a series that has grown."""
-        derive = self._store.pseudonymize_uid
+        """Return UIDs that are the same after a crash, and others for a changed series."""
+        sql = "SELECT count(*) FROM answers WHERE series = ? AND state = 'void'"
+        void = self._store.query(sql, key)[0][0]
+        derive, version = self._store.pseudonymize_uid, f"{images}{f' {void}' * bool(void)}"
         instance, series = (
-            derive(f"answer {part} {key} {images}") for part in ("object", "series")
+            derive(f"answer {part} {key} {version}") for part in ("object", "series")
         )
         return ObjectLabel(instance, series, model=hash)
 
@@ -159,12 +160,14 @@ class Answerer:
         answer: Answer | None = None,
         in_quarantine: bool = False,
     ) -> bool:
-        """Write file and row, unless the series has grown or its patient is withdrawn meanwhile."""
+        """Write file and row, unless the series has changed or its patient is withdrawn since."""
         store, key, images = self._store, series["key"], series["images"]
-        uid = self._label_answer(key, images, hash).instance
         with store.transaction():
-            is_waiting = store.query(f"{_WAITING} AND key = ? AND images = ?", key, images)
-            if self._stopped.is_set() or not is_waiting:
+            uid = self._label_answer(key, images, hash).instance
+            sql = f"{_WAITING} AND key = ? AND images = ? AND arrived = ?"
+            if self._stopped.is_set() or not store.query(sql, key, images, series["arrived"]):
+                return False
+            if answer and self._lacks_originals(series):  # deleted while they were read
                 return False
             if answer:
                 file = store.outgoing / f"{uid}.dcm"

@@ -14,6 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.pacs.answers.link import PacsLink, list_accepted_classes
+from p2pftl.live.pacs.intake.inbox import Inbox
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 if TYPE_CHECKING:
@@ -66,9 +67,8 @@ class Outbox:
             self._swept_at = now
         if 0 < self._retry_at - now <= LONGEST_PAUSE_S:  # the clock may have been set back
             return False
-        rows = self._store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY created")
         # One on which the PACS fails again and again must not hold up the others.
-        queue = sorted((row[0] for row in rows), key=self._failures.__getitem__)
+        queue = sorted(self._list_ready(), key=self._failures.__getitem__)
         if not queue:
             self._failures.clear()
             return False
@@ -83,12 +83,22 @@ class Outbox:
             return False
         return True
 
+    def _list_ready(self) -> list[str]:
+        """Return the queued answers, but not of a study whose waiting objects may correct it."""
+        rows = self._store.query(
+            "SELECT uid, study FROM answers LEFT JOIN series ON series = key"
+            " WHERE answers.state = 'queued' ORDER BY created"
+        )
+        waiting = Inbox(self._store.incoming).list_entries() if rows else []
+        busy = {entry.keys.study for entry in waiting}
+        return [uid for uid, study in rows if study not in busy]
+
     def _send(self, association: Association, uid: str) -> None:
         try:
             answer = dcmread(self._store.outgoing / f"{uid}.dcm")
             sop_class = answer.SOPClassUID
         except (OSError, EOFError, InvalidDicomError, AttributeError):
-            if self._finish(uid, "failed"):  # else its patient was withdrawn
+            if self._finish(uid, "failed"):  # else its patient was withdrawn or corrected
                 self._say(f"{codes.DAMAGED_STATE} the file of an answer cannot be read", "warn")
             return
         if sop_class not in list_accepted_classes(association):
@@ -127,9 +137,8 @@ class Outbox:
     def _finish(self, uid: str, state: str) -> bool:
         """Take an answer out of the queue, and return whether it was in it."""
         with self._store.transaction():
-            sql = "SELECT 1 FROM answers WHERE uid = ? AND state = 'queued'"
-            was_queued = bool(self._store.query(sql, uid))
-            self._store.query("UPDATE answers SET state = ? WHERE uid = ?", state, uid)
+            sql = "UPDATE answers SET state = ? WHERE uid = ? AND state = 'queued' RETURNING uid"
+            was_queued = bool(self._store.query(sql, state, uid))
         del self._failures[uid]
         with suppress(OSError):  # the next sweep tries again, as after a crash at this line
             (self._store.outgoing / f"{uid}.dcm").unlink()

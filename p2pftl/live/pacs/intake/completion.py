@@ -17,6 +17,7 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
+from p2pftl.live.pacs.intake.corrections import correct_copies, is_corrected
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 
@@ -47,6 +48,8 @@ def finish_study(
         "SELECT series.*, is_cut FROM series LEFT JOIN transfers ON series = key WHERE study = ?",
         study,
     )
+    for row in rows if is_corrected(store, study) else ():
+        correct_copies(store.studies / row["twin"] / row["key"], row["patient"])
     states = {row["key"]: _judge_series(store, row) for row in rows}
     whole = [row for row in rows if states[row["key"]] == "complete"]
     if choice and choice.pick != "all" and len(whole) > 1:

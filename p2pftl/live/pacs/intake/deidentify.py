@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import cache
 from io import BytesIO
+from pathlib import Path
 from typing import Literal
 
 from pydicom import dcmread, dcmwrite
@@ -20,6 +21,7 @@ from pydicom.datadict import DicomDictionary  # type: ignore[attr-defined]
 from pydicom.dataelem import DataElement
 from pydicom.dataset import Dataset, FileMetaDataset
 
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.dicom.elements import get_tag, silence_pydicom
 from p2pftl.live.pacs.intake.structure_names import DUMMY_TEXT, clean_name, match_structures
 
@@ -93,6 +95,15 @@ def deidentify(
         dataset.file_meta, dataset.preamble = meta, bytes(128)
         dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
     return copy.getvalue()
+
+
+def replace_patient(path: Path, patient: str) -> None:
+    """Write another pseudonym into a de-identified file."""
+    with silence_pydicom():
+        dataset = dcmread(path)
+        dataset.PatientID = patient
+        dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
+    write_atomically(path, copy.getvalue(), mode=0o600, durable=True)
 
 
 @cache

@@ -6,9 +6,9 @@ A file leaves the queue last, and every step before can be repeated, so a kill l
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
@@ -17,11 +17,13 @@ from p2pftl.data.dicom.kernels import find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.live.pacs.intake import corrections
 from p2pftl.live.pacs.intake.deidentify import deidentify
-from p2pftl.live.pacs.intake.inbox import Entry
+from p2pftl.live.pacs.intake.inbox import Entry, Keys
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.store import StudyStore
+from p2pftl.live.pacs.withdrawal import erase_moved_study
 from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
 
 MAX_INSTANCE_NUMBER = 2**31  # PS3.5 table 6.2-1
@@ -36,6 +38,7 @@ class Prepared:
         copy: the de-identified file, None if nothing is kept
         acquired: time of an image by the scanner's clock, s
         number, position, fits: as in the table `instances`
+        identity: of an image, from `hash_identity`
     """
 
     entry: Entry
@@ -45,6 +48,7 @@ class Prepared:
     number: int | None = None
     position: float | None = None
     fits: bool = True
+    identity: str = ""
 
 
 @dataclass
@@ -61,6 +65,7 @@ class Filing:
     phantoms: SitePhantomRule
     keeps_originals: bool
     log: OutcomeLog
+    _moves: dict[Entry, Path] = field(default_factory=dict)  # where the batch's originals belong
 
     def prepare(self, entry: Entry) -> Prepared:
         """Read and de-identify an entry, without writing anything."""
@@ -81,12 +86,13 @@ class Filing:
             CheckpointError: E509 if the disk is full; the batch can be filed again
             OSError: if a file cannot be taken off the queue
         """
+        self._moves.clear()
         with self.store.transaction():
-            results = [self._file_entry(item) for item in batch]
-        for item, (outcome, original) in zip(batch, results, strict=True):
+            outcomes = [self._file_entry(item) for item in batch]
+        for item, outcome in zip(batch, outcomes, strict=True):
             # a withdrawal empties the queue before the folders, so it cannot miss a file in between
             with suppress(FileNotFoundError):
-                if original:
+                if original := self._moves.get(item.entry):
                     item.entry.path.replace(original)
             item.entry.path.unlink(missing_ok=True)
             if outcome:
@@ -114,6 +120,7 @@ class Filing:
             number=number if abs(number or 0) <= MAX_INSTANCE_NUMBER else None,
             position=first.position if len(found.slices) == 1 else None,
             fits=self._meets_conditions(found.slices),
+            identity=corrections.hash_identity(self.store, found.elements),
         )
 
     def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
@@ -122,33 +129,35 @@ class Filing:
             slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
         return (self.source.series or SeriesChoice()).judge_series([slices]) == [None]
 
-    def _file_entry(self, item: Prepared) -> tuple[str, Path | None]:
-        """Return the outcome of an entry, and where its original belongs if it is kept."""
-        entry = item.entry
+    def _file_entry(self, item: Prepared) -> str:
+        """Return the outcome of an entry."""
+        entry, keys = item.entry, item.entry.keys
         if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
             self._mark_cut(entry)
+        if entry.is_cut and erase_moved_study(self.store, keys):
+            return "corrected"
         if item.copy is None:
-            return item.outcome, None
-        if self.store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study):
-            return "withdrawn", None
+            return item.outcome
+        if self.store.is_withdrawn(keys.patient, keys.series, keys.study):
+            return "withdrawn"
         if not entry.twin:
-            return self._file_mask(entry, item.copy), None
+            return self._file_mask(entry, item.copy)
         return self._file_image(item, item.copy)
 
-    def _file_image(self, item: Prepared, copy: bytes) -> tuple[str, Path | None]:
+    def _file_image(self, item: Prepared, copy: bytes) -> str:
         store, entry, keys = self.store, item.entry, item.entry.keys
-        series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
         known = store.query("SELECT series FROM instances WHERE key = ?", keys.instance)
-        if (series and (series["patient"], series["study"]) != (keys.patient, keys.study)) or (
-            known and known[0]["series"] != keys.series
-        ):
-            if series and series["study"] == keys.study and series["patient"] != keys.patient:
-                # its PatientID was corrected, and a withdrawal will name the new one
-                store.query("REPLACE INTO aliases VALUES (?, ?)", keys.patient, keys.study)
-            return "conflict", None
+        sql = "SELECT key FROM series WHERE key = ? AND study != ?"
+        others = {row[0] for row in known} - {keys.series}
+        if others := others | {row[0] for row in store.query(sql, keys.series, keys.study)}:
+            # only an image that is known shows that the other series was moved
+            self._withhold_conflict(keys, others if known else set())
+            return "conflict"
+        self._drop_moves(stale := corrections.follow_identity(store, entry, item.identity))
+        series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
         is_done = known and series and series["state"] in ("complete", "unselected")
-        if is_done and not self._forget_expired_answer(keys.series):
-            return "repeated", None
+        if is_done and not (self._forget_expired_answer(keys.series) or self._lacks_original(keys)):
+            return "repeated"
         twin, name = series["twin"] if series else entry.twin, f"{keys.instance}.dcm"
         if not known:
             folder = _make_durable_folder(_make_durable_folder(store.studies / twin) / keys.series)
@@ -162,10 +171,25 @@ class Filing:
             *(keys.series, keys.study, keys.patient, twin, not known, item.acquired, entry.arrived),
         )
         store.query("REPLACE INTO transfers VALUES (?, ?, 0)", keys.series, entry.association)
-        original = None
-        if self.keeps_originals:
-            original = _make_durable_folder(store.originals / keys.series) / name
-        return "repeated" if known else "", original
+        if self.keeps_originals and not corrections.was_replaced(store, keys.study, item.identity):
+            self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
+        return "corrected" if stale else "repeated" if known else ""
+
+    def _withhold_conflict(self, keys: Keys, others: Set[str]) -> None:
+        """Distrust the series whose UIDs have come in another study or series."""
+        corrections.withhold_answers(self.store, others)
+        self._drop_moves(others)
+        for key in others:
+            for (study,) in self.store.query("SELECT study FROM series WHERE key = ?", key):
+                corrections.add_alias(self.store, keys.patient, study)
+
+    def _drop_moves(self, series: Set[str]) -> None:
+        self._moves = {e: to for e, to in self._moves.items() if e.keys.series not in series}
+
+    def _lacks_original(self, keys: Keys) -> bool:
+        """Return whether a correction of its study has taken the original of an image."""
+        is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
+        return is_wanted and not (self.store.originals / keys.series).is_dir()
 
     def _forget_expired_answer(self, series: str) -> bool:
         """Let a series that is sent again be answered if its answer has expired; say if it has."""

@@ -21,7 +21,7 @@ RESERVE_BYTES = 256 * 2**20  # stay free, so that the worker can write its copie
 
 # UIDs are hexadecimal here, so that the longest name of a twin still fits into 255 bytes
 _UID_ROOT, _UID = "2.25.", "([0-9a-f]{32})"
-_NAME = re.compile(rf"(\d{{20}})_(\w{{8}})_(\w{{24}})_{_UID}_{_UID}_{_UID}_(.*)\.(dcm|cut)")
+_NAME = re.compile(rf"(\d{{20}})_(\w{{8}})_([0-9a-f-]+)_{_UID}_{_UID}_{_UID}_(.*)\.(dcm|cut)")
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,8 @@ class Entry:
         arrived: POSIX seconds
         association: token of the one that brought it
         twin: "" for a mask
-        is_cut: whether it is no object, but says that the transfer of its series broke off
+        is_cut: whether it is no object, but says that the transfer of its series broke off, or
+            that its patient is withdrawn
     """
 
     path: Path

@@ -12,6 +12,7 @@ from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, read_manifest
 from p2pftl.data.tables import read_table
+from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 SETTLE_S = 0.5  # for which a table must be unchanged; it may still be being written
@@ -53,7 +54,12 @@ class LabelWatcher:
     def _parse(self, manifest: Manifest, store: StudyStore) -> dict[str, str]:
         """Return pseudonym -> cells as JSON."""
         by_patient = manifest.id_field == "patient"
-        pseudonymize = store.pseudonymize_patient if by_patient else store.pseudonymize_uid
+
+        def pseudonymize(row: ManifestRow) -> str:
+            if by_patient:
+                return store.pseudonymize_patient(row.id, row.issuer)
+            return store.pseudonymize_uid(row.id)
+
         cells = [(row, self._make_cells(row)) for row in manifest.rows]
         if unknown := [row for row, own in cells if own is None]:
             classes = ", ".join(self._source.get_declared_classes())
@@ -62,7 +68,7 @@ class LabelWatcher:
                 f"{unknown[0].where}: the class is none of {classes}; {lines} left out", "warn"
             )
         return {
-            pseudonymize(row.id): json.dumps(own) for row, own in cells if own and any(own.values())
+            pseudonymize(row): json.dumps(own) for row, own in cells if own and any(own.values())
         }
 
     def _make_cells(self, row: ManifestRow) -> dict[str, str] | None:
@@ -100,8 +106,9 @@ def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:
     """Write what differs, so that an unchanged table is no news to the twins."""
     with store.transaction():
         barred = store.query("SELECT patient FROM withdrawn UNION SELECT key FROM erased")
-        for (key,) in barred:
-            labels.pop(key, None)
+        keys = {key for (key,) in barred}
+        ids = {*map(drop_issuer, keys)}  # a line without an issuer may be a withdrawn patient's
+        labels = {k: v for k, v in labels.items() if not (k in ids or {k, drop_issuer(k)} & keys)}
         old = {row["key"]: row["cells"] for row in store.query("SELECT * FROM labels")}
         for key in old.keys() - labels.keys():
             store.query("DELETE FROM labels WHERE key = ?", key)

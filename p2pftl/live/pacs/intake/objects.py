@@ -67,8 +67,10 @@ class ReceivedObject:
         study, patient = text("StudyInstanceUID") or series, text("PatientID")
         if self.kind == "mask":
             (series,) = find_references(self.elements)
-        # no PatientID can hold a backslash
-        person = store.pseudonymize_patient(f"\\{study}" if names_nobody(patient) else patient)
+        if names_nobody(patient):
+            person = store.pseudonymize_patient(f"\\{study}")  # no PatientID holds a backslash
+        else:
+            person = store.pseudonymize_patient(patient, text("IssuerOfPatientID"))
         return Keys(person, *map(store.pseudonymize_uid, (study, series, text("SOPInstanceUID"))))
 
 

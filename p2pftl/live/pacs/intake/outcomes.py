@@ -19,7 +19,10 @@ OUTCOMES = {
     "own_answer": "set aside: answers of p2pftl that came back, which are never labels",
     "burned_in": "set aside: images with text in their pixels (BurnedInAnnotation)",
     "unusable": "set aside: images that are not grey CT slices in HU (see data.assume_hu)",
-    "conflict": "set aside: images with the UIDs of another patient, study or series",
+    "conflict": "set aside: images with the UIDs of another study or series, whose unsent answers"
+    " are withheld",
+    "corrected": "studies that came again under another identity: only series that are sent again"
+    " whole are answered; check answers that are already in the PACS",
     "mask_unmatched": "set aside: masks without any of the federation's structures",
     "mask_unplaced": "set aside: masks that do not refer to exactly one series",
     "unreadable": "set aside: objects that could not be de-identified or read again",

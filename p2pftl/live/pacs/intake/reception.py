@@ -26,7 +26,8 @@ _STATUSES = {
 _NOT_QUEUED = (
     "broken", "unreadable", "no_decoder", "mismatch", "other", "own_answer", "mask_unplaced",
 )  # fmt: skip
-_LEAVE_A_GAP = ("broken", "no_decoder", "backlog", "disk_full")
+# The mark of a withdrawn patient's image tells the worker if a study was corrected to them.
+_LEAVE_A_GAP = ("broken", "no_decoder", "backlog", "disk_full", "withdrawn")
 
 
 @dataclass

@@ -1,0 +1,282 @@
+"""Patients who share an id, and studies that come again under another identity."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydicom import dcmread
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.live.membership.site import create_site
+from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.answers.compose import Answer
+from p2pftl.live.pacs.answers.link import PacsLink
+from p2pftl.live.pacs.answers.outbox import Outbox
+from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.live.pacs.training_data import select_series
+from p2pftl.live.privacy.ledger_file import open_transaction
+from p2pftl.live.privacy.patients import recognise_patients
+from p2pftl.live.received import list_received, locate_received
+from p2pftl.live.site_plan import load_site_scenario
+from tests.live.pacs.studies import (
+    ANSWERS,
+    KEY,
+    PATIENT,
+    TWIN,
+    Bench,
+    list_files,
+    make_mask,
+    make_series,
+    open_bench,
+)
+from tests.live.pacs.test_labels import write_table
+from tests.live.pacs.test_withdrawal import withdraw
+
+SITE = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}}
+SITE |= {"twins": {TWIN: {"scanner": {"station": "SYNTH"}}}}  # type: ignore[dict-item]
+CORRECTIONS = [
+    {"PatientID": "RIGHT"},
+    {"IssuerOfPatientID": "NORTH"},
+    {"PatientName": "Right^Name"},
+    {"AccessionNumber": "RIGHT"},
+]
+
+
+@pytest.fixture
+def bench(tmp_path: Path) -> Iterator[Bench]:
+    with open_bench(tmp_path, answers=ANSWERS, labels=tmp_path / "labels.csv") as opened:
+        yield opened
+
+
+def receive_namesakes(bench: Bench, *issuers: str) -> None:
+    for study, issuer in enumerate(issuers):
+        bench.receive(make_series(study=study, IssuerOfPatientID=issuer)[:1])
+    bench.work()
+
+
+def list_patients(bench: Bench) -> list[str]:
+    return [row[0] for row in bench.store.query("SELECT patient FROM series ORDER BY rowid")]
+
+
+def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
+    """Answer each series with one of its originals, and return all unsent answers."""
+
+    def run(call: Any) -> Any:
+        if not (folder := getattr(call.args[0], "folder", None)):
+            return None  # the model is loaded
+        made = Answer(min(folder.iterdir()).read_bytes(), None)
+        meanwhile()
+        return made
+
+    bench.store.query("REPLACE INTO serving VALUES (?, 'model', 0)", TWIN)
+    answerer = Answerer(bench.store, run, lambda *_: None, threading.Event())
+    while answerer.work(0):
+        pass
+    return [*map(dcmread, list_files(bench.store.outgoing))]
+
+
+def test_withdrawal_asks_for_the_issuer_and_the_other_patient_stays(tmp_path: Path) -> None:
+    site = create_site(tmp_path, SITE)
+    command = ["site", "withdraw", PATIENT, "--site", str(tmp_path)]
+    with open_bench(tmp_path, key=site.keys.exchange) as bench:
+        receive_namesakes(bench, "NORTH", "EAST", "north.", "")
+        east = list_patients(bench)[1]
+        asked = CliRunner().invoke(app, command)
+        assert (asked.exit_code, len(list_patients(bench))) == (2, 4)
+        assert "--issuer" in f"{asked.output} {asked.exception}"
+        assert CliRunner().invoke(app, [*command, "--issuer", "North"]).exit_code == 0
+        for study, issuer in enumerate(("NORTH", "", "EAST"), 4):
+            bench.receive(make_series(study=study, IssuerOfPatientID=issuer)[:1])
+        bench.work()
+        assert (list_patients(bench), bench.outcomes) == ([east] * 2, {"withdrawn": 2})
+
+
+def test_withdrawal_without_an_issuer_holds_for_every_issuer(bench: Bench) -> None:
+    key = hmac.digest(KEY, b"pseudonyms", "sha256")
+    earlier = hmac.digest(key, f"patient {PATIENT}".encode(), "sha256")[:12].hex()
+    bench.store.query("INSERT INTO withdrawn VALUES (?)", earlier)  # from before issuers were read
+    receive_namesakes(bench, "NORTH", "")
+    assert list_patients(bench) == []
+
+
+def test_withdrawal_spares_the_masks_of_a_namesake_that_name_no_issuer(tmp_path: Path) -> None:
+    east = make_series(study=1, IssuerOfPatientID="EAST")
+    masks = [make_mask("rtstruct", east, ["liver"], tmp_path / "in") for _ in range(2)]
+    for mask in masks:
+        mask.PatientID = PATIENT
+    with open_bench(tmp_path / "site", Volumes("", structures={"liver": "liver"})) as bench:
+        bench.receive([*make_series(IssuerOfPatientID="NORTH"), *east, masks[0]])
+        bench.work()
+        assert withdraw(bench.store, issuer="NORTH").series == 1
+        bench.receive(masks[1:])
+        assert (len(bench.work()), len(list_files(bench.store.masks))) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("issuers", "lines", "labels"),
+    [
+        (["NORTH", ""], [",healthy"], ["healthy", "healthy"]),
+        ([""], ["NORTH,healthy"], ["healthy"]),
+        (["EAST"], ["NORTH,healthy"], [None]),
+        (["NORTH", "EAST", ""], [",healthy"], [None] * 3),
+        (["N", "E", ""], ["n,healthy", "E,Lung nodule"], ["healthy", "Lung nodule", None]),
+    ],
+)
+def test_label_of_a_shared_id_needs_the_issuer(
+    bench: Bench, tmp_path: Path, issuers: list[str], lines: list[str], labels: list[str | None]
+) -> None:
+    receive_namesakes(bench, *issuers)
+    table = "PatientID,IssuerOfPatientID,label\n" + "".join(f"{PATIENT},{x}\n" for x in lines)
+    write_table(bench, tmp_path / "labels.csv", table)
+    found = select_series(bench.store, TWIN, by_mask=False)
+    by_patient = {one.patient: json.loads(one.label)["label"] for one in found}
+    assert [*map(by_patient.get, list_patients(bench))] == labels
+
+
+@pytest.mark.parametrize("right", CORRECTIONS)
+@pytest.mark.parametrize("state", ["not filed", "not made", "queued", "sent"])
+def test_correction_replaces_the_identity_of_the_answer(
+    bench: Bench, right: dict[str, Any], state: str
+) -> None:
+    store = bench.store
+    bench.receive(make_series())
+    if state != "not filed":
+        bench.work()
+    if state in ("queued", "sent"):
+        answer(bench)
+        store.query("UPDATE answers SET state = ?", state)
+    for file in list_files(store.outgoing) if state == "sent" else ():
+        file.unlink()
+    bench.receive(corrected := make_series(**right))
+    assert bench.work() == [("complete", 6)]
+    (made,) = answer(bench)
+    assert {key: made.get(key) for key in right} == right
+    assert len(store.query("SELECT DISTINCT uid FROM answers")) == 1 + (state in ("queued", "sent"))
+    patient = store.pseudonymize_patient(corrected[0].PatientID, right.get("IssuerOfPatientID", ""))
+    assert list_patients(bench) == [patient]
+    assert {dcmread(file).PatientID for file in list_files(store.studies)} == {patient}
+
+
+@pytest.mark.parametrize("right", CORRECTIONS)
+@pytest.mark.parametrize("is_filed", [True, False])
+def test_partial_correction_withholds_the_answers_of_the_study_until_the_rest_comes(
+    bench: Bench, right: dict[str, Any], is_filed: bool
+) -> None:
+    bench.receive([*make_series(), *make_series(series=1)])
+    if is_filed:
+        bench.work()
+        assert len(answer(bench)) == 2
+    bench.receive(make_series(**right)[:2])
+    assert (bench.work(), answer(bench)) == ([("complete", 6)] * 2, [])
+    assert len(set(list_patients(bench))) == 1
+    bench.receive([*make_series(**right), *make_series(series=1, **right)])
+    bench.work()
+    assert [{key: one.get(key) for key in right} for one in answer(bench)] == [right] * 2
+
+
+def test_correction_while_the_answer_is_made_discards_it(bench: Bench) -> None:
+    bench.receive(make_series())
+    bench.work()
+    assert not answer(bench, lambda: (bench.receive(make_series(PatientID="B")), bench.work()))
+
+
+def test_correction_that_is_acknowledged_holds_back_the_outbox(bench: Bench) -> None:
+    bench.receive(make_series())
+    bench.work()
+    answer(bench)
+    bench.receive(make_series(PatientID="RIGHT")[:1])
+    link = PacsLink(PacsSettings(("PACS",), answers=ANSWERS))
+    link.associate = lambda: pytest.fail("it sends")  # type: ignore[method-assign]
+    Outbox(bench.store, link, 100, lambda *_: None, threading.Event()).work(1)
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        [{"PatientID": "RIGHT"}, {}],  # a late repeat of the wrong one
+        [{"PatientID": "RIGHT", "StudyInstanceUID": "1.2.3"}],
+    ],
+)
+def test_identity_in_doubt_gets_no_answer_and_either_patient_can_withdraw(
+    bench: Bench, later: list[dict[str, Any]]
+) -> None:
+    bench.receive(make_series())
+    bench.work()
+    answer(bench)
+    for elements in later:
+        bench.receive(make_series(**elements))
+    bench.work()
+    assert answer(bench) == []
+    assert withdraw(bench.store, "RIGHT").images == 6
+
+
+def test_series_that_differ_in_their_spelling_are_no_correction(bench: Bench) -> None:
+    for _ in range(2):
+        bench.receive([*make_series(), *make_series(series=1, AccessionNumber="", PatientName="X")])
+        bench.work()
+    assert (len(answer(bench)), bench.outcomes) == (2, {"repeated": 12})
+
+
+@pytest.mark.parametrize("more", [{}, {"StudyInstanceUID": "1.2.3"}])
+@pytest.mark.parametrize("is_withdrawn_first", [True, False])
+def test_correction_to_a_withdrawn_patient_deletes_the_study(
+    bench: Bench, is_withdrawn_first: bool, more: dict[str, Any]
+) -> None:
+    bench.receive([*make_series(PatientID="WRONG"), *make_series(series=1, PatientID="WRONG")])
+    bench.work()
+    answer(bench)
+    if is_withdrawn_first:
+        withdraw(bench.store)
+    bench.receive(make_series(**more)[:1])
+    if not is_withdrawn_first:
+        withdraw(bench.store)
+    assert bench.work() == []
+    assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
+
+
+def test_withdrawal_of_the_former_patient_leaves_a_corrected_study(bench: Bench) -> None:
+    for patient in ("A", "B", "C"):
+        bench.receive(make_series(PatientID=patient))
+    bench.work()
+    assert [withdraw(bench.store, patient).images for patient in "ABC"] == [0, 0, 6]
+
+
+@pytest.mark.slow
+def test_split_and_budget_follow_an_added_issuer_and_a_moved_study(tmp_path: Path) -> None:
+    site = create_site(tmp_path, SITE)
+    data = {"use": "dicom", "path": None, "size": 16, "classes": ["a", "b"], "test": 0.4}
+    values = {"name": "x", "rounds": 2, "topology": {"use": "complete", "twins": 2}, "data": data}
+    scenario = locate_received(load_site_scenario(values, tmp_path / "x.yaml"), site, TWIN)
+
+    def receive(study: int, **elements: Any) -> dict[int, tuple[bool, int]]:
+        """Return for each study whether it is a test study, and its patient in the ledger."""
+        with open_bench(tmp_path, key=site.keys.exchange) as bench:
+            for k in range(8) if not studies else [study]:
+                bench.receive(slices := make_series(f"P{k}", study=k, **elements))
+                studies[key := bench.store.pseudonymize_uid(slices[0].SeriesInstanceUID)] = k
+                bench.store.query("REPLACE INTO labels VALUES (?, ?)", key, '{"label": "a"}')
+            bench.work()
+        found = list_received(scenario, site, TWIN)
+        samples = found.catalogue.samples
+        with open_transaction(site) as ledger:
+            patients = [sample.patient for sample in samples]
+            numbers = recognise_patients(ledger, b"k", patients, found.catalogue.identities)
+        return {
+            studies[Path(sample.file).parent.name]: (sample in found.shard.test, number)
+            for sample, number in zip(samples, numbers, strict=True)
+        }
+
+    studies: dict[str, int] = {}
+    before = receive(0)
+    tested, trained = (min(k for k in before if before[k][0] == test) for test in (True, False))
+    assert receive(8, PatientID=f"P{tested}", IssuerOfPatientID="NORTH")[8] == before[tested]
+    after = receive(trained, PatientID=f"P{tested}")
+    assert after[trained] == after[tested] == (False, min(before[tested][1], before[trained][1]))
