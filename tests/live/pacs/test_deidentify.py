@@ -67,7 +67,11 @@ def plant_canaries(data: Dataset, depth: int) -> None:
     data.private_block(0x0029, NAME, create=True).add_new(1, "LO", NAME)
     for tag in (0x60020022, 0x50000022, 0x00109999):  # overlay, curve, unknown
         data.add_new(tag, "LO", NAME)
-    data.EvaluatorName = NAME
+    needed = ("Manufacturer", "ManufacturerModelName", "ConvolutionKernel", "RescaleType")
+    for tag, (vr, *_, keyword) in DicomDictionary.items() if depth == 2 else ():
+        is_free = vr in ("LO", "SH", "UC", "OB", "PN", "AS") or tag >> 16 == 0x0010
+        if is_free and vr in CANARIES and 8 <= tag >> 16 < 0x7FE0 and keyword not in needed:
+            data.add_new(tag, vr, CANARIES[vr])
     if depth:
         data.ProcedureCodeSequence = [item := Dataset()]
         plant_canaries(item, depth - 1)

@@ -3,9 +3,10 @@
 Table E.1-1 comes from the library dicom-anonymizer. Its own walk is not used: it keeps every UID in
 a global dictionary, and empties the references from which a SEG finds its slices.
 
-Beyond the table go all private and unknown elements, curves and overlays, and any other name of a
-person, date, time, free text, and UID that the standard does not define. Pixel data stay as they
-are, byte for byte.
+Beyond the table go all private and unknown elements, curves and overlays, all that describes a
+patient, trial, order or visit, and any other name of a person, date, time, text, block of bytes,
+and UID that the standard does not define. Only the texts in `_NEEDED_TEXTS` stay. Pixel data stay
+as they are, byte for byte.
 """
 
 from __future__ import annotations
@@ -44,9 +45,12 @@ _TABLE_ACTIONS: dict[str, Action] = {
 _OTHER_ACTIONS: dict[str, Action] = {
     "SQ": "descend",
     "UI": "foreign uid",
-    **dict.fromkeys(("PN", "DA", "DT", "TM"), "dummy"),
-    **dict.fromkeys(("AE", "LT", "ST", "UT", "UR", "UN"), "remove"),
+    **dict.fromkeys(("PN", "DA", "DT", "TM", "LO", "SH", "UC"), "dummy"),
+    **dict.fromkeys(("AE", "AS", "LT", "ST", "UT", "UR", "UN"), "remove"),
+    **dict.fromkeys(("OB", "OW", "OB or OW"), "remove"),
 }
+_PERSONAL_GROUPS = (0x0010, 0x0012, 0x0032, 0x0038)  # patient, trial, order, visit
+_NEEDED_TEXTS = ("Manufacturer", "ManufacturerModelName", "ConvolutionKernel", "RescaleType")
 _DUMMIES = {
     **dict.fromkeys(("AE", "CS", "LO", "LT", "SH", "ST", "UC", "UT"), DUMMY_TEXT),
     "PN": f"{DUMMY_TEXT}^",
@@ -118,11 +122,18 @@ def _load_actions() -> dict[int, tuple[Action, str]]:
         for tag in table[category]
     }
     listed[get_tag("ReferencedStudySequence")] = "remove"  # X/Z, but it must not be empty
+    for keyword in (*_NEEDED_TEXTS, "PixelData"):
+        listed[get_tag(keyword)] = "keep"
     return {
-        tag: (listed.get(tag) or _OTHER_ACTIONS.get(vr, "keep"), vr)
+        tag: (listed.get(tag) or _choose_action(tag, vr), vr)
         for tag, (vr, *_) in DicomDictionary.items()
         if tag >> 16 >= 8  # below are commands, file meta information and directories
     }
+
+
+def _choose_action(tag: int, vr: str) -> Action:
+    """Return the action for an element that the table does not list."""
+    return "remove" if tag >> 16 in _PERSONAL_GROUPS else _OTHER_ACTIONS.get(vr, "keep")
 
 
 def _apply_profile(dataset: Dataset, pseudonymize_uid: Callable[[str], str]) -> None:
