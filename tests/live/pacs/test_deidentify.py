@@ -104,7 +104,7 @@ def test_no_canary_leaves_the_identified_folder(
     copy = dcmread(list_files(bench.store.studies)[0])
     assert (copy.PixelData, copy.file_meta.TransferSyntaxUID) == (data.PixelData, syntax)
     assert copy.PatientIdentityRemoved == "YES"
-    assert copy.PatientID == bench.store.pseudonymize_patient(NAME)
+    assert copy.PatientID == bench.store.pseudonymize_patient(NAME, NAME)
     assert copy.file_meta.MediaStorageSOPInstanceUID == bench.store.pseudonymize_uid(CANARIES["UI"])
 
 

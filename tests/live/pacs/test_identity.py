@@ -269,6 +269,7 @@ def test_split_and_budget_follow_an_added_issuer_and_a_moved_study(tmp_path: Pat
         with open_transaction(site) as ledger:
             patients = [sample.patient for sample in samples]
             numbers = recognise_patients(ledger, b"k", patients, found.catalogue.identities)
+            ledger.commit()
         return {
             studies[Path(sample.file).parent.name]: (sample in found.shard.test, number)
             for sample, number in zip(samples, numbers, strict=True)
