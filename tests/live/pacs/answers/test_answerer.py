@@ -210,22 +210,50 @@ def test_a_quarantine_is_marked(
         ("ISO_IR 144", "Иванов^Пётр"),
         (["", "ISO 2022 IR 87"], "Yamada^Tarou=山田^太郎=やまだ^たろう"),
         ("GB18030", "Wang^XiaoDong=王^小东"),
-        (None, "Müller^Jürgen"),
-        (None, "Müller^Jürgen".encode()),
     ],
-    ids=range(6),
+    ids=range(4),
 )
 @pytest.mark.slow_after_first
 def test_names_survive(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str | bytes
+    desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str
 ) -> None:
     desk.serve(trained(kind))
     desk.receive("1", write_images(tmp_path / "s", SpecificCharacterSet=charset, PatientName=name))
     answer = dcmread(answer_all(desk)[0])
-    assert answer.PatientName == (name.decode() if isinstance(name, bytes) else name)
+    assert answer.PatientName == name
     has_own_umlaut = kind == "volume"
     assert answer.SpecificCharacterSet == ((not has_own_umlaut and charset) or "ISO_IR 192")
     assert not has_own_umlaut or "p(Läsion)" in read_values(answer)
+
+
+@pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
+@pytest.mark.parametrize(
+    ("charset", "name"),
+    [
+        (None, "Выдумкин^Иван".encode("iso8859-5")),
+        (None, "Müller^Jürgen".encode()),
+        (None, "山田^太郎".encode("iso2022_jp")),
+        ("ISO_IR 6", "山田^表".encode("shift_jis")),
+        ("ISO_IR 192", "Müller^Jürgen".encode("latin-1")),
+    ],
+    ids=range(5),
+)
+@pytest.mark.slow_after_first
+def test_undeclared_character_set_keeps_its_bytes(
+    desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: bytes
+) -> None:
+    desk.serve(trained(kind))
+    stand_in, keywords = "Q" * len(name), ("PatientName", "PatientID", "AccessionNumber")
+    tags = dict.fromkeys(keywords, stand_in)
+    files = write_images(tmp_path / "s", SpecificCharacterSet=charset, **tags)
+    for file in files:
+        file.write_bytes(file.read_bytes().replace(stand_in.encode(), name))
+    desk.receive("1", files)
+    answer = dcmread(answer_all(desk)[0])
+    assert [answer.get_item(keyword).value.rstrip(b" ") for keyword in keywords] == [name] * 3
+    assert "SpecificCharacterSet" not in answer
+    with silence_pydicom():
+        assert kind != "volume" or "p(Lasion)" in read_values(answer)
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
