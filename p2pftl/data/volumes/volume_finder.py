@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,11 +14,14 @@ from p2pftl.data.archives import explain_other_file, find_archive, unfold_archiv
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Window
 from p2pftl.data.dicom.folder import COPY, FolderReader, ListedSlice, group_by_series
+from p2pftl.data.dicom.pixels import read_hounsfield
+from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files
 from p2pftl.data.findings import Finding, Reason, Unit, unwrap
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
+from p2pftl.data.volumes.odd_slices import select_stack
 from p2pftl.data.volumes.scales import expect_scale, judge_scale
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 
@@ -26,6 +30,10 @@ MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
 # names of the volume in a folder where it lies beside its masks
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
 _OTHER_FILE = Reason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
+_ODD = Reason(
+    codes.INCONSISTENT_SERIES,
+    "left out: in another plane or size than their series, or at the position of another slice",
+)
 _NOT_MASKED = Reason(codes.SERIES_SELECTION, "left out: no mask refers to their series")
 
 
@@ -200,13 +208,33 @@ class VolumeFinder(FolderReader):
             }
             self.notes.reasons["slices"] += [COPY] * (len(group) - len(unique))
             ordered = tuple(sorted(unique.values(), key=lambda s: s.header.position or 0.0))
-            if fault := find_series_fault([entry.header for entry in ordered]):
+            fault = find_series_fault([entry.header for entry in ordered])
+            if fault and (stack := _drop_odd_slices(ordered)):
+                self.notes.reasons["slices"] += [_ODD] * (len(ordered) - len(stack))
+                volumes.append(stack)
+            elif fault:
                 fix = "remove that series, choose another by data.series, or set broken: skip"
                 error = DataError(codes.INVALID_VOLUME, fault, where=where, fix=fix)
                 self.notes.leave_out("slices", error, len(ordered))
             else:
                 volumes.append(ordered)
         return volumes
+
+
+def _drop_odd_slices(slices: Sequence[ListedSlice]) -> tuple[ListedSlice, ...]:
+    """Return the volume that is left without a few odd slices, () if there is none."""
+
+    def read(entry: ListedSlice) -> bytes:
+        with open_slices(entry.file.path, entry.file.where) as (_, data):
+            return read_hounsfield(entry.header, data, entry.file.where)[0].tobytes()
+
+    def are_equal(first: int, second: int) -> bool:
+        with suppress(DataError):
+            return read(slices[first]) == read(slices[second])
+        return False
+
+    stack = tuple(slices[k] for k in select_stack([entry.header for entry in slices], are_equal))
+    return () if find_series_fault([entry.header for entry in stack]) else stack
 
 
 def _list_place(path: Path, where: str) -> list[Path]:

@@ -17,6 +17,7 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
+from p2pftl.data.volumes.odd_slices import select_stack
 from p2pftl.live.pacs.intake.corrections import correct_copies, is_corrected
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
@@ -99,7 +100,17 @@ def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
     if 2 * sum(image["fits"] for image in images) <= len(images):  # the typical image decides
         return "unselected"
     numbers, positions, _ = zip(*images, strict=True)
-    return "incomplete" if row["is_cut"] or lacks_slices(numbers, positions) else "complete"
+    folder = store.studies / row["twin"] / row["key"]
+    is_cut = row["is_cut"] or (lacks_slices(numbers, positions) and _stack_lacks_slices(folder))
+    return "incomplete" if is_cut else "complete"
+
+
+def _stack_lacks_slices(folder: Path) -> bool:
+    """Return whether a gap remains without the odd images, whose number and position are apart."""
+    headers = _read_headers(folder)
+    stack = [headers[k] for k in select_stack(headers)]
+    numbers, positions = [h.instance_number for h in stack], [h.position for h in stack]
+    return len(stack) in (0, len(headers)) or lacks_slices(numbers, positions)
 
 
 def _read_headers(folder: Path) -> list[SliceHeader]:
