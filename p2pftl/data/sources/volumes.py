@@ -26,7 +26,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSource,
     build_volume_catalogue,
 )
-from p2pftl.data.volumes.accounts import explain_accounts, format_counts
+from p2pftl.data.volumes.accounts import Fate, explain_accounts, format_counts
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, find_case_files
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
@@ -80,6 +80,8 @@ class Volumes(VolumeSource):
             Structures may overlap. Default: the labels of nnU-Net.
         complete: structures that were looked for in every patient: where a mask lacks one, there is
             none. The labels of nnU-Net always are.
+        automatic_masks: also learn from regions that an RTSTRUCT or SEG marks as AUTOMATIC, for
+            the structures that no person has drawn in that volume
         spacing: distance of the voxels in mm: slices, rows, columns
         window: (centre, width) in HU
         site_by: whether a site of TotalSegmentator is an institute, or a scanner's maker and model
@@ -94,6 +96,7 @@ class Volumes(VolumeSource):
     window: Window = (40.0, 400.0)
     site_by: SiteKind = "institute"
     sites: tuple[str, ...] = ()
+    automatic_masks: bool = False
     has_masks: ClassVar[bool] = True
     classes_key: ClassVar[str] = "structures"
 
@@ -114,7 +117,9 @@ class Volumes(VolumeSource):
         """
         finder, listing = self._make_finder(), self._list_cases()
         patterns = self._choose_patterns(listing)
-        decoder = CaseDecoder(patterns, listing.labels, self.spacing, self.window)
+        decoder = CaseDecoder(
+            patterns, listing.labels, self.spacing, self.window, self.automatic_masks
+        )
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
         finder.notes.findings += explain_accounts([own.facts.account for own in cases])
@@ -193,7 +198,7 @@ class Volumes(VolumeSource):
         Raises:
             DataError: E3xx
         """
-        finder.index_files((path, c.where) for c in listing.cases for path in (c.image, c.mask))
+        finder.index_files((path, c.where) for c in listing.cases for path in (c.image, *c.masks))
         found = []
         for index, case in enumerate(listing.cases):
             _check_names(case, tuple(decoder.patterns))
@@ -208,10 +213,14 @@ class Volumes(VolumeSource):
             if isinstance(facts, DataError):
                 results.append(facts)
                 continue
-            known = {*facts.boxes, *complete} & set(case.structures or decoder.patterns)
+            # what only a program has drawn is there, so it must not count as absent
+            automatic = facts.account.get(Fate.AUTOMATIC.name, {})
+            known = {*facts.boxes, *complete.difference(automatic)}
+            known &= set(case.structures or decoder.patterns)
             contoured = tuple(name for name in decoder.patterns if name in known)
             cases[k] = _ListedCase(index, case, files, facts, contoured)
-            results.append(facts.volume if known else _make_no_structure_error(case.where))
+            make_error = _make_automatic_error if automatic else _make_no_structure_error
+            results.append(facts.volume if known else make_error(case.where))
         used, total = finder.check_volumes(volumes, results, self.window), len(listing.cases)
         if not used:
             raise finder.notes.make_empty_error("volume", self.path)
@@ -290,6 +299,12 @@ def _make_no_structure_error(where: str) -> DataError:
         fix="check the names in data.structures; if the patient has none, name them in"
         " data.complete; else set broken: skip",
     )
+
+
+def _make_automatic_error(where: str) -> DataError:
+    problem = "only a program has drawn the structures in these masks"
+    fix = "set data.automatic_masks: true to learn from it; else broken: skip"
+    return DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
 
 
 def _explain_missing_structures(

@@ -34,6 +34,8 @@ class Fate(StrEnum):
     # other things than voxels
     VANISHED = "have structures that vanish on the training grid; a finer data.spacing may help"
     UNMATCHED = "have masks whose names match none of data.structures, which are left out"
+    AUTOMATIC = "have masks by a program, which are left out without data.automatic_masks"
+    REPLACED = "have masks that a newer one of the same name, or a person's, replaces"
     JOINED = "have several masks of one structure, which are joined"
     MANY_VALUES = "have several values in the file of one structure; all above 0 count"
     NO_AREA = "have contours that are left out: points, open lines, or not parallel to the slices"

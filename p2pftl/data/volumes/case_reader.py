@@ -29,6 +29,7 @@ from p2pftl.data.volumes.grid import (
     resample_labels,
     restore_labels,
 )
+from p2pftl.data.volumes.mask_choice import MaskChoice
 from p2pftl.data.volumes.nifti import get_stem, read_nifti_mask
 from p2pftl.data.volumes.regions import (
     Region,
@@ -53,7 +54,9 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
         DataError: E301, E307, E308; E341 unless there is one volume, E343 without a mask
     """
     images = finder.identify_files(case.image, case.where)
-    masks = images if case.mask == case.image else finder.identify_files(case.mask, case.where)
+    listed = [finder.identify_files(path, case.where) for path in case.masks]
+    masks = {path: kind for kinds in listed for path, kind in kinds.items()}
+    places = {path: place for place, kinds in enumerate(listed) for path in kinds}
     references = frozenset[str]().union(*(kind.references for kind in masks.values()))
     volumes = finder.find_volumes(images, case.image, case.where, references)
     if not volumes and (finder.broken == "skip" or any(k.name == "CT" for k in images.values())):
@@ -78,7 +81,13 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )
-    return replace(volumes[0], channel=case.channel, masks=mask_files, structures=case.structures)
+    return replace(
+        volumes[0],
+        channel=case.channel,
+        masks=mask_files,
+        structures=case.structures,
+        mask_places=tuple(places[path] for path in mask_files),
+    )
 
 
 @dataclass(frozen=True)
@@ -113,12 +122,14 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         labels: name -> its values in the NIfTI masks; empty if the values have no names
         spacing: of the training grid in mm
         window: (centre, width) in HU; borders that it shows black are cut off
+        automatic_masks: whether those that a program has drawn count; see `mask_choice`
     """
 
     patterns: Mapping[str, str]
     labels: Mapping[str, tuple[int, ...]]
     spacing: tuple[float, float, float]
     window: Window
+    automatic_masks: bool = False
     types: ClassVar[tuple[type, ...]] = (CaseFacts, VolumeFacts, Geometry, Grid)
 
     def decode(self, item: VolumeFiles) -> Decoded[CaseFacts]:
@@ -162,13 +173,13 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         """Return the structures that count in a case, on the voxels of its volume."""
         found = FoundStructures(self.patterns, geometry.shape, item.where)
         has_numbers = len(item.masks) == 1 or _name_numbers(found)
-        for path, kind in item.masks.items():
+        places = {}
+        for (path, kind), place in zip(item.masks.items(), item.mask_places, strict=True):
             if kind == NIFTI:
                 self._read_nifti(path, geometry, found, has_numbers)
             elif item.slices:
-                read = read_segments if kind == "SEG" else read_contours
                 check_references(path, item.paths[0], item.where)
-                read(path, geometry, found)
+                places[path] = place
             else:
                 raise DataError(
                     codes.MASK_MISMATCH,
@@ -176,6 +187,10 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
                     where=item.where,
                     fix="give the series to which the mask refers",
                 )
+        choice = MaskChoice(found, self.automatic_masks)
+        for path in choice.order_files(places):
+            read = read_segments if item.masks[path] == "SEG" else read_contours
+            read(path, geometry, found, choice)
         for name in [own for own in found.regions if own not in (item.structures or self.patterns)]:
             found.count(Fate.UNCHECKED, [name], found.regions.pop(name).size)
         return found

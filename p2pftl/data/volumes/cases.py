@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -43,6 +44,7 @@ class Case:
         split: "train", "val", "test" or ""
         structures: names of the structures that count; empty for all that the masks have
         channel: which volume of a 4-D `image` is the CT, None if it has only one
+        more_masks: further ones like `mask`, the oldest first
     """
 
     where: str
@@ -53,6 +55,11 @@ class Case:
     split: str = ""
     structures: tuple[str, ...] = ()
     channel: int | None = None
+    more_masks: tuple[Path, ...] = field(default=(), repr=False)
+
+    @property
+    def masks(self) -> tuple[Path, ...]:
+        return self.mask, *self.more_masks
 
 
 @dataclass(frozen=True)
@@ -152,6 +159,8 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
     for number, cells in content.lines:
         where = f"{table}:{number}"
         image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
+        parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")
+        mask, *more = (resolve_cell_path(part.strip(), root, where) for part in parts)
         if image in images:
             problem = f"this image is already in line {images[image]}"
             raise DataError(
@@ -166,7 +175,7 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
         names = [name.strip() for name in cells.get("structures", "").split(";")]
         structures = tuple(name for name in names if name)
         patient = patient or f"image {number}"
-        cases.append(Case(where, image, mask, patient, site, split, structures))
+        cases.append(Case(where, image, mask, patient, site, split, structures, None, tuple(more)))
     if not cases:
         raise DataError(
             codes.INVALID_MANIFEST, "has no images", where=table, fix="add lines below image,mask"

@@ -21,6 +21,7 @@ from p2pftl.data.dicom.dicom_file import MULTI_FRAME_FILE_CAP, open_dicom_file, 
 from p2pftl.data.volumes.accounts import Fate
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.geometry import Array, Geometry
+from p2pftl.data.volumes.mask_choice import Drawing, MaskChoice
 from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
 from p2pftl.data.volumes.regions import Mask, Region, intersect_boxes, join_boxes, measure_box
 from p2pftl.data.volumes.structures import FoundStructures
@@ -53,7 +54,9 @@ def list_structure_names(path: Path) -> list[str]:
     return []
 
 
-def read_contours(path: Path, geometry: Geometry, found: FoundStructures) -> None:
+def read_contours(
+    path: Path, geometry: Geometry, found: FoundStructures, choice: MaskChoice
+) -> None:
     """Add the regions of an RTSTRUCT file to `found`. One without a closed contour is unknown.
 
     Raises:
@@ -61,20 +64,22 @@ def read_contours(path: Path, geometry: Geometry, found: FoundStructures) -> Non
     """
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = dcmread(file, force=True)
-        names = {int(roi.ROINumber): str(roi.ROIName) for roi in dataset.StructureSetROISequence}
+        regions = dataset.StructureSetROISequence
+        drawings = {int(roi.ROINumber): Drawing.from_item(roi) for roi in regions}
         for roi in dataset.ROIContourSequence:
-            structures = found.match(names[int(roi.ReferencedROINumber)])
-            if not structures:
-                found.count(Fate.UNMATCHED, [""])
-            elif planes := _sort_contours(roi, geometry, structures, found):
+            structures = choice.admit(drawing := drawings[int(roi.ReferencedROINumber)])
+            if structures and (planes := _sort_contours(roi, geometry, structures, found)):
                 found.add(structures, _fill_planes(planes, structures, found))
+                choice.note_drawn(drawing)
         return
     raise DataError(
         codes.MISSING_MASK, "the contours are damaged", where=found.where, fix="export them again"
     )
 
 
-def read_segments(path: Path, geometry: Geometry, found: FoundStructures) -> None:
+def read_segments(
+    path: Path, geometry: Geometry, found: FoundStructures, choice: MaskChoice
+) -> None:
     """Add the segments of a DICOM SEG file to `found`. Fractions count from one half.
 
     Raises:
@@ -85,21 +90,21 @@ def read_segments(path: Path, geometry: Geometry, found: FoundStructures) -> Non
 
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = highdicom.seg.segread(file)
-        structures = {
-            int(number): found.match(str(dataset.get_segment_description(number).segment_label))
+        drawings = {
+            int(number): Drawing.from_item(dataset.get_segment_description(number))
             for number in dataset.segment_numbers
         }
-        found.count(Fate.UNMATCHED, [""], sum(not own for own in structures.values()))
-        wanted = {number: own for number, own in structures.items() if own}
+        wanted = {number: own for number, one in drawings.items() if (own := choice.admit(one))}
         parts: dict[int, list[Region]] = {number: [] for number in wanted}
         faint = dict.fromkeys(wanted, 0)
-        for frame in range(1, dataset.number_of_frames + 1):
+        for frame in range(1, dataset.number_of_frames + 1) if wanted else ():
             for number, (mask, below) in _read_frame(dataset, frame, list(wanted)).items():
                 faint[number] += below
                 if mask.any():
                     parts[number].append(_place_frame(dataset, frame, mask, geometry, found.where))
         for number, own in wanted.items():
             found.add(own, parts[number], faint[number])
+            choice.note_drawn(drawings[number])
         return
     raise DataError(
         codes.MISSING_MASK, "the segments are damaged", where=found.where, fix="export them again"

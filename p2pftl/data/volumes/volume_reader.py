@@ -40,6 +40,7 @@ class VolumeFiles:
         channel: which volume of a 4-D NIfTI file, None if it has only one
         masks: file -> "NIfTI", "RTSTRUCT" or "SEG"
         structures: names of the structures that count; empty for all
+        mask_places: for each of `masks`, the place of its file or folder in the user's list
     """
 
     where: str
@@ -48,6 +49,7 @@ class VolumeFiles:
     channel: int | None = None
     masks: Mapping[Path, str] = field(default_factory=dict, repr=False)
     structures: tuple[str, ...] = ()
+    mask_places: tuple[int, ...] = ()
 
     @property
     def paths(self) -> list[Path]:
@@ -69,7 +71,8 @@ class VolumeDecoder(Decoder[VolumeFiles, Facts]):
         return [*item.paths, *item.masks]
 
     def describe_item(self, item: VolumeFiles) -> str:
-        return repr(([frame for _, frame in item.slices], item.channel, item.structures))
+        frames = [frame for _, frame in item.slices]
+        return repr((frames, item.channel, item.structures, item.mask_places))
 
 
 @dataclass(frozen=True)

@@ -75,6 +75,9 @@ CREATE TABLE IF NOT EXISTS masks (
     patient TEXT NOT NULL,
     arrived REAL NOT NULL
 );
+CREATE TABLE IF NOT EXISTS mask_times (  -- when each was made, which its copy no longer says
+    key TEXT PRIMARY KEY, made TEXT NOT NULL
+);
 CREATE TABLE IF NOT EXISTS aliases (  -- patients under whom a study was sent again
     patient TEXT NOT NULL, study TEXT NOT NULL, PRIMARY KEY (patient, study)
 );

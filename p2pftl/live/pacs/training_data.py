@@ -39,15 +39,15 @@ SELECT key, study, patient, images, acquired, coalesce(
 ) AS label FROM series WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """
 _BY_MASK = f"""
-SELECT series.key, study, series.patient, images, acquired, newest.key AS label
-FROM series JOIN (SELECT key, series, max(arrived) FROM masks GROUP BY series) AS newest
-ON newest.series = series.key WHERE {_USABLE} ORDER BY arrived DESC
+SELECT key, study, patient, images, acquired, '' AS label
+FROM series WHERE {_USABLE} AND key IN (SELECT series FROM masks) ORDER BY arrived DESC
 """
+_MASKS = "SELECT series, key FROM masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
 
 
 @dataclass(frozen=True)
 class LabelledSeries:
-    """A series that may be learnt from; `label` is a row of the table as JSON, or a mask's key."""
+    """A series that may be learnt from; `label` is a row of the table as JSON, or keys of masks."""
 
     key: str
     study: str
@@ -86,15 +86,26 @@ def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSourc
 def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[LabelledSeries]:
     """Return the complete, labelled series of a twin outside any quarantine, the newest first.
 
-    A series' own label goes before that of its study and its patient; of masks the newest counts.
+    A series' own label goes before that of its study and its patient.
     """
     rows = store.query(_BY_MASK if by_mask else _BY_TABLE, twin)
+    masks = _list_masks(store) if by_mask else {}
     scanner = store.get_scanner(twin)  # afterwards, so that it is no older than the series
     return [
-        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], row["label"])
+        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], label)
         for row in rows
-        if not scanner.was_quarantined(row["acquired"])
+        if (label := row["label"] or masks.get(row["key"]))
+        and not scanner.was_quarantined(row["acquired"])
     ]
+
+
+def _list_masks(store: StudyStore) -> dict[str, str]:
+    """Return series -> the keys of its masks, the oldest first; of one UID only the last."""
+    found: dict[str, dict[str, str]] = defaultdict(dict)
+    for series, key in store.query(_MASKS):
+        found[series].pop(uid := key.partition("-")[0], None)
+        found[series][uid] = key
+    return {series: " ".join(keys.values()) for series, keys in found.items()}
 
 
 def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: int) -> Catalogue:
@@ -173,6 +184,7 @@ def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, 
     # person may have the id from two. So a patient from before issuers were read keeps both.
     patient = drop_issuer(series.patient)
     if by_mask:
-        image, mask = f"studies/{twin}/{series.key}", f"masks/{series.label}.dcm"
+        image = f"studies/{twin}/{series.key}"
+        mask = ";".join(f"masks/{key}.dcm" for key in series.label.split())
         return {"image": image, "mask": mask, "patient": patient}
     return {"file": series.key, "patient": patient, **json.loads(series.label)}

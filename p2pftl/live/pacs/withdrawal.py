@@ -163,7 +163,8 @@ def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set
         if drawn_on in series or (may_be_same(other, patient) and drawn_on not in spared)
     }
     for key in own:
-        store.query("DELETE FROM masks WHERE key = ?", key)
+        for table in ("masks", "mask_times"):
+            store.query(f"DELETE FROM {table} WHERE key = ?", key)
     uids = {key.partition("-")[0] for key in own} | queued
     delete_paths(p for p in store.masks.iterdir() if p.name.lstrip(".").partition("-")[0] in uids)
     return len(own)

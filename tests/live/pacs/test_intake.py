@@ -307,8 +307,8 @@ def test_an_odd_file_does_not_block_the_queue(
 def test_patients_are_not_joined(bench: Bench) -> None:
     for study, patient in enumerate(["", "", "ANONYMOUS", "ANONYMOUS", "P0", "P0"]):
         bench.receive(make_series(study=study, PatientID=patient)[:1])
-    bench.receive(make_series(study=5, PatientID="P1")[1:2])
-    assert (len(bench.work()), bench.outcomes) == (6, {"corrected": 1})
+    bench.receive(make_series(study=5, PatientID="P1", StudyInstanceUID="1.2")[1:2])
+    assert (len(bench.work()), bench.outcomes) == (6, {"conflict": 1})
     assert len(bench.store.query("SELECT DISTINCT patient FROM series")) == 5
 
 

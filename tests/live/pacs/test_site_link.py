@@ -76,11 +76,13 @@ def test_the_label_of_a_series_goes_before_that_of_its_study_and_patient(store: 
         assert json.loads(series.label) == {"label": key}
 
 
-def test_the_newest_mask_of_a_series_counts(store: StudyStore) -> None:
+def test_masks_are_listed_by_age_and_an_edited_one_once(store: StudyStore) -> None:
     add_series(store, 1, 2)
-    for key, arrived in (("b", 5), ("newest", 7), ("z", 6)):
+    for key, arrived in (("b-1", 5), ("b-2", 7), ("z-1", 6)):
         store.query("INSERT INTO masks VALUES (?, '1', 'p1', ?)", key, arrived)
-    assert [(s.key, s.label) for s in select_series(store, TWIN, by_mask=True)] == [("1", "newest")]
+    assert [(s.key, s.label) for s in select_series(store, TWIN, by_mask=True)] == [
+        ("1", "z-1 b-2")
+    ]
 
 
 def test_enough_new_studies_are_news_once(store: StudyStore, link: SiteLink) -> None:

@@ -24,7 +24,8 @@ from pydicom.dataset import Dataset, FileMetaDataset
 
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.dicom.elements import get_tag, silence_pydicom
-from p2pftl.live.pacs.intake.structure_names import DUMMY_TEXT, clean_name, match_structures
+from p2pftl.data.volumes.mask_choice import NAME_MARK, Drawing
+from p2pftl.live.pacs.intake.structure_names import DUMMY_TEXT, clean_name
 
 TABLE_EDITION = "dicomfields_2026c"
 STANDARD_ROOT = "1.2.840.10008."
@@ -69,8 +70,8 @@ def deidentify(
     patient: str,
     pseudonymize_uid: Callable[[str], str],
     structures: Mapping[str, str] | None = None,
-) -> bytes | None:
-    """Return the de-identified copy of a DICOM file; None for a mask without any of `structures`.
+) -> bytes:
+    """Return the de-identified copy of a DICOM file.
 
     Args:
         patient: pseudonym to write as PatientID
@@ -81,13 +82,11 @@ def deidentify(
     """
     with silence_pydicom():
         dataset = dcmread(BytesIO(data))
-        names = [str(item.get(keyword) or "") for item, keyword in _list_structures(dataset)]
-        if structures is not None and not any(match_structures(n, structures) for n in names):
-            return None
+        drawings = [Drawing.from_item(item) for item, _ in _list_structures(dataset)]
         _apply_profile(dataset, pseudonymize_uid)
         methods = [_BASIC_PROFILE]
         if structures is not None:
-            _describe_structures(dataset, [clean_name(name, structures) for name in names])
+            _describe_structures(dataset, drawings, structures, pseudonymize_uid)
             methods.append(_CLEAN_DESCRIPTORS)
         dataset.PatientID = patient
         dataset.PatientIdentityRemoved = "YES"
@@ -99,6 +98,13 @@ def deidentify(
         dataset.file_meta, dataset.preamble = meta, bytes(128)
         dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
     return copy.getvalue()
+
+
+def list_drawings(data: bytes) -> list[Drawing]:
+    """Return the regions or segments in the file of a mask. It raises as `deidentify`."""
+    with silence_pydicom():
+        dataset = dcmread(BytesIO(data), specific_tags=[*_NAMES])
+        return [Drawing.from_item(item) for item, _ in _list_structures(dataset)]
 
 
 def replace_patient(path: Path, patient: str) -> None:
@@ -173,16 +179,26 @@ def _list_structures(dataset: Dataset) -> list[tuple[Dataset, str]]:
     return [(item, name) for key, name in _NAMES.items() for item in dataset.get(key) or ()]
 
 
-def _describe_structures(dataset: Dataset, names: list[str]) -> None:
+def _describe_structures(
+    dataset: Dataset,
+    drawings: list[Drawing],
+    structures: Mapping[str, str],
+    pseudonymize: Callable[[str], str],
+) -> None:
     """Write the cleaned names, and replace the other descriptors, which the table lets pass."""
-    for (item, keyword), name in zip(_list_structures(dataset), names, strict=True):
+    for (item, keyword), drawing in zip(_list_structures(dataset), drawings, strict=True):
         if keyword == "SegmentLabel":
             number = item.SegmentNumber
             item.clear()
             item.SegmentNumber, item.SegmentAlgorithmType = number, "MANUAL"
+            if drawing.is_automatic:
+                item.SegmentAlgorithmType, item.SegmentAlgorithmName = "AUTOMATIC", DUMMY_TEXT
             item.SegmentedPropertyCategoryCodeSequence = [_make_code(*_TISSUE)]
             item.SegmentedPropertyTypeCodeSequence = [_make_code(*_TISSUE)]
-        setattr(item, keyword, name)
+        setattr(item, keyword, name := clean_name(drawing.name, structures))
+        if name.casefold() != drawing.key:
+            description = "ROIDescription" if keyword == "ROIName" else "SegmentDescription"
+            setattr(item, description, NAME_MARK + pseudonymize(f"name {drawing.key}"))
     if "SegmentSequence" in dataset:
         dataset.ContentLabel, dataset.ContentDescription = DUMMY_TEXT, ""
     if "RTROIObservationsSequence" in dataset:

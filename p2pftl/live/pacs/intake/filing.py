@@ -17,11 +17,13 @@ from p2pftl.data.dicom.kernels import find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.volumes.mask_choice import read_creation_time
 from p2pftl.live.pacs.intake import corrections
-from p2pftl.live.pacs.intake.deidentify import deidentify
+from p2pftl.live.pacs.intake.deidentify import deidentify, list_drawings
 from p2pftl.live.pacs.intake.inbox import Entry, Keys
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.structure_names import match_structures
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.withdrawal import erase_moved_study
 from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
@@ -39,6 +41,7 @@ class Prepared:
         acquired: time of an image by the scanner's clock, s
         number, position, fits: as in the table `instances`
         identity: of an image, from `hash_identity`
+        made: of a mask, from `read_creation_time`
     """
 
     entry: Entry
@@ -49,6 +52,7 @@ class Prepared:
     position: float | None = None
     fits: bool = True
     identity: str = ""
+    made: str = ""
 
 
 @dataclass
@@ -101,9 +105,7 @@ class Filing:
     def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
         patient, pseudonymize = entry.keys.patient, self.store.pseudonymize_uid
         if found.kind == "mask":
-            structures = self.source.structures if isinstance(self.source, Volumes) else {}
-            copy = deidentify(data, patient, pseudonymize, structures)
-            return Prepared(entry, "" if copy else "mask_unmatched", copy)
+            return self._prepare_mask(entry, data, found)
         values = HeaderValues(found.elements.split_frames("")[0])
         if found.kind == "report" or values.is_phantom(self.phantoms):
             return Prepared(entry)
@@ -123,6 +125,17 @@ class Filing:
             identity=corrections.hash_identity(self.store, found.elements),
         )
 
+    def _prepare_mask(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
+        """Return the copy of a mask, unless the rule of `mask_choice` takes nothing from it."""
+        source = self.source
+        if not isinstance(source, Volumes):
+            return Prepared(entry, "mask_unmatched")
+        drawn = [d for d in list_drawings(data) if match_structures(d.name, source.structures)]
+        if not any(source.automatic_masks or not drawing.is_automatic for drawing in drawn):
+            return Prepared(entry, "mask_automatic" if drawn else "mask_unmatched")
+        copy = deidentify(data, entry.keys.patient, self.store.pseudonymize_uid, source.structures)
+        return Prepared(entry, copy=copy, made=read_creation_time(found.elements))
+
     def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
         """Return whether `data.series` wants these slices; their descriptions will not last."""
         if added := find_added_kernel(slices[0].kernel_text, self.source.kernels):
@@ -141,7 +154,7 @@ class Filing:
         if self.store.is_withdrawn(keys.patient, keys.series, keys.study):
             return "withdrawn"
         if not entry.twin:
-            return self._file_mask(entry, item.copy)
+            return self._file_mask(entry, item.copy, item.made)
         return self._file_image(item, item.copy)
 
     def _file_image(self, item: Prepared, copy: bytes) -> str:
@@ -196,12 +209,14 @@ class Filing:
         sql = "DELETE FROM answers WHERE series = ? AND state = 'expired' RETURNING uid"
         return self.keeps_originals and bool(self.store.query(sql, series))
 
-    def _file_mask(self, entry: Entry, copy: bytes) -> str:
+    def _file_mask(self, entry: Entry, copy: bytes, made: str) -> str:
         keys = entry.keys
         # Some planning systems keep the UID of an edited structure set; twins see only its key.
         key = f"{keys.instance}-{hashlib.sha256(copy).hexdigest()[:16]}"
         sql = "SELECT key, max(arrived) FROM masks WHERE key GLOB ?"
-        if self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key:
+        is_repeated = self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key
+        self.store.query("REPLACE INTO mask_times VALUES (?, ?)", key, made)
+        if is_repeated:
             return "repeated"
         write_atomically(self.store.masks / f"{key}.dcm", copy, mode=0o600, durable=True)
         row = key, keys.series, keys.patient, entry.arrived

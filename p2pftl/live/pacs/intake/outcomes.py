@@ -24,6 +24,7 @@ OUTCOMES = {
     "corrected": "studies that came again under another identity: only series that are sent again"
     " whole are answered; check answers that are already in the PACS",
     "mask_unmatched": "set aside: masks without any of the federation's structures",
+    "mask_automatic": "set aside: masks that a program has drawn (see data.automatic_masks)",
     "mask_unplaced": "set aside: masks that do not refer to exactly one series",
     "unreadable": "set aside: objects that could not be de-identified or read again",
     "caller": "associations rejected: caller not in pacs.callers, or called AE not pacs.title",
