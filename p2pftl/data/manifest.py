@@ -15,9 +15,9 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
-from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
+from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.tables import Table, read_table
 
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"

@@ -13,8 +13,8 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
+    from p2pftl.live.pacs.intake.withdrawal import Withdrawal
     from p2pftl.live.pacs.store import StudyStore
-    from p2pftl.live.pacs.withdrawal import Withdrawal
 
 NOT_UNDONE = (
     "models that are trained or shared, and statistics that are sent, still contain the patient."
@@ -55,8 +55,8 @@ def withdraw(
     """Delete a patient's received studies, and refuse later ones. The node may be running."""
     from p2pftl.data.dicom.patient_ids import names_nobody
     from p2pftl.live.membership.site import open_site
+    from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
     from p2pftl.live.pacs.store import PACS_FOLDER
-    from p2pftl.live.pacs.withdrawal import withdraw_patient
 
     site = open_site(folder)
     if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():
@@ -73,8 +73,8 @@ def withdraw(
 
 def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: bool) -> str:
     """Return the key of the patient who is meant, or raise a UsageError."""
+    from p2pftl.live.pacs.intake.withdrawal import find_namesakes
     from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
-    from p2pftl.live.pacs.withdrawal import find_namesakes
 
     named = store.pseudonymize_patient(patient_id, issuer)
     found = {key for key in find_namesakes(store, patient_id) if may_be_same(key, named)}

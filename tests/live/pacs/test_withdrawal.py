@@ -12,8 +12,8 @@ from p2pftl.cli.main import app
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.membership.site import create_site
+from p2pftl.live.pacs.intake.withdrawal import Withdrawal, withdraw_patient
 from p2pftl.live.pacs.store import StudyStore
-from p2pftl.live.pacs.withdrawal import Withdrawal, withdraw_patient
 from tests.live.pacs.studies import (
     ANSWERS,
     PATIENT,

@@ -24,8 +24,8 @@ from p2pftl.live.pacs.intake.inbox import Entry, Keys
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.structure_names import match_structures
+from p2pftl.live.pacs.intake.withdrawal import erase_moved_study
 from p2pftl.live.pacs.store import StudyStore
-from p2pftl.live.pacs.withdrawal import erase_moved_study
 from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
 
 MAX_INSTANCE_NUMBER = 2**31  # PS3.5 table 6.2-1
