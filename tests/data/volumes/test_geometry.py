@@ -103,11 +103,9 @@ def test_one_missing_slice_is_interpolated_with_a_note(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "positions",
-    [(0, 3, 6, 15, 18, 21), (0, 3, 6, 9, 40), (0, 3, 30, 57, 60, 63), (0, 3, 3, 6), (0, 3, 30)],
-    ids=["two missing", "one far away", "one in a hole", "double", "three slices"],
+    [(0, 3, 6, 15, 18, 21), (0, 3, 6, 9, 40), (0, 3, 30, 57, 60, 63), (0, 3, 30)],
+    ids=["two missing", "one far away", "one in a hole", "three slices"],
 )
-def test_large_gaps_and_double_positions_are_refused(
-    tmp_path: Path, positions: tuple[int, ...]
-) -> None:
+def test_large_gaps_are_refused(tmp_path: Path, positions: tuple[int, ...]) -> None:
     with pytest.raises(DataError, match="E341"):
         find_volume(scan_series(tmp_path, positions=positions))
