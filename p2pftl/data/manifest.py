@@ -17,7 +17,6 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
-from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.tables import Table, read_table
 
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"
@@ -118,7 +117,7 @@ def read_manifest(
             cells = cells | {name: cells[name].replace(",", ".") for name in columns}
         row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
         if issuers:
-            row = replace(row, issuer=simplify_issuer(cells[issuers]))
+            row = replace(row, issuer=cells[issuers].casefold())
         if (line := first.setdefault((row.file, row.id, row.issuer), number)) != number:
             problem = f"this {'id' if row.id else 'file'} is already in line {line}"
             raise DataError(
