@@ -17,13 +17,15 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Catalogue, DataSource, Shard
+from p2pftl.data.cohort import Catalogue, DataSource, Identity, Shard
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts
 from p2pftl.data.manifest import NOT_IN_TABLE
+from p2pftl.data.patients import make_identity
 from p2pftl.data.site import list_site_samples
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
+from p2pftl.live.pacs.patient_keys import PATIENT_LABEL, drop_issuer
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
@@ -33,19 +35,19 @@ _BY_TABLE = f"""
 SELECT key, study, patient, images, acquired, coalesce(
     (SELECT cells FROM labels WHERE labels.key = series.key),
     (SELECT cells FROM labels WHERE labels.key = series.study),
-    (SELECT cells FROM labels WHERE labels.key = series.patient)
+    {PATIENT_LABEL}
 ) AS label FROM series WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """
 _BY_MASK = f"""
-SELECT series.key, study, series.patient, images, acquired, newest.key AS label
-FROM series JOIN (SELECT key, series, max(arrived) FROM masks GROUP BY series) AS newest
-ON newest.series = series.key WHERE {_USABLE} ORDER BY arrived DESC
+SELECT key, study, patient, images, acquired, '' AS label
+FROM series WHERE {_USABLE} AND key IN (SELECT series FROM masks) ORDER BY arrived DESC
 """
+_MASKS = "SELECT series, key FROM masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
 
 
 @dataclass(frozen=True)
 class LabelledSeries:
-    """A series that may be learnt from; `label` is a row of the table as JSON, or a mask's key."""
+    """A series that may be learnt from; `label` is a row of the table as JSON, or keys of masks."""
 
     key: str
     study: str
@@ -84,15 +86,26 @@ def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSourc
 def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[LabelledSeries]:
     """Return the complete, labelled series of a twin outside any quarantine, the newest first.
 
-    A series' own label goes before that of its study and its patient; of masks the newest counts.
+    A series' own label goes before that of its study and its patient.
     """
     rows = store.query(_BY_MASK if by_mask else _BY_TABLE, twin)
+    masks = _list_masks(store) if by_mask else {}
     scanner = store.get_scanner(twin)  # afterwards, so that it is no older than the series
     return [
-        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], row["label"])
+        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], label)
         for row in rows
-        if not scanner.was_quarantined(row["acquired"])
+        if (label := row["label"] or masks.get(row["key"]))
+        and not scanner.was_quarantined(row["acquired"])
     ]
+
+
+def _list_masks(store: StudyStore) -> dict[str, str]:
+    """Return series -> the keys of its masks, the oldest first; of one UID only the last."""
+    found: dict[str, dict[str, str]] = defaultdict(dict)
+    for series, key in store.query(_MASKS):
+        found[series].pop(uid := key.partition("-")[0], None)
+        found[series][uid] = key
+    return {series: " ".join(keys.values()) for series, keys in found.items()}
 
 
 def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: int) -> Catalogue:
@@ -115,7 +128,16 @@ def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: 
         table.unlink(missing_ok=True)  # a withdrawal would miss it
     # The table is our own: what it leaves out waits or is in quarantine, and is counted as such.
     notes = tuple(note for note in catalogue.notes if NOT_IN_TABLE.text not in note)
-    return replace(catalogue, notes=notes)
+    return replace(catalogue, notes=notes, identities=_name_by_series(catalogue, series))
+
+
+def _name_by_series(catalogue: Catalogue, series: Sequence[LabelledSeries]) -> tuple[Identity, ...]:
+    """Add its series to each sample's names: a corrected one takes along its part and charges."""
+    keys, identities = {one.key for one in series}, []
+    for sample, own in zip(catalogue.samples, catalogue.identities, strict=True):
+        names = make_identity(keys.intersection(Path(sample.file).parts[-2:]), ()).patient
+        identities.append(replace(own, patient=(*own.patient, *names)))
+    return tuple(identities)
 
 
 def find_odd_series(
@@ -158,7 +180,11 @@ def record_parts(store: StudyStore, twin: str, shard: Shard) -> None:
 
 
 def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:
+    # As in folders, split and privacy budget go by the id alone: an issuer may be missing, or one
+    # person may have the id from two. So a patient from before issuers were read keeps both.
+    patient = drop_issuer(series.patient)
     if by_mask:
-        image, mask = f"studies/{twin}/{series.key}", f"masks/{series.label}.dcm"
-        return {"image": image, "mask": mask, "patient": series.patient}
-    return {"file": series.key, "patient": series.patient, **json.loads(series.label)}
+        image = f"studies/{twin}/{series.key}"
+        mask = ";".join(f"masks/{key}.dcm" for key in series.label.split())
+        return {"image": image, "mask": mask, "patient": patient}
+    return {"file": series.key, "patient": patient, **json.loads(series.label)}

@@ -67,7 +67,11 @@ def plant_canaries(data: Dataset, depth: int) -> None:
     data.private_block(0x0029, NAME, create=True).add_new(1, "LO", NAME)
     for tag in (0x60020022, 0x50000022, 0x00109999):  # overlay, curve, unknown
         data.add_new(tag, "LO", NAME)
-    data.EvaluatorName = NAME
+    needed = ("Manufacturer", "ManufacturerModelName", "ConvolutionKernel", "RescaleType")
+    for tag, (vr, *_, keyword) in DicomDictionary.items() if depth == 2 else ():
+        is_free = vr in ("LO", "SH", "UC", "OB", "PN", "AS") or tag >> 16 == 0x0010
+        if is_free and vr in CANARIES and 8 <= tag >> 16 < 0x7FE0 and keyword not in needed:
+            data.add_new(tag, vr, CANARIES[vr])
     if depth:
         data.ProcedureCodeSequence = [item := Dataset()]
         plant_canaries(item, depth - 1)
@@ -100,7 +104,7 @@ def test_no_canary_leaves_the_identified_folder(
     copy = dcmread(list_files(bench.store.studies)[0])
     assert (copy.PixelData, copy.file_meta.TransferSyntaxUID) == (data.PixelData, syntax)
     assert copy.PatientIdentityRemoved == "YES"
-    assert copy.PatientID == bench.store.pseudonymize_patient(NAME)
+    assert copy.PatientID == bench.store.pseudonymize_patient(NAME, NAME)
     assert copy.file_meta.MediaStorageSOPInstanceUID == bench.store.pseudonymize_uid(CANARIES["UI"])
 
 

@@ -3,9 +3,10 @@
 Table E.1-1 comes from the library dicom-anonymizer. Its own walk is not used: it keeps every UID in
 a global dictionary, and empties the references from which a SEG finds its slices.
 
-Beyond the table go all private and unknown elements, curves and overlays, and any other name of a
-person, date, time, free text, and UID that the standard does not define. Pixel data stay as they
-are, byte for byte.
+Beyond the table go all private and unknown elements, curves and overlays, all that describes a
+patient, trial, order or visit, and any other name of a person, date, time, text, block of bytes,
+and UID that the standard does not define. Only the texts in `_NEEDED_TEXTS` stay. Pixel data stay
+as they are, byte for byte.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import cache
 from io import BytesIO
+from pathlib import Path
 from typing import Literal
 
 from pydicom import dcmread, dcmwrite
@@ -20,8 +22,10 @@ from pydicom.datadict import DicomDictionary  # type: ignore[attr-defined]
 from pydicom.dataelem import DataElement
 from pydicom.dataset import Dataset, FileMetaDataset
 
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.dicom.elements import get_tag, silence_pydicom
-from p2pftl.live.pacs.intake.structure_names import DUMMY_TEXT, clean_name, match_structures
+from p2pftl.data.volumes.mask_choice import NAME_MARK, Drawing
+from p2pftl.live.pacs.intake.structure_names import DUMMY_TEXT, clean_name
 
 TABLE_EDITION = "dicomfields_2026c"
 STANDARD_ROOT = "1.2.840.10008."
@@ -42,9 +46,12 @@ _TABLE_ACTIONS: dict[str, Action] = {
 _OTHER_ACTIONS: dict[str, Action] = {
     "SQ": "descend",
     "UI": "foreign uid",
-    **dict.fromkeys(("PN", "DA", "DT", "TM"), "dummy"),
-    **dict.fromkeys(("AE", "LT", "ST", "UT", "UR", "UN"), "remove"),
+    **dict.fromkeys(("PN", "DA", "DT", "TM", "LO", "SH", "UC"), "dummy"),
+    **dict.fromkeys(("AE", "AS", "LT", "ST", "UT", "UR", "UN"), "remove"),
+    **dict.fromkeys(("OB", "OW", "OB or OW"), "remove"),
 }
+_PERSONAL_GROUPS = (0x0010, 0x0012, 0x0032, 0x0038)  # patient, trial, order, visit
+_NEEDED_TEXTS = ("Manufacturer", "ManufacturerModelName", "ConvolutionKernel", "RescaleType")
 _DUMMIES = {
     **dict.fromkeys(("AE", "CS", "LO", "LT", "SH", "ST", "UC", "UT"), DUMMY_TEXT),
     "PN": f"{DUMMY_TEXT}^",
@@ -63,8 +70,8 @@ def deidentify(
     patient: str,
     pseudonymize_uid: Callable[[str], str],
     structures: Mapping[str, str] | None = None,
-) -> bytes | None:
-    """Return the de-identified copy of a DICOM file; None for a mask without any of `structures`.
+) -> bytes:
+    """Return the de-identified copy of a DICOM file.
 
     Args:
         patient: pseudonym to write as PatientID
@@ -75,13 +82,11 @@ def deidentify(
     """
     with silence_pydicom():
         dataset = dcmread(BytesIO(data))
-        names = [str(item.get(keyword) or "") for item, keyword in _list_structures(dataset)]
-        if structures is not None and not any(match_structures(n, structures) for n in names):
-            return None
+        drawings = [Drawing.from_item(item) for item, _ in _list_structures(dataset)]
         _apply_profile(dataset, pseudonymize_uid)
         methods = [_BASIC_PROFILE]
         if structures is not None:
-            _describe_structures(dataset, [clean_name(name, structures) for name in names])
+            _describe_structures(dataset, drawings, structures, pseudonymize_uid)
             methods.append(_CLEAN_DESCRIPTORS)
         dataset.PatientID = patient
         dataset.PatientIdentityRemoved = "YES"
@@ -93,6 +98,22 @@ def deidentify(
         dataset.file_meta, dataset.preamble = meta, bytes(128)
         dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
     return copy.getvalue()
+
+
+def list_drawings(data: bytes) -> list[Drawing]:
+    """Return the regions or segments in the file of a mask. It raises as `deidentify`."""
+    with silence_pydicom():
+        dataset = dcmread(BytesIO(data), specific_tags=[*_NAMES])
+        return [Drawing.from_item(item) for item, _ in _list_structures(dataset)]
+
+
+def replace_patient(path: Path, patient: str) -> None:
+    """Write another pseudonym into a de-identified file."""
+    with silence_pydicom():
+        dataset = dcmread(path)
+        dataset.PatientID = patient
+        dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
+    write_atomically(path, copy.getvalue(), mode=0o600, durable=True)
 
 
 @cache
@@ -107,11 +128,18 @@ def _load_actions() -> dict[int, tuple[Action, str]]:
         for tag in table[category]
     }
     listed[get_tag("ReferencedStudySequence")] = "remove"  # X/Z, but it must not be empty
+    for keyword in (*_NEEDED_TEXTS, "PixelData"):
+        listed[get_tag(keyword)] = "keep"
     return {
-        tag: (listed.get(tag) or _OTHER_ACTIONS.get(vr, "keep"), vr)
+        tag: (listed.get(tag) or _choose_action(tag, vr), vr)
         for tag, (vr, *_) in DicomDictionary.items()
         if tag >> 16 >= 8  # below are commands, file meta information and directories
     }
+
+
+def _choose_action(tag: int, vr: str) -> Action:
+    """Return the action for an element that the table does not list."""
+    return "remove" if tag >> 16 in _PERSONAL_GROUPS else _OTHER_ACTIONS.get(vr, "keep")
 
 
 def _apply_profile(dataset: Dataset, pseudonymize_uid: Callable[[str], str]) -> None:
@@ -151,16 +179,26 @@ def _list_structures(dataset: Dataset) -> list[tuple[Dataset, str]]:
     return [(item, name) for key, name in _NAMES.items() for item in dataset.get(key) or ()]
 
 
-def _describe_structures(dataset: Dataset, names: list[str]) -> None:
+def _describe_structures(
+    dataset: Dataset,
+    drawings: list[Drawing],
+    structures: Mapping[str, str],
+    pseudonymize: Callable[[str], str],
+) -> None:
     """Write the cleaned names, and replace the other descriptors, which the table lets pass."""
-    for (item, keyword), name in zip(_list_structures(dataset), names, strict=True):
+    for (item, keyword), drawing in zip(_list_structures(dataset), drawings, strict=True):
         if keyword == "SegmentLabel":
             number = item.SegmentNumber
             item.clear()
             item.SegmentNumber, item.SegmentAlgorithmType = number, "MANUAL"
+            if drawing.is_automatic:
+                item.SegmentAlgorithmType, item.SegmentAlgorithmName = "AUTOMATIC", DUMMY_TEXT
             item.SegmentedPropertyCategoryCodeSequence = [_make_code(*_TISSUE)]
             item.SegmentedPropertyTypeCodeSequence = [_make_code(*_TISSUE)]
-        setattr(item, keyword, name)
+        setattr(item, keyword, name := clean_name(drawing.name, structures))
+        if name.casefold() != drawing.key:
+            description = "ROIDescription" if keyword == "ROIName" else "SegmentDescription"
+            setattr(item, description, NAME_MARK + pseudonymize(f"name {drawing.key}"))
     if "SegmentSequence" in dataset:
         dataset.ContentLabel, dataset.ContentDescription = DUMMY_TEXT, ""
     if "RTROIObservationsSequence" in dataset:

@@ -6,9 +6,9 @@ A file leaves the queue last, and every step before can be repeated, so a kill l
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
@@ -17,10 +17,14 @@ from p2pftl.data.dicom.kernels import find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.live.pacs.intake.deidentify import deidentify
-from p2pftl.live.pacs.intake.inbox import Entry
+from p2pftl.data.volumes.mask_choice import read_creation_time
+from p2pftl.live.pacs.intake import corrections
+from p2pftl.live.pacs.intake.deidentify import deidentify, list_drawings
+from p2pftl.live.pacs.intake.inbox import Entry, Keys
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.structure_names import match_structures
+from p2pftl.live.pacs.intake.withdrawal import erase_moved_study
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
 
@@ -36,6 +40,8 @@ class Prepared:
         copy: the de-identified file, None if nothing is kept
         acquired: time of an image by the scanner's clock, s
         number, position, fits: as in the table `instances`
+        identity: of an image, from `hash_identity`
+        made: of a mask, from `read_creation_time`
     """
 
     entry: Entry
@@ -45,6 +51,8 @@ class Prepared:
     number: int | None = None
     position: float | None = None
     fits: bool = True
+    identity: str = ""
+    made: str = ""
 
 
 @dataclass
@@ -61,6 +69,7 @@ class Filing:
     phantoms: SitePhantomRule
     keeps_originals: bool
     log: OutcomeLog
+    _moves: dict[Entry, Path] = field(default_factory=dict)  # where the batch's originals belong
 
     def prepare(self, entry: Entry) -> Prepared:
         """Read and de-identify an entry, without writing anything."""
@@ -81,12 +90,13 @@ class Filing:
             CheckpointError: E509 if the disk is full; the batch can be filed again
             OSError: if a file cannot be taken off the queue
         """
+        self._moves.clear()
         with self.store.transaction():
-            results = [self._file_entry(item) for item in batch]
-        for item, (outcome, original) in zip(batch, results, strict=True):
+            outcomes = [self._file_entry(item) for item in batch]
+        for item, outcome in zip(batch, outcomes, strict=True):
             # a withdrawal empties the queue before the folders, so it cannot miss a file in between
             with suppress(FileNotFoundError):
-                if original:
+                if original := self._moves.get(item.entry):
                     item.entry.path.replace(original)
             item.entry.path.unlink(missing_ok=True)
             if outcome:
@@ -95,9 +105,7 @@ class Filing:
     def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
         patient, pseudonymize = entry.keys.patient, self.store.pseudonymize_uid
         if found.kind == "mask":
-            structures = self.source.structures if isinstance(self.source, Volumes) else {}
-            copy = deidentify(data, patient, pseudonymize, structures)
-            return Prepared(entry, "" if copy else "mask_unmatched", copy)
+            return self._prepare_mask(entry, data, found)
         values = HeaderValues(found.elements.split_frames("")[0])
         if found.kind == "report" or values.is_phantom(self.phantoms):
             return Prepared(entry)
@@ -114,7 +122,19 @@ class Filing:
             number=number if abs(number or 0) <= MAX_INSTANCE_NUMBER else None,
             position=first.position if len(found.slices) == 1 else None,
             fits=self._meets_conditions(found.slices),
+            identity=corrections.hash_identity(self.store, found.elements),
         )
+
+    def _prepare_mask(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
+        """Return the copy of a mask, unless the rule of `mask_choice` takes nothing from it."""
+        source = self.source
+        if not isinstance(source, Volumes):
+            return Prepared(entry, "mask_unmatched")
+        drawn = [d for d in list_drawings(data) if match_structures(d.name, source.structures)]
+        if not any(source.automatic_masks or not drawing.is_automatic for drawing in drawn):
+            return Prepared(entry, "mask_automatic" if drawn else "mask_unmatched")
+        copy = deidentify(data, entry.keys.patient, self.store.pseudonymize_uid, source.structures)
+        return Prepared(entry, copy=copy, made=read_creation_time(found.elements))
 
     def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
         """Return whether `data.series` wants these slices; their descriptions will not last."""
@@ -122,33 +142,35 @@ class Filing:
             slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
         return (self.source.series or SeriesChoice()).judge_series([slices]) == [None]
 
-    def _file_entry(self, item: Prepared) -> tuple[str, Path | None]:
-        """Return the outcome of an entry, and where its original belongs if it is kept."""
-        entry = item.entry
+    def _file_entry(self, item: Prepared) -> str:
+        """Return the outcome of an entry."""
+        entry, keys = item.entry, item.entry.keys
         if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
             self._mark_cut(entry)
+        if entry.is_cut and erase_moved_study(self.store, keys):
+            return "corrected"
         if item.copy is None:
-            return item.outcome, None
-        if self.store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study):
-            return "withdrawn", None
+            return item.outcome
+        if self.store.is_withdrawn(keys.patient, keys.series, keys.study):
+            return "withdrawn"
         if not entry.twin:
-            return self._file_mask(entry, item.copy), None
+            return self._file_mask(entry, item.copy, item.made)
         return self._file_image(item, item.copy)
 
-    def _file_image(self, item: Prepared, copy: bytes) -> tuple[str, Path | None]:
+    def _file_image(self, item: Prepared, copy: bytes) -> str:
         store, entry, keys = self.store, item.entry, item.entry.keys
-        series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
         known = store.query("SELECT series FROM instances WHERE key = ?", keys.instance)
-        if (series and (series["patient"], series["study"]) != (keys.patient, keys.study)) or (
-            known and known[0]["series"] != keys.series
-        ):
-            if series and series["study"] == keys.study and series["patient"] != keys.patient:
-                # its PatientID was corrected, and a withdrawal will name the new one
-                store.query("REPLACE INTO aliases VALUES (?, ?)", keys.patient, keys.study)
-            return "conflict", None
+        sql = "SELECT key FROM series WHERE key = ? AND study != ?"
+        others = {row[0] for row in known} - {keys.series}
+        if others := others | {row[0] for row in store.query(sql, keys.series, keys.study)}:
+            # only an image that is known shows that the other series was moved
+            self._withhold_conflict(keys, others if known else set())
+            return "conflict"
+        self._drop_moves(stale := corrections.follow_identity(store, entry, item.identity))
+        series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
         is_done = known and series and series["state"] in ("complete", "unselected")
-        if is_done and not self._forget_expired_answer(keys.series):
-            return "repeated", None
+        if is_done and not (self._forget_expired_answer(keys.series) or self._lacks_original(keys)):
+            return "repeated"
         twin, name = series["twin"] if series else entry.twin, f"{keys.instance}.dcm"
         if not known:
             folder = _make_durable_folder(_make_durable_folder(store.studies / twin) / keys.series)
@@ -162,22 +184,39 @@ class Filing:
             *(keys.series, keys.study, keys.patient, twin, not known, item.acquired, entry.arrived),
         )
         store.query("REPLACE INTO transfers VALUES (?, ?, 0)", keys.series, entry.association)
-        original = None
-        if self.keeps_originals:
-            original = _make_durable_folder(store.originals / keys.series) / name
-        return "repeated" if known else "", original
+        if self.keeps_originals and not corrections.was_replaced(store, keys.study, item.identity):
+            self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
+        return "corrected" if stale else "repeated" if known else ""
+
+    def _withhold_conflict(self, keys: Keys, others: Set[str]) -> None:
+        """Distrust the series whose UIDs have come in another study or series."""
+        corrections.withhold_answers(self.store, others)
+        self._drop_moves(others)
+        for key in others:
+            for (study,) in self.store.query("SELECT study FROM series WHERE key = ?", key):
+                corrections.add_alias(self.store, keys.patient, study)
+
+    def _drop_moves(self, series: Set[str]) -> None:
+        self._moves = {e: to for e, to in self._moves.items() if e.keys.series not in series}
+
+    def _lacks_original(self, keys: Keys) -> bool:
+        """Return whether a correction of its study has taken the original of an image."""
+        is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
+        return is_wanted and not (self.store.originals / keys.series).is_dir()
 
     def _forget_expired_answer(self, series: str) -> bool:
         """Let a series that is sent again be answered if its answer has expired; say if it has."""
         sql = "DELETE FROM answers WHERE series = ? AND state = 'expired' RETURNING uid"
         return self.keeps_originals and bool(self.store.query(sql, series))
 
-    def _file_mask(self, entry: Entry, copy: bytes) -> str:
+    def _file_mask(self, entry: Entry, copy: bytes, made: str) -> str:
         keys = entry.keys
         # Some planning systems keep the UID of an edited structure set; twins see only its key.
         key = f"{keys.instance}-{hashlib.sha256(copy).hexdigest()[:16]}"
         sql = "SELECT key, max(arrived) FROM masks WHERE key GLOB ?"
-        if self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key:
+        is_repeated = self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key
+        self.store.query("REPLACE INTO mask_times VALUES (?, ?)", key, made)
+        if is_repeated:
             return "repeated"
         write_atomically(self.store.masks / f"{key}.dcm", copy, mode=0o600, durable=True)
         row = key, keys.series, keys.patient, entry.arrived

@@ -1,0 +1,200 @@
+"""Delete a patient from the store of a site, whether its node runs or not."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from collections.abc import Iterable, Set
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.cache_folder import SITE_CACHE
+from p2pftl.data.cache.inventory import delete_item, list_cache
+from p2pftl.data.dicom.dicom_file import read_elements
+from p2pftl.live.pacs.intake.inbox import Inbox, Keys
+from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
+from p2pftl.live.pacs.store import StudyStore
+
+
+@dataclass(frozen=True)
+class Withdrawal:
+    """Numbers of what was deleted.
+
+    Attributes:
+        waiting: objects that were acknowledged and not yet processed
+        answers: those that were not sent yet
+        was_withdrawn: whether the patient had been withdrawn before
+    """
+
+    series: int
+    images: int
+    masks: int
+    waiting: int
+    answers: int
+    was_withdrawn: bool
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the site had nothing of the patient."""
+        return not (self.series or self.masks or self.waiting or self.answers)
+
+
+def find_namesakes(store: StudyStore, patient_id: str) -> set[str]:
+    """Return the keys of all patients with an id who have any object here, or are withdrawn."""
+    tables = ("series", "masks", "aliases", "withdrawn")
+    sql = " UNION ".join(f"SELECT patient FROM {table}" for table in tables)
+    with store.transaction():  # so that no object moves from the queue to the index meanwhile
+        keys = {row[0] for row in store.query(sql)}
+        keys |= {entry.keys.patient for entry in Inbox(store.incoming).list_entries()}
+        keys |= {_read_patient(store, path) for path in store.outgoing.iterdir()}
+    wanted = store.pseudonymize_patient(patient_id)
+    return {key for key in keys if drop_issuer(key) == wanted}
+
+
+def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
+    """Refuse a patient's objects from now on, and delete their files and rows, and the caches.
+
+    Rows go after their files, so a second call finishes one that was interrupted.
+
+    Args:
+        patient: key; what has this id and no issuer may be theirs, and goes too
+
+    Raises:
+        CheckpointError: E509 if something cannot be deleted
+        DataError: E307 if the cache cannot be cleared
+    """
+    was_withdrawn = store.is_withdrawn(patient, "")
+    store.query("INSERT OR IGNORE INTO withdrawn VALUES (?)", patient)
+    with store.transaction():
+        queued = [
+            entry
+            for entry in Inbox(store.incoming).list_entries()
+            if may_be_same(entry.keys.patient, patient)
+            and store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study)
+        ]
+        rows = _select_series(
+            store, patient, _find_studies(store, (e.keys for e in queued if e.twin))
+        )
+        # a kill can leave the copy of a queued object without its row
+        series = {row["key"] for row in rows} | {e.keys.series for e in queued if e.twin}
+        delete_paths(entry.path for entry in queued)
+        delete_paths(store.incoming.glob(f".*_{drop_issuer(patient)}*"))  # half written
+        masks = _delete_masks(store, patient, series, {e.keys.instance for e in queued})
+        answers = _delete_answers(store, patient, series)
+        _erase_series(store, series, {row["study"] for row in rows})
+        for (key,) in store.query("SELECT key FROM labels"):
+            if may_be_same(key, patient):
+                store.query("DELETE FROM labels WHERE key = ?", key)
+    images, waiting = sum(row["images"] for row in rows), sum(not e.is_cut for e in queued)
+    result = Withdrawal(len(rows), images, masks, waiting, answers, was_withdrawn)
+    if was_withdrawn or not result.is_empty:
+        _clear_cache(store)
+    return result
+
+
+def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
+    """Delete a study that has come again under a withdrawn patient; return whether it had.
+
+    Call it within a transaction. It raises as `withdraw_patient`.
+    """
+    if not store.is_withdrawn(keys.patient, keys.series, keys.study):
+        return False
+    studies = _find_studies(store, [keys])
+    sql = "SELECT key FROM series WHERE study = ?"
+    if not (series := {row[0] for study in studies for row in store.query(sql, study)}):
+        return False
+    _delete_masks(store, keys.patient, series, set())
+    _delete_answers(store, keys.patient, series)
+    _erase_series(store, series, studies)
+    _clear_cache(store)
+    return True
+
+
+def _find_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
+    """Return the studies that images name, and those in which the index has them."""
+    sql = "SELECT study FROM instances JOIN series ON series = series.key WHERE instances.key = ?"
+    sql += " UNION SELECT ?"
+    return {row[0] for keys in images for row in store.query(sql, keys.instance, keys.study)}
+
+
+def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sqlite3.Row]:
+    """Return the series of a patient, and of the studies that came, or wait, under them again."""
+    aliases = store.query("SELECT patient, study FROM aliases")
+    moved = queued | {study for other, study in aliases if may_be_same(other, patient)}
+    return [
+        row
+        for row in store.query("SELECT key, study, patient, images FROM series")
+        if may_be_same(row["patient"], patient) or row["study"] in moved
+    ]
+
+
+def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> None:
+    """Delete the images and rows of series, and bar them and their studies."""
+    for key in series:
+        delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
+        for table in ("instances", "transfers", "answers"):
+            store.query(f"DELETE FROM {table} WHERE series = ?", key)
+        store.query("DELETE FROM series WHERE key = ?", key)
+    for key in series | studies:
+        store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)
+    for table in ("labels", "identities"):
+        store.query(f"DELETE FROM {table} WHERE key IN erased")
+    for table in ("aliases", "former_identities"):
+        store.query(f"DELETE FROM {table} WHERE study IN erased")
+
+
+def _clear_cache(store: StudyStore) -> None:
+    cache = str(store.site / SITE_CACHE)
+    for item in list_cache(cache):
+        if item.part in ("decoded", "features"):
+            delete_item(item, cache)
+
+
+def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set[str]) -> int:
+    """Delete the masks of a patient or on their series, and return how many the index had."""
+    sql = "SELECT key, patient FROM series WHERE patient GLOB ?"
+    namesakes = store.query(sql, f"{drop_issuer(patient)}-*")  # their masks may name no issuer
+    spared = {key for key, other in namesakes if not may_be_same(other, patient)}
+    own = {
+        key
+        for key, drawn_on, other in store.query("SELECT key, series, patient FROM masks")
+        if drawn_on in series or (may_be_same(other, patient) and drawn_on not in spared)
+    }
+    for key in own:
+        for table in ("masks", "mask_times"):
+            store.query(f"DELETE FROM {table} WHERE key = ?", key)
+    uids = {key.partition("-")[0] for key in own} | queued
+    delete_paths(p for p in store.masks.iterdir() if p.name.lstrip(".").partition("-")[0] in uids)
+    return len(own)
+
+
+def _delete_answers(store: StudyStore, patient: str, series: Set[str]) -> int:
+    """Delete the unsent answers, also those that a kill has left without a row; count them."""
+    sql = "SELECT uid FROM answers WHERE series = ?"
+    uids = {row["uid"] for key in series for row in store.query(sql, key)}
+    paths = [
+        path
+        for path in store.outgoing.iterdir()
+        if path.stem in uids or may_be_same(_read_patient(store, path), patient)
+    ]
+    delete_paths(paths)
+    return len(paths)
+
+
+def _read_patient(store: StudyStore, path: Path) -> str:
+    with suppress(DataError):
+        keywords = "PatientID", "IssuerOfPatientID"
+        return store.pseudonymize_patient(*map(read_elements(path, "", *keywords).text, keywords))
+    return ""
+
+
+def delete_paths(paths: Iterable[Path]) -> None:
+    """Delete files and folders, also those that are gone meanwhile."""
+    for path in list(paths):
+        # the node may delete in the same folder, so go on until it is gone
+        while path.is_dir():
+            with suppress(FileNotFoundError):
+                shutil.rmtree(path)
+        path.unlink(missing_ok=True)
