@@ -43,6 +43,8 @@ SERVICE_KINDS = (
 )
 # services after which a new baseline is needed
 REBASELINING_SERVICES = frozenset({"tube_replace", "detector", "software", "baseline"})
+# How far a quarantine reaches back if no phantom has ever passed: nothing dates the fault then.
+UNCHECKED_REACH_S = 7 * 86_400.0
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,7 @@ def record_transition(
 
     A quarantine window begins at the last phantom that passed, because the fault may have begun at
     any time after it: at `last_pass` (s) of the protocol that failed, else at that of the device.
+    If none has passed, it reaches back by at most `UNCHECKED_REACH_S`.
 
     Raises:
         UsageError: E613 for a transition that is not in `LIFECYCLE_TRANSITIONS`
@@ -110,7 +113,8 @@ def record_transition(
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     log.record("lifecycle", t, source, {"to": transition.to, "reason": transition.reason})
     if transition.to == "quarantined":
-        since = before.get("qa.last_pass", before.get("lifecycle.since", 0.0))
+        unchecked = max(before.get("lifecycle.since", 0.0), t - UNCHECKED_REACH_S)
+        since = before.get("qa.last_pass", unchecked)
         since = since if last_pass is None else last_pass
         opened = {"since": min(since, t), "until": None, "reason": transition.reason}
         log.record("quarantine", t, source, opened)

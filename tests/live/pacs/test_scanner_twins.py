@@ -92,6 +92,17 @@ def test_a_published_log_is_that_of_the_file_and_stays_as_it_is(tmp_path: Path) 
         assert published[1].lines() == load_twin_log(bench.store.scanners, TWIN).lines()
 
 
+def test_a_bad_first_phantom_quarantines_one_week_and_not_the_archive(tmp_path: Path) -> None:
+    with open_bench(tmp_path / "site") as bench:
+        bench.receive(make_series(AcquisitionDate="20200201"))
+        bench.work()
+        bench.receive([dcmread(path) for path in phantom(tmp_path / "in", 0, offset=12.0)])
+        bench.work(later=4000)
+        status = bench.store.get_scanner(TWIN)
+        assert not status.was_quarantined(bench.store.query("SELECT acquired FROM series")[0][0])
+        assert [status.was_quarantined(at(day)) for day in (-8, -6, 1)] == [False, True, True]
+
+
 def test_phantoms_and_dose_reports_reach_the_scanner_twin_only(tmp_path: Path) -> None:
     dose = report([event()])
     dose.StationName = "SYNTH"
