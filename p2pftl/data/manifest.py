@@ -27,6 +27,7 @@ ID_COLUMNS = {
     "sopinstanceuid": "instance",
     "seriesinstanceuid": "series",
     "studyinstanceuid": "study",
+    "accessionnumber": "accession",
     "patientid": "patient",
 }
 BAG_COLUMNS = ("study", "series")  # the coarser one counts if its labels agree
@@ -102,8 +103,15 @@ def read_manifest(
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
             value, E334 for any other fault in it
     """
+    return parse_manifest(read_table(manifest), root, targets, allow_ids=allow_ids, at_site=at_site)
+
+
+def parse_manifest(
+    table: Table, root: str | None, targets: Sequence[str], *, allow_ids: bool, at_site: bool
+) -> Manifest:
+    """Do the second half of `read_manifest`, for a table that is read."""
+    manifest, columns = table.name, tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
-    table, columns = read_table(manifest), tuple(name.lower() for name in targets)
     key, id_field = find_id_column(table) if allow_ids else ("file", "")
     header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")
     table.require_columns((key, *(columns or ("label",))), header)

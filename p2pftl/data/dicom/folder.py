@@ -37,6 +37,9 @@ from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow, list_table
 SUFFIXES = frozenset({".dcm", ".dicom", ".ima"})
 _NOT_DICOM = Reason(codes.NOT_DICOM, "left out: not DICOM")
 COPY = Reason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")
+_SHARED_ACCESSION = Reason(
+    codes.INVALID_MANIFEST, "left out: several patients have their accession number"
+)
 _BURNT_IN = Reason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: look at them")
 _UNSPECIFIED = Reason(
     codes.NOT_HOUNSFIELD, "are taken for HU, as assume_hu says; their header names no unit"
@@ -136,11 +139,13 @@ class FolderReader:
         """Return the slices whose id is in a table of ids, each with its line.
 
         Raises:
-            DataError: E334 for a line whose id no slice has
+            DataError: E334 for a line whose id no slice has, or whose accession number is ambiguous
         """
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
-            rows[row.id][simplify_issuer(row.issuer)] = row
+            rows[row.id][row.issuer] = row
+        if manifest.id_field == "accession":
+            slices = self._drop_shared_accessions(slices, manifest)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
         present = set(ids)
         for row in manifest.rows:
@@ -190,6 +195,25 @@ class FolderReader:
         error = facts.to_error(entry.file.where) if isinstance(facts, Fault) else facts
         self.notes.leave_out("slices", error)
         return None
+
+    def _drop_shared_accessions(
+        self, slices: Sequence[ListedSlice], manifest: Manifest
+    ) -> list[ListedSlice]:
+        """Leave out the slices whose accession number would give its label to several patients."""
+        patients: dict[str, set[str]] = defaultdict(set)
+        for entry in slices:
+            patients[entry.header.accession].add(entry.header.patient)
+        shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
+        if shared and self.broken == "refuse":
+            problem, where = (
+                "several patients have this accession number",
+                next(iter(shared.values())),
+            )
+            fix = "use StudyInstanceUID, remove the line, or set broken: skip"
+            raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+        kept = [entry for entry in slices if entry.header.accession not in shared]
+        self.notes.reasons["slices"] += [_SHARED_ACCESSION] * (len(slices) - len(kept))
+        return kept
 
     def _index_headers(self, files: Sequence[ListedFile]) -> list[list[SliceHeader] | DataError]:
         return self.cache.index(HeaderDecoder(), files)

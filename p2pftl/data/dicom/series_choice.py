@@ -51,6 +51,8 @@ class SeriesChoice:
         phase: native, contrast (any), arterial, venous or delayed; guessed from the description
         plane: axial, coronal or sagittal
         description: regular expression that SeriesDescription contains, in any case
+        body_part: BodyPartExamined in any case, such as CHEST, or a list of them; "" in the list
+            also takes series that name none
         pick: of the series of a study that meet the conditions: all, the thinnest, or the best:
             axial before other planes, original before derived, then of those that cover at least
             90 % of the longest the thinnest
@@ -61,6 +63,7 @@ class SeriesChoice:
     phase: Phase | None = None
     plane: Literal["axial", "coronal", "sagittal"] | None = None
     description: str | None = None
+    body_part: str | tuple[str, ...] | None = None
     pick: Literal["all", "thinnest", "best"] = "all"
 
     def __post_init__(self) -> None:
@@ -91,18 +94,28 @@ class SeriesChoice:
                 )
         return verdicts
 
+    def rules_out(self, description: str, body_part: str) -> bool:
+        """Return whether these values alone leave a series out; "" stands for an unknown one."""
+        phase = _read_phase(description)
+        return bool(
+            (description and not self._takes_description(description))
+            or (body_part and not self._takes_body_part(body_part))
+            or (phase and not self._takes_phase(phase))
+        )
+
     def explain_guess(self, header: SliceHeader) -> list[Reason]:
         """Return what was guessed to choose the series of this slice."""
         if self.phase is None:
             return []
-        basis = "words in their description" if _read_phase(header) else "ContrastBolusAgent alone"
+        has_words = _read_phase(header.description)
+        basis = "words in their description" if has_words else "ContrastBolusAgent alone"
         guess = f"are taken for phase {self.phase}, guessed from {basis}"
         return [Reason(codes.SERIES_SELECTION, guess)]
 
     def _check_conditions(self, header: SliceHeader) -> Reason | None:
         kernels = (self.kernel,) if isinstance(self.kernel, str) else self.kernel or ()
         names = (header.kernel, header.kernel_group, header.kernel_text)
-        phase = _read_phase(header) or ("contrast" if header.contrast else "native")
+        phase = _read_phase(header.description) or ("contrast" if header.contrast else "native")
         plane = find_plane(header.orientation)
         if kernels and not any(is_same_kernel(own, name) for own in kernels for name in names):
             found = f"kernel {header.kernel} ({header.kernel_group})"
@@ -110,15 +123,27 @@ class SeriesChoice:
                 found = "kernel missing or not known; data.kernels adds one"
         elif not all(_meets(header.thickness, text) for text in self._thickness_conditions()):
             found = f"thickness {header.thickness:g} mm" if header.thickness else "no thickness"
-        elif self.phase not in (None, phase, None if phase == "native" else "contrast"):
+        elif not self._takes_phase(phase):
             found = f"phase {phase} (a guess)"
         elif self.plane not in (None, plane):
             found = f"plane {plane or 'unknown'}"
-        elif not re.search(self.description or "", header.description, re.IGNORECASE):
+        elif not self._takes_description(header.description):
             found = "another description"
+        elif not self._takes_body_part(header.body_part):
+            found = "another body part" if header.body_part else "no body part"
         else:
             return None
         return Reason(codes.SERIES_SELECTION, f"left out by data.series: {found}")
+
+    def _takes_phase(self, phase: Phase) -> bool:
+        return self.phase in (None, phase, None if phase == "native" else "contrast")
+
+    def _takes_description(self, description: str) -> bool:
+        return bool(re.search(self.description or "", description, re.IGNORECASE))
+
+    def _takes_body_part(self, body_part: str) -> bool:
+        parts = (self.body_part,) if isinstance(self.body_part, str) else self.body_part
+        return not parts or body_part.casefold() in map(str.casefold, parts)
 
     def _thickness_conditions(self) -> list[str]:
         return [] if self.thickness is None else str(self.thickness).split(",")
@@ -154,8 +179,8 @@ def _meets(thickness: float | None, condition: str) -> bool:
     return thickness is not None and compare(round(thickness, 3), float(match[2]))
 
 
-def _read_phase(header: SliceHeader) -> Phase | None:
-    plain = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFKD", header.description))
+def _read_phase(description: str) -> Phase | None:
+    plain = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFKD", description))
     text = re.sub(r"[\W_]+", " ", plain.lower())
     text = re.sub(r"\b(w|with) (and )?(w ?o|without) \w+", "", text)  # of the exam, not the series
     phases = (phase for phase, words in _PHASE_WORDS.items() if re.search(rf"\b({words})\b", text))

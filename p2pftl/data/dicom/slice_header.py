@@ -35,9 +35,10 @@ class SliceHeader:
         pixel_length: length of PixelData in bytes, -1 if encapsulated
         patient: PatientID
         study, series, instance: UIDs of study, series and image
+        accession: AccessionNumber of the study, "" if unknown
         issuer, institution: who gave the PatientID and where the image was made, "" if unknown
         birth_date: of the patient, "" if unknown
-        description: SeriesDescription
+        description, body_part: SeriesDescription and BodyPartExamined
         derived: whether the image was computed from others, as a reformat is
         unit_unspecified: whether RescaleType says that the unit of the values is not known
         frame, frames: number of the slice in its file, from 0, and of all slices in it
@@ -70,10 +71,12 @@ class SliceHeader:
     study: str = field(repr=False)
     series: str = field(repr=False)
     instance: str = field(repr=False)
+    accession: str = field(repr=False)
     issuer: str = field(repr=False)
     institution: str = field(repr=False)
     birth_date: str = field(repr=False)
     description: str = field(repr=False)
+    body_part: str = field(repr=False)
     contrast: bool
     derived: bool
     unit_unspecified: bool

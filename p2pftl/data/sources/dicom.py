@@ -65,8 +65,9 @@ class Dicom(DicomSource):
             lesion), or a header value (manufacturer, kernel, kernel_group). Default: manifest or
             boxes, whichever is given.
         manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is a file or a folder,
-            or in its place stands PatientID, StudyInstanceUID, SeriesInstanceUID or SOPInstanceUID.
-            The slices of a line, or with one value in a column `study`, share their label
+            or in its place stands PatientID, AccessionNumber, StudyInstanceUID, SeriesInstanceUID
+            or SOPInstanceUID. The slices of a line, or with one value in a column `study`, share
+            their label
         classes: class names in label order; default: those found, in natural order
         targets: columns of the manifest with numbers, instead of `label`: 0 or 1 for `task:
             multilabel`, any for `task: regression`; an empty cell is an unknown value

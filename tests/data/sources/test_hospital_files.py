@@ -367,10 +367,27 @@ def test_ids_that_one_side_lacks_are_refused_or_counted(tmp_path: Path) -> None:
     ]
 
 
+def test_an_accession_number_labels_the_studies_of_one_patient_only(tmp_path: Path) -> None:
+    for study, number in enumerate(("007", "7", "8", "8"), 1):
+        data = make_slice(draw_slice(study), study, AccessionNumber=number)
+        save(data, tmp_path / "d" / f"{study}.dcm")
+    table = write_table(tmp_path, "Accession Number,label\n7,a\n007,b\n8,a")
+    error = catch_dicom_error(lambda: list_folder(tmp_path / "d", manifest=table), "E334")
+    assert error.where.endswith(":4")
+    catalogue = list_folder(tmp_path / "d", manifest=table, broken="skip")
+    assert {Path(s.file).name: s.label for s in catalogue.samples} == {"1.dcm": 1, "2.dcm": 0}
+
+
 SERIES = {  # number -> kernel, thickness, description, slices, further elements
-    1: ("B30f", 5, "Thorax nativ", 4, {}),
+    1: ("B30f", 5, "Thorax nativ", 4, {"BodyPartExamined": "CHEST"}),
     2: ("B30f", 2.5, f"{SECRET} portal_venous", 8, {}),
-    3: ("B70f", 1, "Abd 1.0 B70f", 3, {"ContrastBolusAgent": "iodine"}),
+    3: (
+        "B70f",
+        1,
+        "Abd 1.0 B70f",
+        3,
+        {"ContrastBolusAgent": "iodine", "BodyPartExamined": "LIVER"},
+    ),
     4: ("B30f", 2, "late arterial", 10, {"ImageType": ["DERIVED", "PRIMARY"]}),
     5: ("B30f", 1.5, "cor", 14, {"ImageOrientationPatient": [1, 0, 0, 0, 0, -1]}),
 }
@@ -411,6 +428,8 @@ def exams(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ({"phase": "arterial"}, "4"),
         ({"plane": "coronal"}, "5"),
         ({"description": "^abd"}, "3"),
+        ({"body_part": "chest"}, "1"),
+        ({"body_part": ("LIVER", "")}, "2345"),
         ({"pick": "thinnest"}, "3"),
         ({"pick": "best"}, "2"),  # thinner ones are short, derived or not axial
     ],
