@@ -49,7 +49,8 @@ test-all: $(VENV)/docs-ready
 
 test-live:
 	@test "$$(id -u)" = 0 && (for tool in Orthanc dciodvfy storescu faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \
-		|| { echo "make test-live needs root and the Debian packages dcmtk, dicom3tools, faketime, iproute2, nftables, orthanc and tinyproxy-bin" >&2; exit 1; }
+		&& test -e /usr/share/orthanc/plugins/libOrthancDicomWeb.so \
+		|| { echo "make test-live needs root and the Debian packages dcmtk, dicom3tools, faketime, iproute2, nftables, orthanc, orthanc-dicomweb and tinyproxy-bin" >&2; exit 1; }
 	@$(MAKE) --no-print-directory --silent $(DEV)
 	$(BIN)/python -m pytest -m live $(TESTS)
 

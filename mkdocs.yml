@@ -69,6 +69,7 @@ nav:
       - In a hospital:
           - how-to/node.md
           - how-to/pacs.md
+          - how-to/pull.md
           - how-to/monitor-scanner.md
       - Protect:
           - how-to/privacy.md

@@ -34,6 +34,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 TITLE = "PACS"
 BATCH = 50  # objects per association
 ORTHANC = shutil.which("Orthanc", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
+DICOMWEB_PLUGIN = Path("/usr/share/orthanc/plugins/libOrthancDicomWeb.so")  # orthanc-dicomweb
 
 
 class Pacs(ABC):
@@ -157,6 +158,11 @@ class OrthancPacs(Pacs):
         " --pacs builtin stays on loopback"
     )
 
+    @property
+    def web_url(self) -> str:
+        """Base URL of DICOMweb while it runs, if `DICOMWEB_PLUGIN` is installed."""
+        return f"http://{HOST}:{self._http_port}/dicom-web"
+
     def list_series(self, study: str) -> dict[str, str]:
         found = self._find("Series", StudyInstanceUID=study)
         tags = [series["MainDicomTags"] for series in found]
@@ -198,6 +204,7 @@ class OrthancPacs(Pacs):
             "HttpPort": self._http_port,
             "HttpThreadsCount": 4,
             "RemoteAccessAllowed": False,
+            "Plugins": [str(DICOMWEB_PLUGIN)] if DICOMWEB_PLUGIN.exists() else [],
             "DicomAet": TITLE,
             "DicomPort": self.address.port,
             "DicomModalities": senders | {"node": [self.node.title, HOST, self.node.port]},

@@ -104,6 +104,17 @@ class HospitalSite:
         }
         (self.folder / SITE_FILE).write_text(yaml.safe_dump(settings, sort_keys=False))
 
+    def set_archive(self, at: str) -> None:
+        """Name the archive for `p2pftl site pull`: AE@HOST:PORT or a URL."""
+        settings = yaml.safe_load((self.folder / SITE_FILE).read_text())
+        settings["pacs"]["archive"] = {"at": at}
+        (self.folder / SITE_FILE).write_text(yaml.safe_dump(settings, sort_keys=False))
+
+    def check(self, federation: Federation) -> None:
+        """Run `p2pftl site check`, and so give consent."""
+        options = federation.file, "--accept", federation.fingerprint
+        run_command(self.home, "site", "check", *options)
+
     def write_labels(self, labels: Mapping[str, str]) -> None:
         """Replace the table of labels by StudyInstanceUID -> label."""
         table = Table(("StudyInstanceUID", "label"), [*labels.items()])

@@ -35,6 +35,7 @@ from p2pftl.cli.options import (
 )
 from p2pftl.cli.outcomes import report_outcome
 from p2pftl.cli.pacs import models as pacs_models
+from p2pftl.cli.pacs.pull import pull
 from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.cli.verbosity import Verbose
@@ -340,8 +341,8 @@ for panel, commands in {
 }.items():
     for command in commands:
         app.command(rich_help_panel=panel)(command)
-for command in (withdraw, *pacs_models.COMMANDS):
-    site.app.command()(command)
+for site_command in (pull, withdraw, *pacs_models.COMMANDS):
+    site.app.command()(site_command)
 app.add_typer(cache.app, name="cache", rich_help_panel="Privacy and security")
 app.add_typer(site.app, name="site", rich_help_panel=site.PANEL)
 app.add_typer(twin.app, name="twin", rich_help_panel="Monitor scanners")

@@ -175,7 +175,7 @@ def status(
     from p2pftl.live.node.view import read_view
     from p2pftl.live.privacy.budget import describe_budget
 
-    site, consent = _find_federation(folder, federation)
+    site, consent = find_federation(folder, federation)
     terms = consent.terms
     view = read_view(find_run_folder(site, terms))
     print_text(
@@ -210,7 +210,7 @@ def confirm(
     from p2pftl.live.membership.cards import check_cards
     from p2pftl.live.membership.consent import check_fingerprint
 
-    _, consent = _find_federation(folder, federation)
+    _, consent = find_federation(folder, federation)
     members = consent.load_members()
     if name in members.cards:
         print_text(f"{name} is a member already")
@@ -421,7 +421,8 @@ def _write_card(site: "Site") -> None:
     print_text(f"card {made.fingerprint}")
 
 
-def _find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentStore"]:
+def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentStore"]:
+    """Return a site and its consent to the federation in `file`, else to the newest one."""
     from p2pftl.live.membership.consent import ConsentStore, list_consents
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.membership.site import open_site

@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.site import get_declared_classes, list_site_samples
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
@@ -206,6 +206,20 @@ def restore_twin(run: Path, name: str) -> Federation:
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
     values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
     return _list_twin(values, path, site, name, keep=False)
+
+
+def restore_source(run: Path) -> DataSource:
+    """Return the data source, without data, of the terms that a node or a check has left in `run`.
+
+    Raises:
+        P2pftlError: E640 if there are none, and as `load_site_scenario`
+    """
+    path = run / TERMS_FOLDER / SCENARIO_ENTRY
+    if not path.is_file():
+        problem, fix = "the federation is not set up yet", "run p2pftl site check NAME.federation"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
+    values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
+    return load_site_scenario(values, path).data.source
 
 
 def _list_twin(

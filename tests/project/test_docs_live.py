@@ -17,18 +17,21 @@ import yaml
 from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
+from examples.hospital.sites import HospitalSite, federate
 from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from tests.hub import require_hub_model
 from tests.live.nodes import find_free_port, p2pftl, read_error, read_fingerprint, write_pictures
+from tests.live.pacs.pull.archives import FakeArchive, serve_dimse
+from tests.live.pacs.studies import make_series
 from tests.project.test_docs import blocks, commands
 
 pytestmark = pytest.mark.slow
 
 TUTORIAL = "docs/tutorials/three-hospitals.md"
-NODE, PACS = "docs/how-to/node.md", "docs/how-to/pacs.md"
+NODE, PACS, PULL = "docs/how-to/node.md", "docs/how-to/pacs.md", "docs/how-to/pull.md"
 SITES = ("north", "south", "west")
 NON_PRIVATE = "--allow-non-private"
 
@@ -173,3 +176,20 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
     patient = studies[0].objects[0].PatientID
     assert "deleted 1 series" in reader.run("north", "site withdraw", patient)
     assert not reader.unused
+
+
+def test_an_engineer_pulls_a_cohort(tmp_path: Path) -> None:
+    reader, site = Reader(tmp_path, PULL), HospitalSite(tmp_path / "north", "ct-01", "CT01")
+    site.create(answers=None)
+    site.check(federate([site], "topology.twins=1"))
+    (block,) = (block for block in blocks(PULL) if block.language == "text")
+    (site.home / "cohort.csv").write_text(block.text)
+    archive, missing = FakeArchive(site.address.port), site.home / "cohort.missing.csv"
+    with serve_dimse(archive) as at:
+        site.set_archive(at)
+        result = p2pftl(site.home, *reader.find("north", "site pull"))
+        assert (result.exit_code, "471108" in result.output) == (3, False)
+        assert "\n2,00471108,not found\n" in missing.read_text()
+        archive.series.append(make_series(AccessionNumber="00471108"))
+        reader.run("north", "site pull")
+    assert (site.read_overview().studies.unused, missing.exists()) == (1, False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 import threading
 from collections import Counter
@@ -58,3 +59,10 @@ def _find_origin(address: str) -> bytes | str:
     if "." in address:
         return address
     return socket.inet_pton(socket.AF_INET6, address.partition("%")[0])[:8]
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host name or address is of this machine only."""
+    with suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"

@@ -18,6 +18,7 @@ from p2pftl.core.errors import P2pftlError, UsageError
 _PACKAGES = {
     "cv2": "opencv-python",
     "dicomanonymizer": "dicom-anonymizer",
+    "dicomweb_client": "dicomweb-client",
     "libjpeg": "pylibjpeg-libjpeg",
     "mlflow": "mlflow-skinny",
     "openjpeg": "pylibjpeg-openjpeg",

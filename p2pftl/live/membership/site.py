@@ -7,7 +7,6 @@ import os
 import re
 from dataclasses import dataclass, field
 from functools import cached_property
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -18,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.connections import is_loopback
 from p2pftl.live.membership.cards import URL_PATTERN, Card, Seat
 from p2pftl.live.membership.certificates import make_tls_context, read_certificate, write_identity
 from p2pftl.live.pacs.settings import PacsSettings, ScannerRule, split_address
@@ -199,7 +199,7 @@ class SiteConfig:
         if self.listen:
             return split_address(f"//{self.listen}", None)
         address = split_address(self.url, 443)
-        return address and (address[0] if _is_loopback(address[0]) else None, address[1])
+        return address and (address[0] if is_loopback(address[0]) else None, address[1])
 
 
 @dataclass(frozen=True)
@@ -316,10 +316,3 @@ def _parse_config(document: Document, folder: Path) -> SiteConfig:
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
     return config
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

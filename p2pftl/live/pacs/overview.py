@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pftl.live.pacs.intake.outcomes import OUTCOMES
-from p2pftl.live.pacs.patient_keys import PATIENT_LABEL
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 
 MAX_MODELS = 200  # of a twin, the newest
@@ -155,15 +154,12 @@ def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> Stud
                 WHEN state = 'incomplete' THEN {incomplete}
                 WHEN state != 'complete' THEN {unselected}
                 WHEN {was_quarantined} THEN {kept_out}
-                WHEN study IN (SELECT key FROM labels) OR key IN (SELECT key FROM labels)
-                    OR {patient_label} IS NOT NULL OR key IN (SELECT series FROM masks)
-                    THEN {unused}
+                WHEN label IS NOT NULL OR key IN (SELECT series FROM masks) THEN {unused}
                 ELSE {waiting} END
-            ) AS field FROM series NOT INDEXED WHERE twin = ? GROUP BY study
+            ) AS field FROM labelled WHERE twin = ? GROUP BY +study  -- no index: it is slower
         ) GROUP BY field
         """.format(
             was_quarantined=was_quarantined,
-            patient_label=PATIENT_LABEL,
             **{name: number for number, name in enumerate(StudyCounts._fields)},
         ),
         *(t for window in windows for t in window),

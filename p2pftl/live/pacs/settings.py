@@ -13,6 +13,7 @@ from annotated_types import Ge, Gt, Le
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.connections import is_loopback
 from p2pftl.scenario.parsing.validation import Section
 
 # PS3.5 table 6.2-1: up to 16 characters, no backslash; spaces at the ends do not count
@@ -91,18 +92,54 @@ class AnswerSettings:
     tls: Annotated[DicomTls, Section()] | None = None
 
     def __post_init__(self) -> None:
-        title, _, address = self.to.rpartition("@")
-        if not (_AE_TITLE.fullmatch(title) and split_address(f"//{address}", None)):
+        if not split_peer(self.to):
             problem, fix = "answers.to is not AE@HOST:PORT", "for example PACS@pacs.example:104"
             raise UsageError(codes.INVALID_SITE, problem, fix=fix)
 
+
+@dataclass(frozen=True)
+class ArchiveSettings:
+    """The PACS from which `p2pftl site pull` fetches studies.
+
+    Attributes:
+        at: AE@HOST:PORT for C-FIND and C-MOVE, or the base URL of DICOMweb
+        tls: files for mutual TLS; null for a plain association, or for the system's certificates
+        credentials: for DICOMweb, a private file with USER:PASSWORD or a bearer token
+    """
+
+    at: str
+    tls: Annotated[DicomTls, Section()] | None = None
+    credentials: Path | None = None
+
+    def __post_init__(self) -> None:
+        address = split_address(self.at, 443) if self.is_web else split_peer(self.at)
+        is_plain = self.at.startswith("http://")
+        for is_wrong, problem, fix in (
+            (
+                not address or (self.is_web and re.search("[@?#]", self.at)),
+                "archive.at is neither AE@HOST:PORT nor a URL without password and query",
+                "for example PACS@pacs.example:104 or https://pacs.example/dicom-web",
+            ),
+            (
+                self.credentials and not self.is_web,
+                "archive.credentials are for DICOMweb only",
+                "delete the key",
+            ),
+            (
+                is_plain
+                and address
+                and (self.tls or (self.credentials and not is_loopback(address[0]))),
+                "archive.credentials and archive.tls need an encrypted connection",
+                "begin archive.at with https://",
+            ),
+        ):
+            if is_wrong:
+                raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+
     @property
-    def destination(self) -> tuple[str, str, int]:
-        """AE title, host and port."""
-        title, _, text = self.to.rpartition("@")
-        address = split_address(f"//{text}", None)
-        assert address is not None
-        return title, *address
+    def is_web(self) -> bool:
+        """Whether the archive is reached by DICOMweb."""
+        return self.at.startswith(("http://", "https://"))
 
 
 @dataclass(frozen=True)
@@ -137,9 +174,10 @@ class PacsSettings:
         tls: files for TLS, null for plain connections
         quiet_seconds: time without a new image after which a study is complete
         retention_days: longest time for which identified copies and unsent answers are kept
-        labels: CSV table of labels by StudyInstanceUID, SeriesInstanceUID or PatientID
+        labels: CSV table of labels of series, studies or patients
         qa: phantoms, limits and alarms
         answers: where answers go, null for none
+        archive: where cohorts are pulled from, null for nowhere
 
     Raises:
         UsageError: E640 for a malformed AE title or address
@@ -154,6 +192,7 @@ class PacsSettings:
     labels: Path | None = None
     qa: Annotated[QaSettings, Section()] = field(default_factory=QaSettings)
     answers: Annotated[AnswerSettings, Section()] | None = None
+    archive: Annotated[ArchiveSettings, Section()] | None = None
 
     def __post_init__(self) -> None:
         odd = [title for title in (self.title, *self.callers) if not _AE_TITLE.fullmatch(title)]
@@ -180,6 +219,13 @@ class PacsSettings:
         address = split_address(f"//{self.listen}", None)
         assert address is not None
         return address
+
+
+def split_peer(text: str) -> tuple[str, str, int] | None:
+    """Return AE title, host and port of AE@HOST:PORT, None for any other text."""
+    title, _, rest = text.rpartition("@")
+    address = split_address(f"//{rest}", None)
+    return (title, *address) if address and _AE_TITLE.fullmatch(title) else None
 
 
 def split_address(url: str | None, default_port: int | None) -> tuple[str, int] | None:

@@ -27,8 +27,8 @@ from typing import Literal
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
-from p2pftl.data.dicom.issuers import simplify_issuer
-from p2pftl.live.pacs.patient_keys import ID_LENGTH, drop_issuer
+from p2pftl.data.issuers import simplify_issuer
+from p2pftl.live.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, drop_issuer
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
@@ -38,14 +38,15 @@ Tone = Literal["good", "info", "warn", "bad"]
 NoticeCallback = Callable[[str, Tone], None]
 """Writes one line to the node's log, from any thread. The line must hold no patient data."""
 
-_SCHEMA = """
+_SCHEMA = f"""
 CREATE TABLE IF NOT EXISTS series (
     key TEXT PRIMARY KEY,            -- pseudonymous SeriesInstanceUID
     study TEXT NOT NULL,             -- pseudonymous StudyInstanceUID
     patient TEXT NOT NULL,           -- see patient_keys.py
     twin TEXT NOT NULL,
     images INTEGER NOT NULL,
-    acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log
+    acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log; -inf for a
+                                     -- pulled series that no quarantine concerns
     arrived REAL NOT NULL,           -- of its last image, POSIX seconds
     state TEXT NOT NULL,             -- open, incomplete, unselected or complete
     part TEXT NOT NULL DEFAULT ''    -- train, validation or test while its twin uses it
@@ -66,9 +67,29 @@ CREATE TABLE IF NOT EXISTS instances (
 );
 CREATE INDEX IF NOT EXISTS instances_by_series ON instances (series);
 CREATE TABLE IF NOT EXISTS labels (
-    key TEXT PRIMARY KEY,            -- pseudonym of a series, study or patient
+    key TEXT PRIMARY KEY,            -- pseudonym of a series, study, accession number or patient
     cells TEXT NOT NULL              -- JSON: column of the table -> its text
 );
+CREATE TABLE IF NOT EXISTS accessions (study TEXT PRIMARY KEY, accession TEXT NOT NULL);
+CREATE INDEX IF NOT EXISTS accessions_by_number ON accessions (accession);
+CREATE TABLE IF NOT EXISTS cohort_labels (study TEXT PRIMARY KEY, cells TEXT NOT NULL);
+CREATE TEMP VIEW labelled AS SELECT *, coalesce(  -- the series; label may be NULL
+    (SELECT cells FROM labels WHERE labels.key = series.key),
+    (SELECT cells FROM labels WHERE labels.key = series.study),
+    (SELECT cells FROM accessions AS own JOIN labels ON labels.key = own.accession
+        WHERE own.study = series.study AND NOT EXISTS (  -- unless another patient has that number
+            SELECT 1 FROM accessions JOIN series AS other USING (study)
+            WHERE accessions.accession = own.accession AND other.patient != series.patient)),
+    {PATIENT_LABEL},
+    (SELECT cells FROM cohort_labels WHERE cohort_labels.study = series.study)
+) AS label FROM series;
+CREATE TABLE IF NOT EXISTS pulls (   -- series that `site pull` has asked for; they get no answer
+    series TEXT PRIMARY KEY,
+    study TEXT NOT NULL,
+    twin TEXT NOT NULL,              -- that gets it if it is of no twin's scanner, or ''
+    progress TEXT NOT NULL           -- fetching, fetched or failed
+);
+CREATE INDEX IF NOT EXISTS pulls_by_study ON pulls (study);
 CREATE TABLE IF NOT EXISTS masks (
     key TEXT PRIMARY KEY,            -- pseudonymous SOPInstanceUID-HASH; the file is masks/KEY.dcm
     series TEXT NOT NULL,            -- the images that it was drawn on
@@ -205,6 +226,10 @@ class StudyStore:
         """Return the key of a patient at this site; see `patient_keys`."""
         key, issuer = self._sign("patient", patient_id).hex()[:ID_LENGTH], simplify_issuer(issuer)
         return f"{key}-{self._sign('issuer', f'{key} {issuer}')[:6].hex()}" if issuer else key
+
+    def pseudonymize_accession(self, number: str) -> str:
+        """Return the pseudonym of an AccessionNumber at this site; leading zeros count."""
+        return self._sign("accession", number)[:16].hex()
 
     def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
         """Run one statement; outside `transaction` it is committed at once."""

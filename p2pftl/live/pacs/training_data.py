@@ -25,18 +25,14 @@ from p2pftl.data.site import list_site_samples
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.live.pacs.patient_keys import PATIENT_LABEL, drop_issuer
+from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 # A series in use stays so while late slices arrive, or each of them would count as a withdrawal.
 _USABLE = "twin = ? AND (state = 'complete' OR (part != '' AND state != 'unselected'))"
 _BY_TABLE = f"""
-SELECT key, study, patient, images, acquired, coalesce(
-    (SELECT cells FROM labels WHERE labels.key = series.key),
-    (SELECT cells FROM labels WHERE labels.key = series.study),
-    {PATIENT_LABEL}
-) AS label FROM series WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
+SELECT * FROM labelled WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """
 _BY_MASK = f"""
 SELECT key, study, patient, images, acquired, '' AS label

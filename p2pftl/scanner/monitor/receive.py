@@ -7,7 +7,6 @@ another it needs a list of the senders (AE titles) to accept. Needs the extra `p
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 import secrets
 import socket
@@ -23,7 +22,7 @@ from weakref import WeakKeyDictionary
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
-from p2pftl.core.utils.connections import WaitingConnections
+from p2pftl.core.utils.connections import WaitingConnections, is_loopback
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
 from p2pftl.data.dicom.elements import silence_pydicom
@@ -137,7 +136,7 @@ class DicomReceiver:
         limit: int = MAX_OBJECT_BYTES,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        if not callers and not _is_loopback(host):
+        if not callers and not is_loopback(host):
             problem = "this address would accept images from everybody on the network"
             fix = "name the senders: pacs.callers"
             raise UsageError(codes.OPEN_RECEIVER, problem, where=f"{host}:{port}", fix=fix)
@@ -385,9 +384,3 @@ def _mute_pynetdicom() -> Iterator[None]:
         yield
     finally:
         logger.propagate = propagate
-
-
-def _is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from p2pftl.data.sources.dicom import Dicom
-from tests.live.pacs.studies import PATIENT, Bench, open_bench
+from p2pftl.live.pacs.overview import read_overview
+from p2pftl.live.pacs.training_data import select_series
+from tests.live.pacs.studies import PATIENT, TWIN, Bench, list_files, make_series, open_bench
 
 TABLE = f"PatientID,label\n{PATIENT},lung-Nodule\nB,healthy\n"
 
@@ -62,6 +64,21 @@ def test_a_fault_is_one_line_without_cell_text(
         (said,) = bench.lines
         assert said.startswith(f"{path}:{line}: ")
         assert PATIENT.lower() not in said.removeprefix(str(path)).lower()
+
+
+def test_an_accession_number_labels_the_studies_of_one_patient_only(tmp_path: Path) -> None:
+    path, site = tmp_path / "labels.csv", tmp_path / "site"
+    numbers = [("A", "0047110815"), ("A", "0047110815"), ("B", "47110815"), ("C", "X"), ("D", "X")]
+    with open_bench(site, labels=path) as bench:
+        for study, (patient, number) in enumerate(numbers):
+            bench.receive(make_series(patient, study, AccessionNumber=number)[:1])
+        bench.work()
+        write_table(bench, path, "AccessionNumber,label\n0047110815,healthy\nX,healthy\n")
+        labelled = select_series(bench.store, TWIN, by_mask=False)
+        assert [one.patient for one in labelled] == [bench.store.pseudonymize_patient("A")] * 2
+        studies = read_overview(bench.store, [TWIN], 0.0).studies
+        assert (studies.unused, studies.waiting) == (2, 3)
+    assert not any(b"47110815" in file.read_bytes() for file in list_files(site))
 
 
 def test_targets_are_numbers_under_their_declared_names(tmp_path: Path) -> None:

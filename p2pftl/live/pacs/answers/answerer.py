@@ -24,7 +24,7 @@ _WAITING = """
 SELECT series.* FROM series JOIN serving USING (twin) WHERE state = 'complete' AND NOT EXISTS (
     SELECT 1 FROM answers WHERE answers.series = series.key AND answers.images = series.images
     AND answers.state != 'void'
-)"""
+) AND key NOT IN (SELECT series FROM pulls)"""
 
 
 class Answerer:

@@ -1,11 +1,11 @@
-"""Associations with the PACS that gets the answers."""
+"""Associations with the PACS that gets the answers, or has the archive."""
 
 from __future__ import annotations
 
 import logging
 import socket
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +14,7 @@ from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, Segmenta
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.optional import require_extra
-from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.live.pacs.settings import DicomTls, PacsSettings, split_peer
 from p2pftl.scanner.monitor.receive import VERIFICATION
 
 if TYPE_CHECKING:
@@ -33,17 +33,22 @@ class _ClosingTlsSocket(ssl.SSLSocket):
 
 
 class PacsLink:
-    """Opens one association at a time with `settings.answers.to`.
+    """Opens one association at a time with a PACS.
+
+    Args:
+        title: AE title of this node
+        name: AE@HOST:PORT of the PACS
+        classes: UIDs of the SOP classes to propose
 
     Raises:
         UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
     """
 
-    def __init__(self, settings: PacsSettings) -> None:
-        assert settings.answers is not None
-        require_extra("pacs", "answering a PACS", code=codes.DICOMNET_EXTRA_MISSING)
-        self.name, self._title = settings.answers.to, settings.title
-        self._destination, tls = settings.answers.destination, settings.answers.tls
+    def __init__(self, title: str, name: str, tls: DicomTls | None, classes: Sequence[str]) -> None:
+        require_extra("pacs", "calling a PACS", code=codes.DICOMNET_EXTRA_MISSING)
+        destination = split_peer(name)
+        assert destination is not None
+        self.name, self._title, self._destination, self._classes = name, title, destination, classes
         self._context = tls.make_context(is_server=False) if tls else None
         if self._context:
             self._context.sslsocket_class = _ClosingTlsSocket
@@ -51,6 +56,13 @@ class PacsLink:
             self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         self._association: Association | None = None
         self._is_rejected = False
+
+    @classmethod
+    def for_answers(cls, settings: PacsSettings) -> PacsLink:
+        """Return the link to `settings.answers.to`."""
+        assert settings.answers is not None
+        classes = VERIFICATION, *ANSWER_CLASSES.values()
+        return cls(settings.title, settings.answers.to, settings.answers.tls, classes)
 
     @contextmanager
     def associate(self) -> Iterator[Association]:
@@ -66,7 +78,7 @@ class PacsLink:
                 raise self.make_error("cannot be reached", "check its host name") from None
             stack.callback(association.release)
             if self._is_rejected:
-                fix = f"let it accept the AE title {self._title}, and check its own in answers.to"
+                fix = f"let it accept the AE title {self._title}, and check its own in site.yaml"
                 raise self.make_error("rejects this node", fix)
             if not (association.is_established or association.rejected_contexts):
                 fix = "check its address" + " and the certificates" * bool(self._context)
@@ -81,7 +93,7 @@ class PacsLink:
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)  # below TLS, which is in use
 
     def make_error(self, problem: str, fix: str = "") -> UsageError:
-        """Return the error for a PACS that takes no answers now."""
+        """Return the error for a PACS that cannot be used now."""
         return UsageError(codes.SITE_CHECK_FAILED, f"{self.name} {problem}", fix=fix)
 
     def _request(self, stack: ExitStack) -> Association:
@@ -97,6 +109,8 @@ class PacsLink:
         def limit_waiting(event: Any) -> None:
             # pynetdicom's own limits do not end a write to a PACS that has stopped reading
             event.assoc.dul.socket.socket.settimeout(REPLY_TIMEOUT_S)
+            # else each request waits 40 ms between its command and its data set
+            event.assoc.dul.socket.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         def note_rejection(event: Any) -> None:
             # pynetdicom takes a rejection that comes before it waits for a failure to connect
@@ -107,7 +121,7 @@ class PacsLink:
         entity, (title, host, port) = AE(self._title), self._destination
         entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
         entity.dimse_timeout = entity.network_timeout = REPLY_TIMEOUT_S
-        for sop_class in (VERIFICATION, *ANSWER_CLASSES.values()):
+        for sop_class in self._classes:
             entity.add_requested_context(sop_class, ImplicitVRLittleEndian)  # that of the files
         return entity.associate(
             host,

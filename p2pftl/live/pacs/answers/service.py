@@ -41,7 +41,7 @@ class AnswerService:
         run_with_torch: RunWithTorch,
         say: NoticeCallback,
     ) -> None:
-        self._link, self._open_store, self._say = PacsLink(settings), open_store, say
+        self._link, self._open_store, self._say = PacsLink.for_answers(settings), open_store, say
         self._stopped, self._has_series, self._has_answers = (threading.Event() for _ in range(3))
         self._error: P2pftlError | None = None
         retention_s = settings.retention_days * 86_400
@@ -120,7 +120,7 @@ def check_destination(settings: PacsSettings) -> str:
     Raises:
         UsageError: E646 if it does not reply or accepts no answers; else as `AnswerService`
     """
-    link = PacsLink(settings)
+    link = PacsLink.for_answers(settings)
     with link.associate() as association:
         accepted = list_accepted_classes(association)
         kinds = [kind for kind, uid in ANSWER_CLASSES.items() if uid in accepted]

@@ -46,7 +46,9 @@ def finish_study(
     A series that comes late can take the place of an earlier one as the `pick` of its study.
     """
     rows = store.query(
-        "SELECT series.*, is_cut FROM series LEFT JOIN transfers ON series = key WHERE study = ?",
+        "SELECT series.*, is_cut OR coalesce(progress != 'fetched', 0) AS is_cut FROM series"
+        " LEFT JOIN transfers ON transfers.series = key LEFT JOIN pulls ON pulls.series = key"
+        " WHERE series.study = ?",
         study,
     )
     for row in rows if is_corrected(store, study) else ():

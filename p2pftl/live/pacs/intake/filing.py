@@ -6,6 +6,7 @@ A file leaves the queue last, and every step before can be repeated, so a kill l
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,7 +21,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.mask_choice import read_creation_time
 from p2pftl.live.pacs.intake import corrections
 from p2pftl.live.pacs.intake.deidentify import deidentify, list_drawings
-from p2pftl.live.pacs.intake.inbox import Entry, Keys
+from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, Keys
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.structure_names import match_structures
@@ -42,6 +43,7 @@ class Prepared:
         number, position, fits: as in the table `instances`
         identity: of an image, from `hash_identity`
         made: of a mask, from `read_creation_time`
+        accession: pseudonym of an image's AccessionNumber, "" if it has none
     """
 
     entry: Entry
@@ -53,6 +55,7 @@ class Prepared:
     fits: bool = True
     identity: str = ""
     made: str = ""
+    accession: str = ""
 
 
 @dataclass
@@ -123,6 +126,7 @@ class Filing:
             position=first.position if len(found.slices) == 1 else None,
             fits=self._meets_conditions(found.slices),
             identity=corrections.hash_identity(self.store, found.elements),
+            accession=first.accession and self.store.pseudonymize_accession(first.accession),
         )
 
     def _prepare_mask(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
@@ -168,6 +172,11 @@ class Filing:
             return "conflict"
         self._drop_moves(stale := corrections.follow_identity(store, entry, item.identity))
         series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
+        if item.accession:
+            store.query("REPLACE INTO accessions VALUES (?, ?)", keys.study, item.accession)
+        if pull := store.query("SELECT twin FROM pulls WHERE series = ?", keys.series):
+            item = self._place_pulled(item, pull[0]["twin"])
+            entry = item.entry
         is_done = known and series and series["state"] in ("complete", "unselected")
         if is_done and not (self._forget_expired_answer(keys.series) or self._lacks_original(keys)):
             return "repeated"
@@ -184,7 +193,8 @@ class Filing:
             *(keys.series, keys.study, keys.patient, twin, not known, item.acquired, entry.arrived),
         )
         store.query("REPLACE INTO transfers VALUES (?, ?, 0)", keys.series, entry.association)
-        if self.keeps_originals and not corrections.was_replaced(store, keys.study, item.identity):
+        is_answered = self.keeps_originals and not pull
+        if is_answered and not corrections.was_replaced(store, keys.study, item.identity):
             self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
         return "corrected" if stale else "repeated" if known else ""
 
@@ -203,6 +213,15 @@ class Filing:
         """Return whether a correction of its study has taken the original of an image."""
         is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
         return is_wanted and not (self.store.originals / keys.series).is_dir()
+
+    def _place_pulled(self, item: Prepared, twin: str) -> Prepared:
+        """Give a pulled image its twin, and put it beyond all quarantines that are yet to come."""
+        entry = item.entry
+        if entry.twin == NO_SCANNER:
+            entry = replace(entry, twin=twin)
+        elif self.store.get_scanner(entry.twin).was_quarantined(item.acquired):
+            return item
+        return replace(item, entry=entry, acquired=-math.inf)
 
     def _forget_expired_answer(self, series: str) -> bool:
         """Let a series that is sent again be answered if its answer has expired; say if it has."""

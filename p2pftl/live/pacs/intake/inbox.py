@@ -18,6 +18,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 
 MAX_BACKLOG = 5000  # objects
 RESERVE_BYTES = 256 * 2**20  # stay free, so that the worker can write its copies and the index
+NO_SCANNER = "+"  # in place of the twin of a pulled object that is of no twin's scanner
 
 # UIDs are hexadecimal here, so that the longest name of a twin still fits into 255 bytes
 _UID_ROOT, _UID = "2.25.", "([0-9a-f]{32})"
@@ -41,7 +42,7 @@ class Entry:
     Attributes:
         arrived: POSIX seconds
         association: token of the one that brought it
-        twin: "" for a mask
+        twin: "" for a mask, or `NO_SCANNER`
         is_cut: whether it is no object, but says that the transfer of its series broke off, or
             that its patient is withdrawn
     """

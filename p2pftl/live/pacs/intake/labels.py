@@ -10,7 +10,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, read_manifest
+from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, parse_manifest
 from p2pftl.data.tables import read_table
 from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
@@ -53,14 +53,15 @@ class LabelWatcher:
 
     def _parse(self, manifest: Manifest, store: StudyStore) -> dict[str, str]:
         """Return pseudonym -> cells as JSON."""
-        by_patient = manifest.id_field == "patient"
 
         def pseudonymize(row: ManifestRow) -> str:
-            if by_patient:
+            if manifest.id_field == "patient":
                 return store.pseudonymize_patient(row.id, row.issuer)
+            if manifest.id_field == "accession":
+                return store.pseudonymize_accession(row.id)
             return store.pseudonymize_uid(row.id)
 
-        cells = [(row, self._make_cells(row)) for row in manifest.rows]
+        cells = [(row, make_cells(row, self._source)) for row in manifest.rows]
         if unknown := [row for row, own in cells if own is None]:
             classes = ", ".join(self._source.get_declared_classes())
             lines = format_count(len(unknown), "such line")
@@ -71,19 +72,20 @@ class LabelWatcher:
             pseudonymize(row): json.dumps(own) for row, own in cells if own and any(own.values())
         }
 
-    def _make_cells(self, row: ManifestRow) -> dict[str, str] | None:
-        """Return the cells of a line as the federation names them, None for an unknown class."""
-        if self._source.targets:
-            texts = ("" if value is None else repr(value) for value in row.targets)
-            return dict(zip(self._source.targets, texts, strict=True))
-        classes = self._source.get_declared_classes()
-        alike = (own for own in classes if simplify_spelling(own) == simplify_spelling(row.label))
-        name = row.label if row.label in classes else next(alike, None)
-        return None if name is None else {"label": name}
+
+def make_cells(row: ManifestRow, source: DicomSource) -> dict[str, str] | None:
+    """Return the cells of a line as the federation names them, None for an unknown class."""
+    if source.targets:
+        texts = ("" if value is None else repr(value) for value in row.targets)
+        return dict(zip(source.targets, texts, strict=True))
+    classes = source.get_declared_classes()
+    alike = (own for own in classes if simplify_spelling(own) == simplify_spelling(row.label))
+    name = row.label if row.label in classes else next(alike, None)
+    return None if name is None else {"label": name}
 
 
 def read_labels(path: Path, source: DicomSource) -> Manifest:
-    """Read a table of labels by StudyInstanceUID, SeriesInstanceUID or PatientID; it may be empty.
+    """Read a table of labels of series, studies or patients; it may be empty.
 
     Raises:
         DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
@@ -95,11 +97,14 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
     id_field = find_id_column(table)[1]
     if id_field in ("", "instance"):
         problem = "does not name studies, series or patients"
-        fix = "use StudyInstanceUID, SeriesInstanceUID or PatientID, without file or SOPInstanceUID"
+        fix = (
+            "use AccessionNumber, StudyInstanceUID, SeriesInstanceUID or PatientID,"
+            " without file or SOPInstanceUID"
+        )
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     if not table.lines:
         return Manifest(())
-    return read_manifest(str(path), None, source.targets, allow_ids=True, at_site=True)
+    return parse_manifest(table, None, source.targets, allow_ids=True, at_site=True)
 
 
 def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.data.dicom.elements import Elements
-from p2pftl.live.pacs.intake.inbox import Inbox, Keys
+from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Inbox, Keys
 from p2pftl.live.pacs.intake.objects import MASK_CLASSES, ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.settings import ScannerRule
@@ -96,6 +96,8 @@ class Reception:
         if found.kind in _NOT_QUEUED:
             return found.kind
         twins = [""] if found.kind == "mask" else self._route(found.elements, association.caller)
+        if len(twins) != 1 and self._is_pulled_for_twin(keys):
+            twins = [NO_SCANNER]
         if len(twins) != 1:
             return "ambiguous" if twins else "unrouted"
         with self._lock:
@@ -105,6 +107,11 @@ class Reception:
             return shortage
         self._inbox.add(association.token, keys, twins[0], data)
         return ""
+
+    def _is_pulled_for_twin(self, keys: Keys) -> bool:
+        sql = "SELECT 1 FROM pulls WHERE series = ? AND study = ? AND twin != ''"
+        with self._lock:
+            return bool(self._store.query(sql, keys.series, keys.study))
 
     def _route(self, elements: Elements, caller: str) -> list[str]:
         """Return the twins whose rules match, of these the ones with most conditions."""

@@ -83,7 +83,8 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
         delete_paths(store.incoming.glob(f".*_{drop_issuer(patient)}*"))  # half written
         masks = _delete_masks(store, patient, series, {e.keys.instance for e in queued})
         answers = _delete_answers(store, patient, series)
-        _erase_series(store, series, {row["study"] for row in rows})
+        studies = {row["study"] for row in rows} | {e.keys.study for e in queued if e.twin}
+        _erase_series(store, series, studies)
         for (key,) in store.query("SELECT key FROM labels"):
             if may_be_same(key, patient):
                 store.query("DELETE FROM labels WHERE key = ?", key)
@@ -139,9 +140,12 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
         store.query("DELETE FROM series WHERE key = ?", key)
     for key in series | studies:
         store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)
+    store.query(
+        "INSERT OR IGNORE INTO erased SELECT accession FROM accessions WHERE study IN erased"
+    )
     for table in ("labels", "identities"):
         store.query(f"DELETE FROM {table} WHERE key IN erased")
-    for table in ("aliases", "former_identities"):
+    for table in ("aliases", "former_identities", "accessions", "cohort_labels", "pulls"):
         store.query(f"DELETE FROM {table} WHERE study IN erased")
 
 

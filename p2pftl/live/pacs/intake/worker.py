@@ -13,7 +13,7 @@ from p2pftl.live.pacs.intake.completion import (
     finish_study,
 )
 from p2pftl.live.pacs.intake.filing import Filing
-from p2pftl.live.pacs.intake.inbox import Entry, Inbox
+from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, Inbox
 from p2pftl.live.pacs.intake.labels import LabelWatcher
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
@@ -26,6 +26,14 @@ BATCH_OBJECTS, BATCH_BYTES = 100, 16 * 2**20
 # A study that was open when the node stopped may have been cut off, or its last image may have
 # been acknowledged just before. Its sender gets this many quiet times to come back.
 RESTART_QUIET_TIMES = 10
+
+_PUSHED = """
+SELECT study, max(arrived) FROM series
+WHERE state = 'open' AND key NOT IN (SELECT series FROM pulls) GROUP BY study"""
+# A pull says when a study has ended, so no quiet time is needed.
+_PULLED = """
+SELECT DISTINCT study FROM series WHERE state = 'open' AND key IN (SELECT series FROM pulls)
+AND NOT EXISTS (SELECT 1 FROM pulls WHERE pulls.study = series.study AND progress = 'fetching')"""
 
 
 class Worker:
@@ -70,6 +78,7 @@ class Worker:
             P2pftlError, OSError, sqlite3.Error: if the disk is full; reset the twins and call again
         """
         self.inbox.write_cuts()
+        pulled = self._store.query(_PULLED)  # first: then all their objects are in the list
         entries = self.inbox.list_entries()
         waiting = entries[self._file_batch(entries) :]
         # what has been quiet is known only up to the oldest object that is not read yet
@@ -77,9 +86,7 @@ class Worker:
         busy = {entry.keys.study for entry in waiting}
         left = {
             study: self._measure_wait(arrived, horizon)
-            for study, arrived in self._store.query(
-                "SELECT study, max(arrived) FROM series WHERE state = 'open' GROUP BY study"
-            )
+            for study, arrived in self._store.query(_PUSHED)
             if study not in busy
         }
         due = [study for study, seconds in left.items() if seconds <= 0]
@@ -88,6 +95,7 @@ class Worker:
         if due or abs(now - self._updated) >= pause:
             self._twins.update(horizon)  # first, so that a quarantine is known with its series
             self._updated, self._has_fed = now, False
+        due += [study for (study,) in pulled if study not in busy and study not in left]
         for study in due:
             if finish_study(self._store, study, self._choice, self._say):
                 self._on_complete()
@@ -101,9 +109,12 @@ class Worker:
             batch.append(item := self._filing.prepare(entry))
             if (size := size + len(item.copy or b"")) >= BATCH_BYTES:
                 break
-        if batch:
-            self._twins.feed([item.entry for item in batch if item.entry.twin])
+        # An archive says nothing about the scanner of today.
+        sql = "SELECT 1 FROM pulls WHERE series = ?"
+        if pushed := [i.entry for i in batch if not self._store.query(sql, i.entry.keys.series)]:
+            self._twins.feed([entry for entry in pushed if entry.twin not in ("", NO_SCANNER)])
             self._has_fed = True
+        if batch:
             self._filing.file(batch)
         return len(batch)
 

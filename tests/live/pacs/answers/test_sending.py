@@ -122,7 +122,7 @@ def queue(desk: Desk, uid: str, created: float = 0.0, kind: str = ComprehensiveS
 
 
 def make_outbox(desk: Desk, settings: PacsSettings) -> Outbox:
-    return Outbox(desk.store, PacsLink(settings), DAY_S, desk.say, threading.Event())
+    return Outbox(desk.store, PacsLink.for_answers(settings), DAY_S, desk.say, threading.Event())
 
 
 def wait_for(holds: Callable[[], object]) -> None:

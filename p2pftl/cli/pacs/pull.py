@@ -1,0 +1,99 @@
+"""Define `p2pftl site pull`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from p2pftl.cli.options import argument, option
+from p2pftl.cli.outcomes import DEGRADED_EXIT_CODE
+from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder, Which, find_federation
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count, print_text
+
+if TYPE_CHECKING:
+    from p2pftl.live.membership.site import Site
+    from p2pftl.live.pacs.pull.cohort import CohortLine
+
+
+def pull(
+    cohort: Annotated[
+        Path,
+        argument(
+            metavar="COHORT", help="CSV table with AccessionNumber or StudyInstanceUID, and label."
+        ),
+    ],
+    folder: SiteFolder = DEFAULT_FOLDER,
+    rate: Annotated[
+        float, option("--rate", metavar="N", help="Most studies to fetch in a minute.")
+    ] = 30,
+    twin: Annotated[
+        str | None,
+        option(
+            "--twin", metavar="NAME", help="Which of several twins gets other scanners' studies."
+        ),
+    ] = None,
+    federation: Which = None,
+) -> int:
+    """Fetch studies from the archive, to learn from them. The node may be running."""
+    from p2pftl.data.dicom.folder import DicomSource
+    from p2pftl.live.admission import find_run_folder
+    from p2pftl.live.pacs.intake.service import check_intake, check_writable
+    from p2pftl.live.pacs.pull.cohort import read_cohort
+    from p2pftl.live.pacs.pull.feeder import Feeder
+    from p2pftl.live.pacs.pull.puller import Puller
+    from p2pftl.live.site_plan import restore_source
+    from p2pftl.reporting.report.terminal.progress_bar import ProgressBar
+
+    if not rate > 0:
+        raise UsageError(codes.INVALID_OPTIONS, "--rate is not above 0", fix="for example 30")
+    site, consent = find_federation(folder, federation)
+    settings = site.config.pacs
+    if settings is None or settings.archive is None:
+        problem, fix = "this site has no archive", "add to pacs: archive: {at: AE@HOST:PORT}"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(folder / "site.yaml"), fix=fix)
+    twin, source = _choose_twin(site, twin), restore_source(find_run_folder(site, consent.terms))
+    check_intake(settings, source)
+    assert isinstance(source, DicomSource)
+    lines, report = read_cohort(cohort, source), cohort.with_name(f"{cohort.stem}.missing.csv")
+    check_writable(cohort.absolute().parent)
+    feeder = Feeder(settings, site.config.scanners, site.open_store, source, _say)
+    with feeder, closing(ProgressBar()) as bar:
+        report.unlink(missing_ok=True)
+        puller = Puller(settings, source, feeder, twin, rate, _say)
+        problems = puller.pull(lines, lambda done: bar.show_progress("pulling", done, len(lines)))
+    here = f"{len(lines) - len(problems)} of {format_count(len(lines), 'line')} of the cohort"
+    print_text(f"{here} complete; studies fetched in this run: {puller.fetched}")
+    if not problems:
+        return 0
+    _report_problems(report, problems)
+    if not twin and "unusable" in problems.values():
+        print_text("studies of other scanners are dropped unless --twin says who gets them")
+    return DEGRADED_EXIT_CODE
+
+
+def _choose_twin(site: Site, named: str | None) -> str:
+    twins = [*site.config.scanners]
+    if named is not None and named not in twins:
+        problem, fix = f"{named} is no twin with a scanner", f"allowed: {', '.join(twins)}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    return named or (twins[0] if len(twins) == 1 else "")
+
+
+def _report_problems(report: Path, problems: Mapping[CohortLine, str]) -> None:
+    from p2pftl.live.pacs.pull.cohort import write_missing
+    from p2pftl.live.pacs.pull.puller import PROBLEMS
+
+    for problem, count in Counter(problems.values()).most_common():
+        print_text(f"{count:>6}  {PROBLEMS[problem]}")
+    write_missing(report, {line: PROBLEMS[problem] for line, problem in problems.items()})
+    print_text(f"{report} lists them; the same command tries them again")
+
+
+def _say(line: str, tone: str) -> None:
+    if tone != "info":
+        print_text(line)

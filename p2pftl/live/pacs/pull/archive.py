@@ -1,0 +1,100 @@
+"""What a pull needs of an archive, whatever the protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+from p2pftl.live.pacs.pull.cohort import UID, CohortLine
+
+MAX_MATCHES = 1000  # more means that the archive has ignored the key
+PATIENCE_S = 900.0  # for a retrieval to show progress; old studies may come from tape
+
+Level = Literal["STUDY", "SERIES"]
+Match = Mapping[str, str]
+"""Keyword -> value, "" if the archive does not tell it."""
+
+_STUDY_FIELDS = ("StudyInstanceUID", "AccessionNumber", "PatientID", "IssuerOfPatientID")
+_SERIES_FIELDS = (
+    "StudyInstanceUID",
+    "SeriesInstanceUID",
+    "Modality",
+    "SeriesDescription",
+    "BodyPartExamined",
+    "NumberOfSeriesRelatedInstances",
+)
+
+
+class RequestFailed(Exception):
+    """One query or retrieval has failed, and others may work. The text holds no patient data."""
+
+
+@dataclass(frozen=True, repr=False)
+class FoundSeries:
+    """A series in the archive.
+
+    Attributes:
+        study, uid: the real UIDs
+        objects: their number, 0 if unknown
+    """
+
+    study: str
+    uid: str
+    modality: str
+    description: str
+    body_part: str
+    objects: int
+
+
+class Archive(Protocol):
+    """Queries and retrievals.
+
+    Raises:
+        RequestFailed: if this request fails
+        UsageError: E646 if no request can work
+    """
+
+    def query(self, level: Level, keyword: str, value: str, fields: Sequence[str]) -> list[Match]:
+        """Return `fields` of what matches one key; of more than `MAX_MATCHES`, maybe not all."""
+
+    def retrieve(self, series: FoundSeries) -> int | None:
+        """Bring a series into the inbox; return the number of its objects, None if unknown."""
+
+    def close(self) -> None:
+        """End the connection, if there is one."""
+
+
+def find_studies(archive: Archive, line: CohortLine) -> list[Match]:
+    """Return the studies with exactly the value of a line; archives match more loosely."""
+    found = _query(archive, "STUDY", line.keyword, line.value, _STUDY_FIELDS)
+    return [study for study in found if study[line.keyword] == line.value]
+
+
+def find_series(archive: Archive, study: str) -> list[FoundSeries]:
+    """Return the series of a study."""
+    return [
+        FoundSeries(
+            study,
+            match["SeriesInstanceUID"],
+            match["Modality"],
+            match["SeriesDescription"],
+            match["BodyPartExamined"],
+            int(count) if (count := match["NumberOfSeriesRelatedInstances"]).isdecimal() else 0,
+        )
+        for match in _query(archive, "SERIES", "StudyInstanceUID", study, _SERIES_FIELDS)
+        if match["StudyInstanceUID"] in (study, "")
+    ]
+
+
+def _query(
+    archive: Archive, level: Level, keyword: str, value: str, fields: Sequence[str]
+) -> list[Match]:
+    """Return each match once; an archive lists a study for each place where it keeps it."""
+    found = archive.query(level, keyword, value, fields)
+    key = f"{level.title()}InstanceUID"
+    if len(found) > MAX_MATCHES:
+        raise RequestFailed(f"more than {MAX_MATCHES} matches for one value")
+    if not all(UID.fullmatch(match[key]) for match in found):  # an empty one would fetch all
+        raise RequestFailed("a match without a valid UID")
+    return [*{(match[key], match.get("PatientID")): match for match in found}.values()]

@@ -1,0 +1,126 @@
+"""The pull's end of the inbox, whether the node or this process empties it."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, closing
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.live.pacs.intake.inbox import Inbox
+from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.reception import Reception
+from p2pftl.live.pacs.intake.service import Intake
+from p2pftl.live.pacs.pull.archive import RequestFailed
+from p2pftl.live.pacs.settings import PacsSettings, ScannerRule
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
+from p2pftl.scanner.monitor.receive import SUCCESS, Association
+
+ROOM = 500  # objects that may wait when more are fetched; today's studies queue behind them
+POLL_S, STALL_S = 0.05, 120.0
+TOKEN = "sitepull"  # of its association, and so in the names of its files
+# A study that is also being sent to the node waits for the quiet time, and is left out here.
+_UNJUDGED = """
+SELECT count(*) FROM series WHERE state = 'open' AND study NOT IN (
+    SELECT study FROM series WHERE state = 'open' AND key NOT IN (SELECT series FROM pulls)
+)"""
+
+
+class Feeder(ExitStack):
+    """Keeps an intake at work until it is closed: the node's if that runs, else its own.
+
+    Attributes:
+        store: a connection for the thread of the pull
+
+    Raises:
+        P2pftlError: E512 if another pull runs, and as `Intake`
+    """
+
+    def __init__(
+        self,
+        settings: PacsSettings,
+        scanners: Mapping[str, ScannerRule],
+        open_store: Callable[[], StudyStore],
+        source: DicomSource,
+        say: NoticeCallback,
+    ) -> None:
+        super().__init__()
+        with ExitStack() as stack:
+            stack.enter_context(silence_pydicom())
+            self.store = stack.enter_context(closing(open_store()))
+            self._lock(stack)
+            for left in self.store.incoming.glob(f".*_{TOKEN}_*.part"):  # by a kill
+                left.unlink(missing_ok=True)
+            self._intake: Intake | None = None
+            try:
+                intake = Intake(settings, scanners, open_store, source, say, lambda: None)
+                self._intake = stack.enter_context(intake)
+            except UsageError as error:
+                if error.code != codes.FOLDER_LOCKED:
+                    raise
+            self._inbox, self._log = Inbox(self.store.incoming), OutcomeLog(say)
+            stack.callback(self._log.save, self.store)
+            self._reception = Reception(scanners, self.store, self._inbox, self._log)
+            self.push(stack.pop_all())
+
+    def deliver(self, files: Iterable[bytes]) -> int:
+        """Hand over DICOM files as the receiver would in one association; return their number.
+
+        Raises:
+            RequestFailed: if one is refused
+        """
+        association, count = Association("", token=TOKEN), 0
+        try:
+            for count, data in enumerate(files, 1):
+                if (status := self._reception.store(data, association)) != SUCCESS:
+                    raise RequestFailed(f"an object was refused (status 0x{status:04X})")
+                if not count % ROOM:
+                    self.wait_for_room()
+        finally:
+            self._reception.end_association(association, is_cut=False)
+        return count
+
+    def wait_for_room(self) -> None:
+        """Wait until few objects are left in the inbox.
+
+        Raises:
+            P2pftlError: E509 if the disk is almost full, E646 if nothing is filed any more
+        """
+        self._wait(lambda: max(len(os.listdir(self._inbox.folder)) - ROOM, 0))
+        self._inbox.list_entries()  # renews its count
+        if self._inbox.find_shortage(0) == "disk_full":
+            problem, fix = "the disk is almost full", "free some space; the same command continues"
+            raise CheckpointError(codes.DISK_FULL, problem, where=str(self.store.site), fix=fix)
+
+    def wait_until_filed(self) -> None:
+        """Wait until all that has arrived is filed, and all pulled series are judged."""
+        names = {entry.path.name for entry in self._inbox.list_entries()}
+        self._wait(lambda: len(names.intersection(os.listdir(self._inbox.folder))))
+        self._wait(lambda: self.store.query(_UNJUDGED)[0][0])
+
+    def _wait(self, count_left: Callable[[], int]) -> None:
+        before, since = 0, 0.0
+        while left := count_left():
+            if self._intake:
+                self._intake.check()
+            if left != before:
+                before, since = left, time.monotonic()
+            elif time.monotonic() - since > STALL_S:
+                problem = (
+                    "the fetched images are not filed: the node has stopped, or its disk is full"
+                )
+                raise UsageError(codes.SITE_CHECK_FAILED, problem, fix="the same command continues")
+            time.sleep(POLL_S)
+
+    def _lock(self, stack: ExitStack) -> None:
+        file = stack.enter_context((self.store.folder / "pull.lock").open("ab"))
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            problem, where = "another pull is running", str(self.store.site)
+            raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix="wait for it") from None

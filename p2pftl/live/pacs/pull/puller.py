@@ -1,0 +1,247 @@
+"""Fetch the studies of a cohort, and tell what became of each line.
+
+The table `pulls` and the index hold all the state, so a pull that was killed is just run again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.dicom.patient_ids import names_nobody
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.live.pacs.pull.archive import (
+    Archive,
+    FoundSeries,
+    Match,
+    RequestFailed,
+    find_series,
+    find_studies,
+)
+from p2pftl.live.pacs.pull.cohort import CohortLine
+from p2pftl.live.pacs.pull.dimse import DimseArchive
+from p2pftl.live.pacs.pull.feeder import Feeder
+from p2pftl.live.pacs.settings import PacsSettings
+from p2pftl.live.pacs.store import NoticeCallback
+
+ATTEMPTS = 2  # for each series in one pull
+MASK_MODALITIES = ("SEG", "RTSTRUCT")
+
+# why a line gives nothing to learn from, or not all -> its text for the operator
+PROBLEMS = {
+    "invalid": "not asked for: the id is empty, or has a wildcard or another odd character",
+    "not_found": "not found",
+    "ambiguous": "ambiguous: several patients have this id",
+    "withdrawn": "the patient is withdrawn",
+    "query": "the query failed",
+    "transfer": "the transfer failed, or images were refused",
+    "gaps": "slices are missing",
+    "unselected": "no CT series that data.series takes",
+    "unusable": "no usable CT image has arrived; the site's page counts what was set aside",
+}
+
+
+@dataclass
+class Puller:
+    """One pull.
+
+    Attributes:
+        twin: that gets the series which are of no twin's scanner, "" to drop them
+        rate: most studies to fetch in a minute
+        fetched: number of studies of which something was fetched
+    """
+
+    settings: PacsSettings
+    source: DicomSource
+    feeder: Feeder
+    twin: str
+    rate: float
+    say: NoticeCallback
+    fetched: int = 0
+    _next_start: float = 0.0
+    _said: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self._store = self.feeder.store
+
+    def pull(
+        self, cohort: Sequence[CohortLine], show_progress: Callable[[int], None]
+    ) -> dict[CohortLine, str]:
+        """Fetch what is not here yet; return line -> key of `PROBLEMS` for those that have one.
+
+        Args:
+            show_progress: called with the number of lines that are done
+
+        Raises:
+            P2pftlError: E646 if the archive or the node fails altogether, E509 for a full disk
+        """
+        results = {}
+        with closing(self._open_archive()) as archive:
+            self._settle()
+            try:
+                for done, line in enumerate(cohort):
+                    show_progress(done)
+                    results[line] = self._pull_line(archive, line)
+            finally:
+                self._give_up_unfinished()
+        self.feeder.wait_until_filed()
+        show_progress(len(cohort))
+        problems = {line: own or self._judge(studies) for line, (own, studies) in results.items()}
+        return {line: problem for line, problem in problems.items() if problem}
+
+    def _open_archive(self) -> Archive:
+        assert self.settings.archive is not None
+        if not self.settings.archive.is_web:
+            return DimseArchive(self.settings)
+        from p2pftl.live.pacs.pull.web import WebArchive  # of the extra
+
+        return WebArchive(self.settings.archive, self.feeder.deliver)
+
+    def _settle(self) -> None:
+        """Have all that an earlier pull has left judged, so that the index tells what is here."""
+        self._give_up_unfinished()
+        self.feeder.wait_until_filed()
+
+    def _give_up_unfinished(self) -> None:
+        self._store.query("UPDATE pulls SET progress = 'failed' WHERE progress = 'fetching'")
+
+    def _pull_line(self, archive: Archive, line: CohortLine) -> tuple[str, list[str]]:
+        """Return the problem that shows before the images are filed, and the studies' keys."""
+        if not line.is_single_value:
+            return "invalid", []
+        try:
+            studies = find_studies(archive, line)
+            if problem := self._check_studies(studies):
+                return problem, []
+            wanted = [self._choose_series(archive, study["StudyInstanceUID"]) for study in studies]
+        except RequestFailed as failure:
+            self._warn(failure)
+            return "query", []
+        if not any(wanted):
+            return "unselected", []
+        are_whole = [
+            self._pull_study(archive, study, series, line.cells)
+            for study, series in zip(studies, wanted, strict=True)
+            if series
+        ]
+        keys = [self._store.pseudonymize_uid(study["StudyInstanceUID"]) for study in studies]
+        return "" if all(are_whole) else "transfer", keys
+
+    def _check_studies(self, studies: Sequence[Match]) -> str:
+        patients = {
+            study["StudyInstanceUID"]
+            if names_nobody(study["PatientID"])
+            else (study["PatientID"], study["IssuerOfPatientID"])
+            for study in studies
+        }
+        if len(patients) != 1:
+            return "ambiguous" if patients else "not_found"
+        return "withdrawn" if any(map(self._is_withdrawn, studies)) else ""
+
+    def _is_withdrawn(self, study: Match) -> bool:
+        patient = self._store.pseudonymize_patient(study["PatientID"], study["IssuerOfPatientID"])
+        key = self._store.pseudonymize_uid(study["StudyInstanceUID"])
+        return self._store.is_withdrawn(patient, "", key)
+
+    def _choose_series(self, archive: Archive, study: str) -> list[FoundSeries]:
+        """Return the series that may be used, as far as a query tells."""
+        found, choice = find_series(archive, study), self.source.series or SeriesChoice()
+        images = [
+            series
+            for series in found
+            if series.modality in ("CT", "")
+            and not choice.rules_out(series.description, series.body_part)
+        ]
+        masks = [series for series in found if series.modality in MASK_MODALITIES]
+        return images + masks if images and self.source.has_masks else images
+
+    def _pull_study(
+        self, archive: Archive, study: Match, wanted: Sequence[FoundSeries], cells: str | None
+    ) -> bool:
+        """Fetch the series that are not here, and return whether all have come."""
+        missing = [series for series in wanted if not self._is_here(series)]
+        if missing:
+            time.sleep(max(self._next_start - time.monotonic(), 0.0))
+            self._next_start = time.monotonic() + 60 / self.rate
+        with self._store.transaction():
+            if self._is_withdrawn(study):  # meanwhile
+                return False
+            self._record_study(study, cells)
+            for series in missing:
+                self._announce(series)
+        self.fetched += bool(missing)
+        are_whole = [self._fetch(archive, series) for series in missing]
+        return all(are_whole)
+
+    def _is_here(self, series: FoundSeries) -> bool:
+        store = self._store
+        key, study = map(store.pseudonymize_uid, (series.uid, series.study))
+        pull = store.query("SELECT progress, twin FROM pulls WHERE series = ?", key)
+        if pull and pull[0]["progress"] != "fetched":
+            return False
+        if filed := store.query("SELECT state, images FROM series WHERE key = ?", key):
+            state, images = filed[0]
+            return state in ("complete", "unselected") and bool(pull or images >= series.objects)
+        # A scout or a mask leaves no row, but nor does a series that went astray or had no twin.
+        has_others = store.query("SELECT 1 FROM series WHERE study = ?", study)
+        return bool(pull and has_others and pull[0]["twin"] == self.twin)
+
+    def _record_study(self, study: Match, cells: str | None) -> None:
+        store = self._store
+        key = store.pseudonymize_uid(study["StudyInstanceUID"])
+        if study["AccessionNumber"]:  # old images may lack it
+            accession = store.pseudonymize_accession(study["AccessionNumber"])
+            store.query("INSERT OR IGNORE INTO accessions VALUES (?, ?)", key, accession)
+        if cells:
+            store.query("REPLACE INTO cohort_labels VALUES (?, ?)", key, cells)
+        elif cells is not None:
+            store.query("DELETE FROM cohort_labels WHERE study = ?", key)
+
+    def _announce(self, series: FoundSeries) -> None:
+        """Tell the intake that a series is pulled, unless a part of it was sent for an answer."""
+        self._store.query(
+            "REPLACE INTO pulls SELECT ?1, ?2, ?3, 'fetching'"
+            " WHERE ?1 IN (SELECT series FROM pulls) OR ?1 NOT IN (SELECT key FROM series)",
+            *map(self._store.pseudonymize_uid, (series.uid, series.study)),
+            self.twin,
+        )
+
+    def _fetch(self, archive: Archive, series: FoundSeries) -> bool:
+        is_whole = any(self._try_to_fetch(archive, series) for _ in range(ATTEMPTS))
+        store, key = self._store, self._store.pseudonymize_uid(series.uid)
+        with store.transaction():
+            progress = "fetched" if is_whole else "failed"
+            store.query("UPDATE pulls SET progress = ? WHERE series = ?", progress, key)
+            store.query(
+                "UPDATE series SET state = 'open' WHERE key = ? AND state = 'incomplete'", key
+            )
+        return is_whole
+
+    def _try_to_fetch(self, archive: Archive, series: FoundSeries) -> bool:
+        self.feeder.wait_for_room()
+        try:
+            objects = archive.retrieve(series)
+            if objects is not None and objects < series.objects:
+                raise RequestFailed("it has sent fewer objects than it lists")
+        except RequestFailed as failure:
+            self._warn(failure)
+            return False
+        return True
+
+    def _judge(self, studies: Sequence[str]) -> str:
+        """Return the problem of the filed studies of a line, "" if they have none."""
+        sql = "SELECT state FROM series WHERE study = ?"
+        states = {row[0] for study in studies for row in self._store.query(sql, study)}
+        if "incomplete" in states:
+            return "gaps"
+        if states & {"complete", "open"}:
+            return ""
+        return "unselected" if states else "unusable"
+
+    def _warn(self, failure: RequestFailed) -> None:
+        if (line := f"a request to the archive has failed: {failure}") not in self._said:
+            self._said.add(line)
+            self.say(line, "warn")

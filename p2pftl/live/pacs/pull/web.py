@@ -1,0 +1,131 @@
+"""Query an archive by QIDO-RS, and fetch its series by WADO-RS."""
+
+from __future__ import annotations
+
+import logging
+import re
+import ssl
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from http import HTTPStatus
+from io import BytesIO
+from pathlib import Path
+
+import requests
+from dicomweb_client import DICOMwebClient
+from pydicom.dataset import Dataset, FileDataset
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError, UsageError
+from p2pftl.data.dicom.elements import get_tag
+from p2pftl.live.pacs.answers.link import CONNECT_TIMEOUT_S
+from p2pftl.live.pacs.pull.archive import PATIENCE_S, FoundSeries, Level, Match, RequestFailed
+from p2pftl.live.pacs.settings import ArchiveSettings
+from p2pftl.twin.security.key_files import check_permissions
+
+
+class WebArchive:
+    """The `Archive` at a URL.
+
+    Args:
+        deliver: hands the files of a series to the intake, and returns how many that has taken
+
+    Raises:
+        UsageError: E608 or E640 if the files for TLS or the credentials cannot be used
+    """
+
+    def __init__(
+        self, settings: ArchiveSettings, deliver: Callable[[Iterable[bytes]], int]
+    ) -> None:
+        for name in ("dicomweb_client", "urllib3"):  # their lines quote addresses, with ids
+            logger = logging.getLogger(name)
+            logger.propagate, logger.handlers = False, [logging.NullHandler()]
+        self._name, self._deliver = settings.at, deliver
+        self._session = _open_session(settings)
+        self._client = DICOMwebClient(
+            settings.at.rstrip("/"),
+            self._session,
+            permissive_uid=True,
+            timeout=(CONNECT_TIMEOUT_S, PATIENCE_S),
+        )
+
+    def query(self, level: Level, keyword: str, value: str, fields: Sequence[str]) -> list[Match]:
+        with self._translate_errors("QIDO-RS"):
+            if level == "STUDY":
+                keys = {keyword: value}
+                found = self._client.search_for_studies(fields=fields, search_filters=keys)
+            else:
+                found = self._client.search_for_series(value, fields=fields)
+            return [{name: _read_value(match, name) for name in fields} for match in found]
+
+    def retrieve(self, series: FoundSeries) -> int:
+        with self._translate_errors("WADO-RS"):
+            found = self._client.iter_series(series.study, series.uid)
+            # the intake would take any other series for one that awaits an answer
+            return self._deliver(_get_file(d) for d in found if d.SeriesInstanceUID == series.uid)
+
+    def close(self) -> None:
+        self._session.close()
+
+    @contextmanager
+    def _translate_errors(self, service: str) -> Iterator[None]:
+        """Replace any error by one of ours: its text may quote the address or a header."""
+        try:
+            yield
+        except (P2pftlError, RequestFailed):
+            raise
+        except requests.HTTPError as error:
+            status = 0 if error.response is None else error.response.status_code
+            if status == HTTPStatus.UNAUTHORIZED:  # 403 may concern only one patient
+                fix = "check archive.credentials; the same command continues"
+                raise self._make_error(f"denies access (HTTP {status})", fix) from None
+            raise RequestFailed(f"{service}: HTTP {status}") from None
+        except Exception as error:
+            if isinstance(error, requests.ConnectionError) and service == "QIDO-RS":
+                fix = "check its address and the certificates; the same command continues"
+                raise self._make_error("cannot be reached", fix) from None
+            raise RequestFailed(f"{service}: {type(error).__name__}") from None
+
+    def _make_error(self, problem: str, fix: str) -> UsageError:
+        return UsageError(codes.SITE_CHECK_FAILED, f"{self._name} {problem}", fix=fix)
+
+
+def _open_session(settings: ArchiveSettings) -> requests.Session:
+    session = requests.Session()
+    session.trust_env = False  # a proxy for the internet must not see patients
+    session.verify = ssl.get_default_verify_paths().cafile or True
+    if tls := settings.tls:
+        tls.make_context(is_server=False)  # for its clear error
+        session.verify, session.cert = str(tls.trusted), (str(tls.certificate), str(tls.key))
+    if settings.credentials:
+        secret = _read_secret(settings.credentials)
+        user, is_basic, password = secret.partition(b":")
+        if is_basic:
+            session.auth = requests.auth.HTTPBasicAuth(user, password)
+        else:
+            session.headers["Authorization"] = f"Bearer {secret.decode('latin-1')}"
+    return session
+
+
+def _read_secret(path: Path) -> bytes:
+    try:
+        check_permissions(path)
+        secret = path.read_bytes().strip()
+    except OSError:
+        secret = b""
+    if not re.fullmatch(rb"[^\0-\x1f]+", secret):
+        problem, fix = "holds no credentials", "write one line: USER:PASSWORD, or a bearer token"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(path), fix=fix)
+    return secret
+
+
+def _read_value(match: dict[str, dict[str, list[object]]], keyword: str) -> str:
+    values = match.get(f"{get_tag(keyword):08X}", {}).get("Value") or ()
+    return "\\".join(str(value) for value in values if value is not None).strip()
+
+
+def _get_file(data: Dataset) -> bytes:
+    """Return the bytes from which a data set was read: encoding it again could change it."""
+    assert isinstance(data, FileDataset)
+    assert isinstance(data.buffer, BytesIO)
+    return data.buffer.getvalue()

@@ -1,0 +1,315 @@
+"""Pulling a cohort into the intake, by both protocols."""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import time
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydicom.dataset import Dataset
+
+from examples.hospital.network import find_free_port, wait_until
+from p2pftl.core.errors import P2pftlError
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.sources.dicom import Dicom
+from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.intake import inbox, service, worker
+from p2pftl.live.pacs.intake.service import Intake
+from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
+from p2pftl.live.pacs.pull import feeder
+from p2pftl.live.pacs.pull.cohort import read_cohort
+from p2pftl.live.pacs.pull.feeder import Feeder
+from p2pftl.live.pacs.pull.puller import Puller
+from p2pftl.live.pacs.settings import ArchiveSettings, PacsSettings, ScannerRule
+from p2pftl.live.pacs.store import ScannerStatus, StudyStore
+from p2pftl.live.pacs.training_data import select_series
+from tests.live.pacs.pull.archives import FakeArchive, serve_dimse, serve_web
+from tests.live.pacs.studies import (
+    ANSWERS,
+    CALLER,
+    KEY,
+    PATIENT,
+    SCANNERS,
+    SOURCE,
+    TWIN,
+    list_files,
+    make_series,
+    pynetdicom,
+    send,
+)
+
+only_web = pytest.mark.parametrize("rig", [serve_web], indirect=True)
+only_dimse = pytest.mark.parametrize("rig", [serve_dimse], indirect=True)
+
+
+@dataclass
+class Rig:
+    """A site and its archive."""
+
+    archive: FakeArchive
+    settings: PacsSettings
+    store: StudyStore
+    source: Dicom = SOURCE
+    scanners: dict[str, ScannerRule] = field(default_factory=lambda: SCANNERS)
+    lines: list[str] = field(default_factory=list)
+
+    def add(self, number: str, study: int, series: int = 0, **elements: Any) -> list[Dataset]:
+        """Put a series of two images into the archive."""
+        images = make_series(
+            f"{PATIENT}-{study}", study, series, AccessionNumber=number, **elements
+        )
+        self.archive.series.append(images[:2])
+        return images[:2]
+
+    def say(self, line: str, tone: str) -> None:
+        self.lines.append(line)
+
+    def open_store(self) -> StudyStore:
+        return StudyStore(self.store.site, KEY)
+
+    def run_node(self) -> Intake:
+        return Intake(self.settings, self.scanners, self.open_store, self.source, self.say, bool)
+
+    def open_feeder(self) -> Feeder:
+        return Feeder(self.settings, self.scanners, self.open_store, self.source, self.say)
+
+    def pull(self, *rows: str, twin: str = TWIN, rate: float = 1e9) -> dict[str, str]:
+        """Pull the table with these lines, and return id -> problem."""
+        (file := self.store.site.with_name("cohort.csv")).write_text("\n".join(rows))
+        cohort = read_cohort(file, self.source)
+        with self.open_feeder() as opened:
+            puller = Puller(self.settings, self.source, opened, twin, rate, self.say)
+            return {line.value: problem for line, problem in puller.pull(cohort, bool).items()}
+
+    def list_series(self) -> list[tuple[str, int]]:
+        return [*map(tuple, self.store.query("SELECT state, images FROM series ORDER BY rowid"))]
+
+    def list_labels(self) -> list[str]:
+        found = select_series(self.store, TWIN, by_mask=False)
+        return [json.loads(one.label)["label"] for one in reversed(found)]
+
+
+@pytest.fixture(params=[serve_dimse, serve_web])
+def rig(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Rig]:
+    monkeypatch.setattr(worker, "POLL_S", 0.02)
+    monkeypatch.setattr(service, "GATHER_S", 0.01)
+    archive = FakeArchive(port := find_free_port())
+    with request.param(archive) as at, closing(StudyStore(tmp_path / "site", KEY)) as store:
+        settings = PacsSettings((CALLER,), listen=f"127.0.0.1:{port}", answers=ANSWERS)
+        yield Rig(archive, replace(settings, archive=ArchiveSettings(at)), store)
+
+
+def test_each_line_is_learnt_from_or_listed_and_nothing_else_is_fetched(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    rig.source = replace(SOURCE, series=SeriesChoice(body_part="chest"))
+    wanted = [rig.add("00471108", 0), rig.add("old", 1, StationName="SCRAPPED")]
+    rig.add("00471108", 0, 1, BodyPartExamined="HEAD")
+    rig.add("00471108", 0, 2, Modality="MR")
+    for study, number in enumerate(("471108", "OLD", "twice", "twice", "gone"), 2):
+        rig.add(number, study)
+    rig.add("head", 7, BodyPartExamined="HEAD")
+    withdraw_patient(rig.store, rig.store.pseudonymize_patient(f"{PATIENT}-6"))
+    problems = {"twice": "ambiguous", "gone": "withdrawn", "head": "unselected", "no": "not_found"}
+    problems |= dict.fromkeys(("*", "o?d", "old\\OLD"), "invalid")
+    rows = "00471108,lung nodule", "old,healthy", *(f"{number}," for number in problems)
+    assert rig.pull("AccessionNumber,label", *rows) == problems
+    assert rig.archive.retrieved == [images[0].SeriesInstanceUID for images in wanted]
+    assert not {"*", "o?d", "old\\OLD"} & {*rig.archive.asked}
+    assert rig.list_series() == [("complete", 2)] * 2
+    assert rig.list_labels() == ["Lung nodule", "healthy"]
+    assert list_files(rig.store.identified) == []
+    kept = b"".join(file.read_bytes() for file in list_files(rig.store.site))
+    for secret in (PATIENT, "471108", wanted[0][0].StudyInstanceUID):
+        assert secret.encode() not in kept
+        assert secret not in f"{rig.lines} {caplog.text}"
+
+
+def test_a_series_without_its_last_image_is_not_used_until_a_second_pull(rig: Rig) -> None:
+    cut, whole = rig.add("1", 0), rig.add("2", 1)
+    rig.archive.withheld = {cut[-1].SOPInstanceUID}
+    rows = "StudyInstanceUID", cut[0].StudyInstanceUID, whole[0].StudyInstanceUID
+    assert rig.pull(*rows) == {cut[0].StudyInstanceUID: "transfer"}
+    assert rig.list_series() == [("incomplete", 1), ("complete", 2)]
+    rig.archive.withheld, rig.archive.retrieved = set(), []
+    assert rig.pull(*rows) == {}
+    assert rig.archive.retrieved == [cut[0].SeriesInstanceUID]
+    assert rig.list_series() == [("complete", 2)] * 2
+
+
+@only_dimse
+def test_a_match_that_pynetdicom_drops_is_asked_for_again(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    provider, dropped = pynetdicom.dimse.DIMSEServiceProvider, []
+    get_message = provider.get_msg
+
+    def lose_one(self: Any, block: bool = False) -> Any:
+        found = get_message(self, block)
+        if not dropped and getattr(found[1], "Status", None) == 0xFF00:
+            dropped.append(found)
+            return get_message(self, block)
+        return found
+
+    monkeypatch.setattr(provider, "get_msg", lose_one)
+    rig.add("1", 0)
+    assert (rig.pull("AccessionNumber", "1"), len(dropped)) == ({}, 1)
+
+
+def test_an_image_that_the_intake_refuses_fails_its_series(rig: Rig) -> None:
+    rig.add("1", 0)[-1].PixelData = bytes(2)
+    assert rig.pull("AccessionNumber", "1") == {"1": "transfer"}
+    assert rig.list_series() == [("incomplete", 1)]
+
+
+def test_a_running_node_answers_what_is_sent_and_not_what_is_pulled(rig: Rig) -> None:
+    rig.settings = replace(rig.settings, quiet_seconds=0.1)
+    sent, _ = rig.add("sent", 0), rig.add("pulled", 1)
+    with rig.run_node() as node:
+        send(node.port, sent)
+        wait_until(lambda: rig.list_series() == [("complete", 2)], "the sent study")
+        assert rig.pull("AccessionNumber,label", "sent,healthy", "pulled,healthy") == {}
+    assert (len(rig.archive.retrieved), rig.list_labels()) == (1, ["healthy"] * 2)
+    assert node.twins.logs[TWIN].state.get("sync.images") == 2
+    key = rig.store.pseudonymize_uid(sent[0].SeriesInstanceUID)
+    assert [folder.name for folder in rig.store.originals.iterdir()] == [key]
+    # Without originals, each series that awaits an answer gets an expired one.
+    for file in list_files(rig.store.originals):
+        file.unlink()
+    rig.store.query("INSERT INTO serving VALUES (?, 'hash', 0)", TWIN)
+    Answerer(rig.store, bool, rig.say, threading.Event()).work(time.time())
+    assert [row[0] for row in rig.store.query("SELECT series FROM answers")] == [key]
+
+
+@only_web
+def test_only_a_known_quarantine_of_their_own_scanner_keeps_pulled_studies_out(rig: Rig) -> None:
+    rig.add("before", 0), rig.add("foreign", 1, StationName="OTHER"), rig.add("own", 2)
+    rig.pull("AccessionNumber,label", "before,healthy")
+    rig.store.set_scanner(TWIN, ScannerStatus(quarantines=((0.0, None),)))
+    rig.pull("AccessionNumber,label", "foreign,healthy", "own,Lung nodule")
+    assert (len(rig.list_series()), rig.list_labels()) == (3, ["healthy"] * 2)
+
+
+@only_web
+def test_of_several_twins_only_a_named_one_takes_other_scanners(rig: Rig) -> None:
+    rig.scanners = SCANNERS | {"ct-02": ScannerRule(station="TWO")}
+    rig.add("own", 0), rig.add("foreign", 1, StationName="OTHER")
+    assert rig.pull("AccessionNumber", "own", "foreign", twin="") == {"foreign": "unusable"}
+    assert rig.pull("AccessionNumber", "own", "foreign", twin="ct-02") == {}
+    twins = rig.store.query("SELECT twin FROM series ORDER BY rowid")
+    assert [row[0] for row in twins] == [TWIN, "ct-02"]
+
+
+@only_web
+def test_labels_follow_the_cohort_yield_to_the_table_and_go_with_the_patient(rig: Rig) -> None:
+    rig.add("1", 0), rig.add("2", 1)
+    rig.pull("AccessionNumber,label", "1,healthy", "2,healthy")
+    rig.pull("AccessionNumber,label", "1,Lung nodule", "2,")
+    assert (len(rig.archive.retrieved), rig.list_labels()) == (2, ["Lung nodule"])
+    label = rig.store.pseudonymize_accession("1"), '{"label": "healthy"}'
+    rig.store.query("INSERT INTO labels VALUES (?, ?)", *label)
+    assert rig.list_labels() == ["healthy"]
+    withdraw_patient(rig.store, rig.store.pseudonymize_patient(f"{PATIENT}-0"))
+    tables = "labels", "cohort_labels", "accessions", "pulls"
+    assert [len(rig.store.query(f"SELECT * FROM {table}")) for table in tables] == [0, 0, 1, 1]
+
+
+@only_web
+def test_the_rate_limits_what_is_fetched(rig: Rig) -> None:
+    rig.add("1", 0), rig.add("2", 1)
+    rig.pull("AccessionNumber", "1", "2", rate=120)
+    first, second = (row[0] for row in rig.store.query("SELECT arrived FROM series ORDER BY 1"))
+    assert second - first > 0.35
+    assert rig.pull("AccessionNumber", "1", "2", rate=1e-6) == {}  # nothing is left to wait for
+
+
+@only_web
+def test_a_pull_waits_for_a_full_inbox_and_ends_if_nobody_empties_it(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeder, "ROOM", 3)
+    monkeypatch.setattr(feeder, "STALL_S", 0.2)
+    monkeypatch.setattr(worker.Worker, "work", lambda *_: 0.02)
+    for study in range(4):
+        rig.add(str(study), study)
+    with pytest.raises(P2pftlError, match="E646"):
+        rig.pull("AccessionNumber", *"0123")
+    assert len(inbox.Inbox(rig.store.incoming).list_entries()) == 4
+
+
+@only_dimse
+def test_what_would_fail_each_line_is_one_error(rig: Rig) -> None:
+    rig.add("1", 0)
+    with rig.open_feeder(), pytest.raises(P2pftlError, match="E512"):
+        rig.pull("AccessionNumber", "1")
+    rig.archive.node_port = None
+    with pytest.raises(P2pftlError, match=r"E646.*destination"):
+        rig.pull("AccessionNumber", "1")
+
+
+@only_web
+@pytest.mark.parametrize(
+    ("secret", "header"),
+    [("me:se:sam", f"Basic {b64encode(b'me:se:sam').decode()}"), ("sesam", "Bearer sesam")],
+)
+def test_credentials_come_from_a_private_file(
+    rig: Rig, tmp_path: Path, secret: str, header: str
+) -> None:
+    (file := tmp_path / "secret").write_text(f"{secret}\n")
+    rig.settings = replace(rig.settings, archive=replace(rig.settings.archive, credentials=file))
+    with rig.run_node():
+        for mode, code in ((0o644, "E608"), (0o600, "E646")):
+            file.chmod(mode)
+            with pytest.raises(P2pftlError, match=code) as caught:
+                rig.pull("AccessionNumber", PATIENT)
+            assert "sam" not in str(caught.value).replace("same", "")
+            assert PATIENT not in str(caught.value)
+        rig.archive.authorization = header
+        assert rig.pull("AccessionNumber", "1") == {"1": "not_found"}
+
+
+@pytest.mark.parametrize(
+    ("at", "credentials"),
+    [
+        ("pacs:104", None),
+        ("https://me:sesam@pacs/web", None),
+        ("https://pacs/web?token=sesam", None),
+        ("http://pacs/web", Path("secret")),
+        ("PACS@pacs:104", Path("secret")),
+    ],
+)
+def test_an_unsafe_or_malformed_archive_is_refused(at: str, credentials: Path | None) -> None:
+    with pytest.raises(P2pftlError, match="E640") as caught:
+        ArchiveSettings(at, credentials=credentials)
+    assert "sesam" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("PatientID\n1", 1),
+        ("AccessionNumber\n", 1),
+        ("AccessionNumber,label,split\n1,healthy,test", 1),
+        (f"AccessionNumber,label\n1,\n2,{PATIENT}", 3),
+        ("AccessionNumber,label\n1,healthy\n1,Lung nodule", 3),
+    ],
+)
+def test_a_bad_cohort_is_refused_before_anything_is_fetched(
+    tmp_path: Path, text: str, line: int
+) -> None:
+    (file := tmp_path / "cohort.csv").write_text(text)
+    with pytest.raises(P2pftlError) as caught:
+        read_cohort(file, SOURCE)
+    assert caught.value.where == f"{file}:{line}"
+    assert PATIENT not in caught.value.problem
