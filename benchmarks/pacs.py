@@ -3,8 +3,10 @@
 answer    from the last of 300 slices of 512 x 512 to the answer in the PACS, less the quiet time,
           against `p2pftl predict` and against a prediction in a process that has the model loaded
 memory    private memory of the node while it receives, learns and answers 1,000 small studies
+pull      `p2pftl site pull` of 12 such series from Orthanc, with no node running, against DCMTK's
+          movescu into storescp plus reading the files once, by p2pftl and by bare pydicom
 
-python -m benchmarks.pacs answer|memory [--executor ray|local] [--quiet-seconds 5]
+python -m benchmarks.pacs answer|memory|pull [--executor ray|local] [--quiet-seconds 5]
 [--studies 1000] [--out FILE.json]
 """
 
@@ -12,6 +14,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import shutil
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -24,20 +29,22 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from pydicom import dcmread
 from pydicom.dataset import Dataset
 
 from benchmarks.results import save
-from examples.hospital.network import send_until_stored, wait_until
-from examples.hospital.pacs import TITLE, BuiltInPacs
+from examples.hospital.network import HOST, end_process, is_listening, send_until_stored, wait_until
+from examples.hospital.pacs import TITLE, BuiltInPacs, OrthancPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import HospitalSite, federate, run_command
+from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.model_files import locate_model
 from p2pftl.scanner.synthetic.dicom_write import make_uid
 
 STATION, SLICES, SIDE, REPEATS = "CT01", 300, 512, 3
-STUDIES, STEP = 1000, 100
+STUDIES, STEP, PULLED_STUDIES = 1000, 100, 12
 Row = dict[str, Any]
 
 
@@ -148,14 +155,89 @@ def measure_memory(running: RunningSite, studies: int) -> Iterator[Row]:
         yield {"studies": len(running.labels), "seconds": round(seconds, 1), **figures}
 
 
+def find_dcmtk(name: str) -> str:
+    """Return a program of DCMTK; pynetdicom installs scripts of the same names."""
+    found = filter(None, (shutil.which(name, path=folder) for folder in os.get_exec_path()))
+    return next(path for path in found if Path(path).read_bytes()[:2] != b"#!")
+
+
+def time_movescu(pacs: OrthancPacs, studies: list[str], folder: Path) -> float:
+    environ, node = os.environ | {"TCP_NODELAY": "1"}, pacs.node
+    folder.mkdir()
+    command = [find_dcmtk("storescp"), "-aet", node.title, "-od", str(folder), str(node.port)]
+    receiver = subprocess.Popen(command, env=environ, stderr=subprocess.DEVNULL, process_group=0)
+    try:
+        wait_until(partial(is_listening, node.port), "storescp")
+        move = [find_dcmtk("movescu"), "-S", "-aet", node.title, "-aec", TITLE]
+        move += [HOST, str(pacs.address.port), "-k", "QueryRetrieveLevel=STUDY", "-k"]
+        began = time.monotonic()
+        for study in studies:
+            subprocess.run([*move, f"StudyInstanceUID={study}"], env=environ, check=True)
+        return time.monotonic() - began
+    finally:
+        end_process(receiver)
+
+
+def read_by_p2pftl(folder: Path) -> None:
+    """Read headers and pixels as the data source dicom does at its first use of a folder."""
+    reader = FolderReader()
+    reader.check_pixels(reader.read_headers(reader.list_dicom_files(str(folder), None)), 64)
+
+
+def read_by_pydicom(folder: Path) -> None:
+    for file in folder.iterdir():
+        dcmread(file).pixel_array.sum()
+
+
+def measure_pull(folder: Path, count: int) -> Iterator[Row]:
+    site, studies = HospitalSite(folder / "north", "ct-01", STATION), []
+    site.create(answers=None)
+    site.check(federate([site], "topology.twins=1"))
+    with OrthancPacs(folder / "pacs", [], site.address) as pacs:
+        for number in range(count):
+            send_until_stored(series := make_large_series(number), site.address.title, pacs.address)
+            studies.append(series[0].StudyInstanceUID)
+        (site.home / "cohort.csv").write_text("\n".join(["StudyInstanceUID", *studies]))
+        for protocol, at in {"C-MOVE": str(pacs.address), "DICOMweb": pacs.web_url}.items():
+            site.set_archive(at)
+            moving = time_movescu(pacs, studies, moved := folder / "moved")
+            reading, bare = time_call(read_by_p2pftl, moved), time_call(read_by_pydicom, moved)
+            pulling = time_call(run_command, site.home, "site", "pull", "cohort.csv", "--rate=inf")
+            copies = [*site.folder.glob("pacs/studies/*/*/*.dcm")]
+            assert len(copies) == len(os.listdir(moved)) == count * SLICES
+            figures = {
+                "pull_seconds": pulling,
+                "movescu_seconds": moving,
+                "reading_seconds": reading,
+                "pydicom_seconds": bare,
+                "pull_to_movescu_and_reading": pulling / (moving + reading),
+                "pull_to_movescu_and_pydicom": pulling / (moving + bare),
+            }
+            yield {"protocol": protocol} | {key: round(value, 2) for key, value in figures.items()}
+            shutil.rmtree(moved)
+            shutil.rmtree(site.folder / "pacs")
+
+
+def measure_node(folder: Path, options: argparse.Namespace) -> Iterator[Row]:
+    site = HospitalSite(folder / "north", "ct-01", STATION)
+    with BuiltInPacs(folder / "pacs", [], site.address) as pacs:
+        site.create(answers=pacs.address, quiet_seconds=options.quiet_seconds)
+        with site.run_node(federate([site], "topology.twins=1"), options.executor):
+            running = RunningSite(site, pacs, options.quiet_seconds)
+            if options.benchmark == "answer":
+                yield from measure_answer(running)
+            else:
+                yield from measure_memory(running, options.studies or STUDIES)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("benchmark", choices=("answer", "memory"))
+    parser.add_argument("benchmark", choices=("answer", "memory", "pull"))
     parser.add_argument("--executor", choices=("ray", "local"), default="ray")
     parser.add_argument("--quiet-seconds", type=float, default=5.0)
-    parser.add_argument("--studies", type=int, default=STUDIES, help="how many `memory` sends")
+    parser.add_argument("--studies", type=int, help="how many `memory` sends, or `pull` fetches")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--keep", type=Path, help="empty folder for the site and its PACS")
     options, rows = parser.parse_args(), []
@@ -163,15 +245,10 @@ def main() -> None:
         folder = (
             options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         ).absolute()
-        site = HospitalSite(folder / "north", "ct-01", STATION)
-        pacs = stack.enter_context(BuiltInPacs(folder / "pacs", [], site.address))
-        site.create(answers=pacs.address, quiet_seconds=options.quiet_seconds)
-        stack.enter_context(site.run_node(federate([site], "topology.twins=1"), options.executor))
-        running = RunningSite(site, pacs, options.quiet_seconds)
-        if options.benchmark == "answer":
-            measurements = measure_answer(running)
+        if options.benchmark == "pull":
+            measurements = measure_pull(folder, options.studies or PULLED_STUDIES)
         else:
-            measurements = measure_memory(running, options.studies)
+            measurements = measure_node(folder, options)
         for row in measurements:
             print(json.dumps(row), flush=True)
             rows.append(row)
