@@ -193,7 +193,7 @@ def test_correction_that_is_acknowledged_holds_back_the_outbox(bench: Bench) -> 
     bench.work()
     answer(bench)
     bench.receive(make_series(PatientID="RIGHT")[:1])
-    link = PacsLink(PacsSettings(("PACS",), answers=ANSWERS))
+    link = PacsLink.for_answers(PacsSettings(("PACS",), answers=ANSWERS))
     link.associate = lambda: pytest.fail("it sends")  # type: ignore[method-assign]
     Outbox(bench.store, link, 100, lambda *_: None, threading.Event()).work(1)
 
