@@ -116,7 +116,8 @@ def parse_manifest(
     header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")
     table.require_columns((key, *(columns or ("label",))), header)
     rows: list[ManifestRow] = []
-    bag_column = next((name for name in BAG_COLUMNS if name in table.columns and not id_field), "")
+    others = () if id_field else {*table.columns} - {*columns}
+    bag_column = next((name for name in BAG_COLUMNS if name in others), "")
     first: dict[tuple[Path, str, str], int] = {}
     plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""

@@ -82,7 +82,12 @@ CREATE TEMP VIEW labelled AS SELECT *, coalesce(  -- the series; label may be NU
             WHERE accessions.accession = own.accession AND other.patient != series.patient)),
     {PATIENT_LABEL},
     (SELECT cells FROM cohort_labels WHERE cohort_labels.study = series.study)
-) AS label FROM series;
+) AS label, coalesce(  -- what that label belongs to
+    (SELECT key FROM labels WHERE labels.key = series.key),
+    (SELECT accession FROM accessions WHERE study = series.study AND accession IN (
+        SELECT key FROM labels)),
+    CASE WHEN {PATIENT_LABEL} IS NOT NULL THEN patient ELSE study END
+) AS owner FROM series;
 CREATE TABLE IF NOT EXISTS pulls (   -- series that `site pull` has asked for; they get no answer
     series TEXT PRIMARY KEY,
     study TEXT NOT NULL,

@@ -35,7 +35,7 @@ _BY_TABLE = f"""
 SELECT * FROM labelled WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """
 _BY_MASK = f"""
-SELECT key, study, patient, images, acquired, '' AS label
+SELECT key, study, patient, images, acquired, '' AS label, key AS owner
 FROM series WHERE {_USABLE} AND key IN (SELECT series FROM masks) ORDER BY arrived DESC
 """
 _MASKS = "SELECT series, key FROM masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
@@ -43,13 +43,19 @@ _MASKS = "SELECT series, key FROM masks LEFT JOIN mask_times USING (key) ORDER B
 
 @dataclass(frozen=True)
 class LabelledSeries:
-    """A series that may be learnt from; `label` is a row of the table as JSON, or keys of masks."""
+    """A series that may be learnt from.
+
+    Attributes:
+        label: a row of the table as JSON, or keys of masks
+        owner: key of the series, study, order or patient that the label belongs to
+    """
 
     key: str
     study: str
     patient: str
     images: int
     label: str
+    owner: str = ""
 
     @property
     def digest(self) -> bytes:
@@ -88,7 +94,7 @@ def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[Labell
     masks = _list_masks(store) if by_mask else {}
     scanner = store.get_scanner(twin)  # afterwards, so that it is no older than the series
     return [
-        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], label)
+        LabelledSeries(row["key"], row["study"], row["patient"], row["images"], label, row["owner"])
         for row in rows
         if (label := row["label"] or masks.get(row["key"]))
         and not scanner.was_quarantined(row["acquired"])
@@ -112,6 +118,10 @@ def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: 
     """
     text = io.StringIO()
     rows = [_make_row(one, twin, by_mask=source.has_masks) for one in series]
+    if any(one.owner not in ("", one.key) for one in series):  # several series may share a label
+        rows = [
+            {"study": one.owner or one.key} | row for one, row in zip(series, rows, strict=True)
+        ]
     writer = csv.DictWriter(text, [*rows[0]], restval="", extrasaction="ignore")
     writer.writeheader()
     writer.writerows(rows)
