@@ -3,10 +3,11 @@
 answer    from the last of 300 slices of 512 x 512 to the answer in the PACS, less the quiet time,
           against `p2pftl predict` and against a prediction in a process that has the model loaded
 memory    private memory of the node while it receives, learns and answers 1,000 small studies
-pull      `p2pftl site pull` of 12 such series from Orthanc, with no node running, against DCMTK's
+long      the same for 25, 50, 75 and 100 studies of 300 small slices
+pull      `p2pftl site pull` of 12 large series from Orthanc, with no node running, against DCMTK's
           movescu into storescp plus reading the files once, by p2pftl and by bare pydicom
 
-python -m benchmarks.pacs answer|memory|pull [--executor ray|local] [--quiet-seconds 5]
+python -m benchmarks.pacs answer|memory|long|pull [--executor ray|local] [--quiet-seconds 5]
 [--studies 1000] [--out FILE.json]
 """
 
@@ -28,6 +29,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 from pydicom import dcmread
 from pydicom.dataset import Dataset
@@ -45,6 +47,7 @@ from p2pftl.scanner.synthetic.dicom_write import make_uid
 
 STATION, SLICES, SIDE, REPEATS = "CT01", 300, 512, 3
 STUDIES, STEP, PULLED_STUDIES = 1000, 100, 12
+LONG_STUDIES, LONG_STEP = 100, 25
 Row = dict[str, Any]
 
 
@@ -57,11 +60,14 @@ class RunningSite:
     quiet_seconds: float
     labels: dict[str, str] = field(default_factory=dict)
 
-    def add_studies(self, count: int) -> None:
-        """Send small studies and their labels; wait until they are learnt and answered."""
+    def add_studies(self, count: int, *, are_long: bool = False) -> None:
+        """Send studies and their labels; wait until they are learnt and answered."""
         scanner, first = SimulatedCt(STATION), len(self.labels)
         studies = [scanner.scan_patient(first + k, datetime.now(UTC)) for k in range(count)]
-        self.send([data for study in studies for data in study.objects])
+        for number, study in enumerate(studies if are_long else (), first):
+            self.send(repeat_slice(study.objects[0], scanner, number))
+        if not are_long:
+            self.send([data for study in studies for data in study.objects])
         self.labels |= {study.uid: study.label for study in studies}
         self.wait("the studies", lambda site: site.studies.waiting == count)
         models = len(self.site.read_overview().twins[self.site.twin].models)
@@ -81,11 +87,18 @@ class RunningSite:
 
 
 def make_large_series(number: int) -> list[Dataset]:
-    """Return `SLICES` copies of one slice, each at its own place."""
+    """Return a series of `SLICES` slices of `SIDE` pixels."""
     scanner = SimulatedCt(STATION, size=SIDE, slices=1)
     image = scanner.scan_patient(STUDIES + number, datetime.now(UTC)).objects[0]
+    return repeat_slice(image, scanner, number)
+
+
+def repeat_slice(image: Dataset, scanner: SimulatedCt, number: int) -> list[Dataset]:
+    """Return `SLICES` copies of one slice, each at its own place and with its own noise."""
     series: list[Dataset] = [deepcopy(image) for _ in range(SLICES)]
+    generator, pixels = np.random.default_rng(number), np.frombuffer(image.PixelData, "<u2")
     for k, data in enumerate(series):
+        data.PixelData = (pixels + generator.integers(0, 8, len(pixels), np.uint16)).tobytes()
         data.SOPInstanceUID = data.file_meta.MediaStorageSOPInstanceUID = make_uid(number, k)
         data.InstanceNumber, data.SliceLocation = k + 1, -k * scanner.settings.slice_mm
         data.ImagePositionPatient[2] = data.SliceLocation
@@ -140,18 +153,21 @@ def read_private_megabytes(process: psutil.Process) -> float:
     return float(memory.rss - memory.shared + memory.swap) / 1e6
 
 
-def measure_memory(running: RunningSite, studies: int) -> Iterator[Row]:
+def measure_memory(running: RunningSite, studies: int, *, are_long: bool) -> Iterator[Row]:
     assert running.site.process is not None
-    node = psutil.Process(running.site.process.pid)
+    node, first = psutil.Process(running.site.process.pid), 0.0
     while len(running.labels) < studies:
-        count = min(STEP, studies - len(running.labels))
-        seconds, megabytes = time_call(running.add_studies, count), dict[str, float]()
+        count = min(LONG_STEP if are_long else STEP, studies - len(running.labels))
+        seconds = time_call(partial(running.add_studies, count, are_long=are_long))
+        megabytes: dict[str, float] = {}
         for process in (node, *node.children(recursive=True)):
             with suppress(psutil.Error):
                 name = "node" if process == node else "others"
                 name = "actors" if process.name().startswith("ray::") else name
                 megabytes[name] = megabytes.get(name, 0.0) + read_private_megabytes(process)
         figures = {f"{name}_megabytes": round(size, 1) for name, size in megabytes.items()}
+        first = first or sum(megabytes.values())
+        figures["total_to_first"] = round(sum(megabytes.values()) / first, 3)
         yield {"studies": len(running.labels), "seconds": round(seconds, 1), **figures}
 
 
@@ -227,17 +243,19 @@ def measure_node(folder: Path, options: argparse.Namespace) -> Iterator[Row]:
             if options.benchmark == "answer":
                 yield from measure_answer(running)
             else:
-                yield from measure_memory(running, options.studies or STUDIES)
+                are_long = options.benchmark == "long"
+                studies = options.studies or (LONG_STUDIES if are_long else STUDIES)
+                yield from measure_memory(running, studies, are_long=are_long)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("benchmark", choices=("answer", "memory", "pull"))
+    parser.add_argument("benchmark", choices=("answer", "memory", "long", "pull"))
     parser.add_argument("--executor", choices=("ray", "local"), default="ray")
     parser.add_argument("--quiet-seconds", type=float, default=5.0)
-    parser.add_argument("--studies", type=int, help="how many `memory` sends, or `pull` fetches")
+    parser.add_argument("--studies", type=int, help="how many are sent or fetched")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--keep", type=Path, help="empty folder for the site and its PACS")
     options, rows = parser.parse_args(), []
