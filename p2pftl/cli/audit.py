@@ -1,7 +1,7 @@
 """Define the `audit` command: membership inference against a run."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -32,16 +32,27 @@ def audit(
 
     prepare_torch()  # before anything imports torch
     from p2pftl.experiments.audit.run_audit import audit_run
-    from p2pftl.reporting.results import privacy
+    from p2pftl.reporting.results.audit import AUDIT_FILE, breaks_claim
 
     found = audit_run(
         run, shadows, lambda number: print_text(f"shadow model {number} of {shadows}")
     )
-    print_text(privacy.describe_audit(found))
-    for row in (privacy.ATTACK_HEADINGS, *privacy.list_attack_rows(found)):
-        print_text("  {:<19}{:<24}{:<27}{:<12}{}".format(*row).rstrip())
-    print_text(privacy.judge_audit(found))
+    _print_findings(found)
+    print_text(f"audit {run / AUDIT_FILE}")
+    return CLAIM_BROKEN if breaks_claim(found) else 0
+
+
+def _print_findings(found: dict[str, Any]) -> None:
+    from p2pftl.reporting.results import audit as wording
+    from p2pftl.reporting.results.formatting import format_sentence
+
+    for sentence in (*wording.state_verdict(found), wording.describe_audit(found)):
+        print_text(format_sentence(sentence))
+    rows = wording.tabulate_attacks(found)
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print_text("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
+    for term, line in wording.explain_table(found).items():
+        print_text(f"{term}: {line}")
     for note in found["notes"]:
         print_text(f"note {note}")
-    print_text(f"audit {run / privacy.AUDIT_FILE}")
-    return CLAIM_BROKEN if privacy.breaks_claim(found) else 0

@@ -37,7 +37,6 @@ from p2pftl.experiments.audit.senders import read_senders
 from p2pftl.experiments.audit.statistics import (
     Outcome,
     bound_epsilon,
-    compute_chance_rate,
     convert_to_quantiles,
     measure_attack,
 )
@@ -46,9 +45,9 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.learning.privacy.settings import Privacy, group_rows
 from p2pftl.learning.tasks.local_task import LocalTask
 from p2pftl.reporting.report.pages.run_report import write_run_report
+from p2pftl.reporting.results.audit import AUDIT_FILE
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
-from p2pftl.reporting.results.privacy import AUDIT_FILE
 from p2pftl.scenario.plan import Plan
 
 RISK = 0.05  # that the lower bound of epsilon of any attack is too high
@@ -195,32 +194,39 @@ def _measure_attacks(
             "non_members": int((~is_member).sum()),
         }
     judged = [one for one in attacks.values() if one["is_covered"]] or attacks.values()
+    target = "models" if plan.scenario.uses_dp_sgd else "messages"
+    claim = privacy and {key: privacy[key] for key in ("epsilon", "delta", "unit")}
     return {
         "members": attacks["loss"]["members"],
         "non_members": attacks["loss"]["non_members"],
-        "chance_tpr": round(compute_chance_rate(attacks["loss"]["non_members"]), 4),
         "attacks": attacks,
         "epsilon_bound": max(figures["epsilon_bound"] for figures in judged),
-        "claimed": privacy and {key: privacy[key] for key in ("epsilon", "delta", "unit")},
+        "claimed": claim and {**claim, "target": target},
     }
 
 
 def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
     """Yield what limits the meaning of the figures."""
-    scenario, shards = plan.scenario, plan.shards.values()
+    scenario, shards, group = plan.scenario, plan.shards.values(), plan.catalogue.group
     if document["non_members"] < ENOUGH_NON_MEMBERS:
         yield (
-            f"{document['non_members']} non-members are too few for a rate of 1 %, and only a gross"
-            " leak shows; more data, or a larger data.validation, sharpen the audit"
+            f"with only {document['non_members']} validation {group}s to compare with, the audit"
+            " can miss a small leak; use more data, or raise data.validation"
         )
     if any(sample.split == "val" for shard in shards for sample in shard.validation):
-        yield "the data name their own validation part; unless it is random, attacks gain by it"
+        yield (
+            f"the data fix which {group}s are for validation; unless they were chosen at random,"
+            " an attack can tell them apart without any leak"
+        )
     if scenario.stop:
-        yield "the non-members had a say in the models (stop), so attacks may be too weak"
+        yield f"validation {group}s decided when training stopped, so the attacks may miss a leak"
     if document["shadows"] and (scenario.knowledge or scenario.arrivals):
-        yield "shadow models learn without `knowledge` and `arrivals`, so that attack may be weak"
-    if scenario.privacy and scenario.privacy.unit == "image" != (group := plan.catalogue.group):
-        yield f"the audit is about {group}s, which lose more than epsilon if they have many images"
+        yield (
+            "the shadow models are trained in the ordinary way and on fixed data, unlike the models"
+            " of this run, so the likelihood ratio attack may miss a leak"
+        )
+    if scenario.privacy and scenario.privacy.unit == "image" != group:
+        yield f"epsilon protects single images here, so a {group} with many is protected less"
 
 
 def _list_message_notes(
@@ -230,16 +236,16 @@ def _list_message_notes(
     scenario, attacks, group = plan.scenario, document["attacks"], plan.catalogue.group
     if not views:
         if scenario.exchanges and not scenario.sends_statistics_once:
-            yield "not attacked: the models or updates that travel in each round, and their sums"
+            yield "the models or updates that travel in each round were not attacked, and may show more"
         return
     changes = [view for name in ("added", "withdrawn") for view in views.get(f"patient_{name}", ())]
     if changes:
         fewest = format_count(min(view.patients for view in changes), group)
-        yield f"the smallest difference of two versions holds {fewest}"
+        yield f"subtracting two versions of the statistics can single out as few as {fewest}"
     if "patient_added" not in attacks:
-        yield f"the twins have too few {group}s to attack a version with new ones"
+        yield f"the twins have too few {group}s to test what the arrival of new ones reveals"
     if scenario.arrivals or scenario.attacks or scenario.incidents:
-        yield "the attacked statistics are those of a run without arrivals, attacks and incidents"
+        yield "the audit made the statistics anew, without the run's arrivals, attacks or incidents"
     if scenario.privacy:
         yield from _list_noise_notes(scenario.privacy, RISK / len(attacks))
 
@@ -247,10 +253,11 @@ def _list_message_notes(
 def _list_noise_notes(privacy: Privacy, risk: float) -> Iterator[str]:
     halves = np.ones(TRIALS // 2), np.zeros(TRIALS // 2)
     yield (
-        f"who knows all others had {TRIALS:,} draws of the noise, which can show an epsilon up to"
-        f" {bound_epsilon(*halves, privacy.delta, risk):.1f}; the planned noise allows an AUC of"
+        f'the attack "knows all others" was repeated {TRIALS:,} times with new noise, enough to'
+        f" show an epsilon up to {bound_epsilon(*halves, privacy.delta, risk):.1f}; in theory its"
+        " AUC is at most"
         f" {norm.cdf(1 / privacy.plan_release()[0] / 2**0.5):.3f}"
     )
     if privacy.randomness == "system":
-        yield "these draws come from the seed, so they do not test the secret sampler"
+        yield "that noise came from the seed, so the system's random generator was not tested"
     yield "the claim does not cover the final models, which have no noise and stay at their sites"

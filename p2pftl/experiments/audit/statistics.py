@@ -143,6 +143,7 @@ def measure_attack(members: Scores, others: Scores, delta: float, risk: float) -
         "auc_interval": np.quantile(resampled, [0.025, 0.975]).round(4).tolist(),
         "tpr": round(compute_true_positive_rate(members, others), 4),
         "tpr_interval": np.round(bound_true_positive_rate(members, others), 4).tolist(),
+        "chance_tpr": round(compute_chance_rate(len(others)), 4),
     }
     figures["epsilon_bound"] = round(bound_epsilon(members, others, delta, risk), 3)
     # With few patients the bootstrap is too narrow to decide this.

@@ -22,8 +22,8 @@ from p2pftl.core.utils.log_file import LOG_FILE, OLD_LOG_FILE, LogFile
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log, summary
+from p2pftl.reporting.results.audit import AUDIT_FILE
 from p2pftl.reporting.results.finished_run import LOCAL_BASELINE_FOLDER as LOCAL_BASELINE_FOLDER
-from p2pftl.reporting.results.privacy import AUDIT_FILE
 from p2pftl.reporting.results.scanners import device_logs
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 

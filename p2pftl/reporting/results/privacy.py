@@ -1,20 +1,16 @@
-"""Summarise the differential privacy guarantee of a run, its spent budget and its audit."""
+"""Summarise the differential privacy guarantee of a run, and its spent budget."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.events.facts import PrivacyFacts, PrivacySettings, TwinPrivacyFacts
-from p2pftl.core.utils.terminal_text import rename_patients
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.run_state import RunState
 
-AUDIT_FILE = "audit.json"
-ATTACK_HEADINGS = ("attack", "AUC", "TPR at 1 % FPR", "epsilon >=", "claim")
 RANDOMNESS = {
     "seed": "noise from the seed: a simulation, whoever knows the seed can take it out",
     "system": "noise from the operating system: the run cannot be repeated",
@@ -201,65 +197,3 @@ def _format_range(values: Iterable[float]) -> str:
     ordered = sorted(values)
     low, high = f"{ordered[0]:.4g}", f"{ordered[-1]:.4g}"
     return low if low == high else f"{low} to {high}"
-
-
-def list_attack_rows(audit: Mapping[str, Any]) -> list[list[str]]:
-    """Return the cells of the table of an audit, under `ATTACK_HEADINGS`."""
-    rows = [
-        [
-            attack.replace("_", " "),
-            "{:.3f} ({:.3f} to {:.3f})".format(figures["auc"], *figures["auc_interval"]),
-            "{:.1%} ({:.1%} to {:.1%})".format(figures["tpr"], *figures["tpr_interval"]),
-            f"{figures['epsilon_bound']:.2f}",
-            "covered" if figures["is_covered"] else "not covered" if audit["claimed"] else "none",
-        ]
-        for attack, figures in audit["attacks"].items()
-    ]
-    return [*rows, ["guessing", "0.500", f"{audit['chance_tpr']:.1%}", "0.00", ""]]
-
-
-def describe_audit(audit: Mapping[str, Any]) -> str:
-    """Say who was attacked."""
-    text = (
-        f"membership inference on the final models: {audit['members']} training patients against"
-        f" {audit['non_members']} validation patients of the same twins, {audit['shadows']} shadow"
-        " models, 95 % intervals"
-    )
-    if sent := _list_attacks(audit, "messages"):
-        text += f"; and on the statistics that travel: {', '.join(sent).replace('_', ' ')}"
-    return rename_patients(text, audit["group"])
-
-
-def breaks_claim(audit: Mapping[str, Any]) -> bool:
-    """Return whether an audit found a larger epsilon than claimed, where the claim applies."""
-    return any(
-        attack["is_covered"] and attack["epsilon_bound"] > audit["claimed"]["epsilon"]
-        for attack in audit["attacks"].values()
-    )
-
-
-def judge_audit(audit: Mapping[str, Any]) -> str:
-    """Put the epsilon that an audit found beside the claimed one."""
-    claimed, bound = audit["claimed"], audit["epsilon_bound"]
-    claim = f"{claimed['epsilon']:g} per {claimed['unit']}" if claimed else "none (no `privacy`)"
-    return f"epsilon found: at least {bound:.2f}; claimed: {claim}; {state_verdict(audit)}"
-
-
-def state_verdict(audit: Mapping[str, Any]) -> str:
-    """Say without figures what an audit found."""
-    if breaks_claim(audit):
-        return "THE CLAIM DOES NOT HOLD"
-    findings = []
-    for target, subject in (("messages", "the statistics that travel"), ("models", "the models")):
-        attacks = _list_attacks(audit, target).values()
-        if any(attack["epsilon_bound"] > 0 or attack["beats_guessing"] for attack in attacks):
-            is_covered = all(attack["is_covered"] for attack in attacks)
-            scope = ", within the claim" if is_covered else ", which the claim does not cover"
-            told = f"{subject} tell something of who was trained on"
-            findings.append(told + scope if audit["claimed"] else told)
-    nothing = "these attacks found no leak, which does not prove that there is none"
-    return "; ".join(findings) or nothing
-
-
-def _list_attacks(audit: Mapping[str, Any], target: str) -> dict[str, Any]:
-    return {name: one for name, one in audit["attacks"].items() if one["target"] == target}

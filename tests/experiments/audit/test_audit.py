@@ -46,11 +46,12 @@ def test_an_overfitted_run_is_caught_by_both_attacks(tmp_path: Path) -> None:
         assert attack["epsilon_bound"] > 0.5
     page = (tmp_path / "run" / "report.html").read_text()
     for text in (result.stdout, page):
-        assert "claimed: none" in text
-        assert "tell something of who was trained on" in text
-    assert "inference: the models tell something" in page.partition("<nav")[0]
+        assert "Patients are exposed: whoever sees the final models" in text
+        assert "privacy: {epsilon: 3}" in text
+        assert "epsilon &gt;=" not in text.replace(">=", "&gt;=")  # it would look like a guarantee
+    assert "patients are exposed" in page.partition("<nav")[0]
     assert "Mustermann" not in result.stdout + page + json.dumps(found)
-    assert sum(note.startswith("not attacked") for note in found["notes"]) == 1
+    assert sum("not attacked" in note for note in found["notes"]) == 1
 
 
 def test_the_same_run_with_privacy_shows_no_leak(tmp_path: Path) -> None:
@@ -58,7 +59,7 @@ def test_the_same_run_with_privacy_shows_no_leak(tmp_path: Path) -> None:
     for attack in found["attacks"].values():
         assert attack["auc_interval"][0] < 0.5 < attack["auc_interval"][1]
     assert found["epsilon_bound"] == 0 < found["claimed"]["epsilon"] <= 0.3
-    assert "found no leak" in result.stdout
+    assert "exposed no patients" in result.stdout
 
 
 def test_training_that_forgets_its_noise_breaks_the_claim(

@@ -43,7 +43,7 @@ def audit_lda(run: Path) -> tuple[int, str, dict[str, Any]]:
 
 
 def get_smallest_difference(found: dict[str, Any]) -> int:
-    (note,) = (note for note in found["notes"] if "smallest difference" in note)
+    (note,) = (note for note in found["notes"] if "single out" in note)
     return int(note.split()[-2])
 
 
@@ -60,7 +60,12 @@ def test_exact_records_their_sum_and_their_differences_show_the_patients(tmp_pat
         assert found["attacks"][name]["beats_guessing"]
     assert get_smallest_difference(found) == 1
     page = (tmp_path / "run" / "report.html").read_text()
-    assert all("patient withdrawn" in one and "that travel tell" in one for one in (text, page))
+    assert text.startswith("Patients are exposed: whoever sees the statistics that travel")
+    assert "(AUC 1.00" in page.partition("<nav")[0]
+    for name in found["attacks"]:
+        assert f"\n{name.replace('_', ' ')}: " in text
+        assert f"<b>{name.replace('_', ' ')}</b>: " in page
+    assert "`" not in text
     assert "Mustermann" not in text + page + json.dumps(found)
 
 
@@ -85,11 +90,13 @@ def test_the_best_attack_at_epsilon_3_reaches_what_theory_allows(
     unit: str | None, private_run: Path, tmp_path: Path
 ) -> None:
     """With the secure sum (None), and without."""
-    code, _, found = audit_lda(run_lda(tmp_path, 3, unit) if unit else private_run)
+    code, text, found = audit_lda(run_lda(tmp_path, 3, unit) if unit else private_run)
     attacks = found["attacks"]
     best = attacks["knows_all_others"]
     assert (code, best["members"] + best["non_members"]) == (0, 8000)
     assert 0.67 < best["auc"] <= 0.72
+    assert best["chance_tpr"] == round(41 / 4001, 4) < attacks["loss"]["chance_tpr"]
+    assert unit == "image" or text.startswith("These attacks exposed no patients")
     assert 0 < found["epsilon_bound"] == best["epsilon_bound"] < 3
     assert attacks["sum"]["auc"] < 0.7
     assert ("record" in attacks) == bool(unit)
@@ -106,7 +113,19 @@ def test_a_leak_of_the_blended_models_breaks_no_claim(
     code, text, found = audit_lda(run_lda(tmp_path, 0.3, **larger))
     assert found["attacks"]["loss"]["epsilon_bound"] > 0.3 >= found["epsilon_bound"]
     assert code == 0
-    assert "not covered" in text
+    assert text.startswith("These attacks exposed no patients")
+    assert "Keep the final models at their sites" in text
+
+
+@pytest.mark.slow
+def test_a_claim_that_holds_can_be_too_weak(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(release_attacks, "TRIALS", 200)
+    code, text, found = audit_lda(run_lda(tmp_path, 1000))
+    assert (code, found["attacks"]["knows_all_others"]["auc"]) == (0, 1)
+    assert text.startswith("Patients are exposed")
+    assert "lower privacy.epsilon" in text
 
 
 @pytest.mark.parametrize("fault", ["no noise", "small share", "no clipping"])

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pftl.core.utils.terminal_text import rename_patients
-from p2pftl.reporting.results import privacy
+from p2pftl.reporting.results import audit, privacy
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
     format_bytes,
@@ -33,16 +33,16 @@ class Audit:
     """The result of `p2pftl audit` in sentences.
 
     Attributes:
-        verdict: what it found, without figures
-        breaks_claim: whether it found a larger epsilon than the run claims
+        verdict: the first sentence says whether patients are exposed
+        legend: a line for each attack, and for some words of the table
     """
 
+    verdict: Sequence[str]
+    exposes_patients: bool
     description: str
     table: Table
-    judgement: str
+    legend: Mapping[str, str]
     notes: Sequence[str]
-    verdict: str
-    breaks_claim: bool
 
 
 MAX_REFUSALS = 24
@@ -51,17 +51,17 @@ MAX_REFUSALS = 24
 def load_audit(run: RunRecord) -> Audit | None:
     """Return the audit of a run; None if it is missing, damaged or of an earlier state."""
     try:
-        audit = json.loads((run.folder / privacy.AUDIT_FILE).read_text(encoding="utf-8"))
-        first, *numbers = privacy.ATTACK_HEADINGS
+        stored = json.loads((run.folder / audit.AUDIT_FILE).read_text(encoding="utf-8"))
+        (first, *numbers), *rows = audit.tabulate_attacks(stored)
         found = Audit(
-            privacy.describe_audit(audit),
-            Table([first, *(f">{title}" for title in numbers)], privacy.list_attack_rows(audit)),
-            privacy.judge_audit(audit),
-            [str(note) for note in audit["notes"]],
-            f"audit by membership inference: {privacy.state_verdict(audit)}",
-            privacy.breaks_claim(audit),
+            audit.state_verdict(stored),
+            audit.exposes_patients(stored),
+            audit.describe_audit(stored),
+            Table([first, *(f">{title}" for title in numbers)], rows),
+            audit.explain_table(stored),
+            [str(note) for note in stored["notes"]],
         )
-        return found if audit["digest"] == run.summary["digest"] else None
+        return found if stored["digest"] == run.summary["digest"] else None
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
 

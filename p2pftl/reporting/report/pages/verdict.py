@@ -58,7 +58,8 @@ def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     quality, comparison, figures = judge(run)
     faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
     if audit:
-        (faults if audit.breaks_claim else limits).append(format_sentence(audit.verdict))
+        found = format_sentence(f"privacy audit: {audit.verdict[0]}")
+        (faults if audit.exposes_patients else limits).append(found)
     return RunAssessment(
         (quality, comparison), figures[:4], [*map(format_sentence, faults)], limits
     )
