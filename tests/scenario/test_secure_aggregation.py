@@ -89,7 +89,8 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(
         "aborted": {},
         "aborted_by_twin": {},
     }
-    assert "is not private" in ran.page.partition("<nav")[0]
+    for text in (ran.out, ran.page.partition("<nav")[0]):
+        assert "not differentially private" in text
     predicted, sent = ran.of(RunPlanned)[0].facts["predicted"], ran.of(MessageSent)
     assert predicted["messages"] == pytest.approx(len(sent), rel=0.3)
     assert predicted["bytes"] == pytest.approx(sum(event.bytes for event in sent), rel=0.05)

@@ -19,6 +19,7 @@ from p2pftl.reporting.report.narrative import describe_rates, describe_site_scor
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
+from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 
 logger = logging.getLogger(__name__)
 
@@ -140,6 +141,8 @@ def _format_closing_lines(
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
         yield f"secure aggregation: {outcome.summary.last_state.secure_sums.describe()}"
+        if "privacy" not in document:
+            yield f"privacy: {NOT_PRIVATE}"
     if (records := outcome.summary.last_state.records).last:
         yield f"records: {records.describe()}"
     if not at_site:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pftl.core import codes
 from p2pftl.core.events.facts import PrivacyFacts, PrivacySettings, TwinPrivacyFacts
+from p2pftl.learning.privacy.accounting import MIN_NOISE
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.run_state import RunState
@@ -23,6 +24,12 @@ STAYS_AT_SITE = (
     "each twin blends the shared head with its own, which has no noise; its model, scores and"
     " report must stay at its site"
 )
+SHARED_NOISE = (
+    "the sites share the noise, so the guarantee holds only while at most a third of them collude"
+    " (one site, if there are fewer than six)"
+)
+MAX_PROTECTIVE_EPSILON = 8.0
+"""The default budget of a live site; one release at this epsilon allows an attack an AUC of 0.88."""
 MIN_PATIENTS_PER_NOISE = 100
 """Training patients for each unit of noise in the sum; with fewer, no study has shown a gain."""
 
@@ -83,13 +90,13 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
     twins, unit = facts["twins"].values(), facts["unit"]
     if "release" in facts:
         return _describe_planned_release(facts)
-    per_step = _format_range(twin["units"] * twin["sampling_rate"] for twin in twins)
+    per_step = _format_range(round(twin["units"] * twin["sampling_rate"], 1) for twin in twins)
     budget = f"; no twin spends more than {facts['budget']:g}" if facts["budget"] else ""
     return "\n".join((
         f"DP-SGD, epsilon {_format_range(twin['epsilon'] for twin in twins)} per {unit}, delta"
         f" {facts['delta']:g}{budget}",
-        f"noise {_format_range(twin['noise'] for twin in twins)} x clip {facts['clip']:g},"
-        f" {per_step} {unit}s a step; norm statistics stay fixed, no best model is chosen",
+        f"noise {_format_range(twin['noise'] for twin in twins)} x clip {facts['clip']:g}; a step"
+        f" draws {per_step} {unit}s on average; norm statistics stay fixed, no best model is chosen",
         RANDOMNESS[facts["randomness"]],
         f"not covered: {NOT_COVERED}",
     ))  # fmt: skip
@@ -98,16 +105,22 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
 def _describe_planned_release(facts: PrivacyFacts) -> str:
     release, twin = facts["release"], next(iter(facts["twins"].values()), None)
     images = "public images" if release["has_public_images"] else "synthetic CT"
-    adders = "shared by the sites" if release["is_shared"] else "added whole by each twin"
     epsilon = twin["epsilon"] if twin else facts["budget"]
     return "\n".join((
         f"one release of each {facts['unit']}'s statistics: epsilon {epsilon:g}, delta"
         f" {facts['delta']:g}",
-        f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum,"
-        f" {adders}",
+        f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum",
+        describe_trust(facts),
         RANDOMNESS[facts["randomness"]],
         STAYS_AT_SITE,
     ))  # fmt: skip
+
+
+def describe_trust(facts: PrivacySettings) -> str:
+    """Say on whom the guarantee of private statistics depends."""
+    if facts["release"]["is_shared"]:
+        return SHARED_NOISE
+    return "each twin adds the whole noise, so the guarantee holds whoever colludes"
 
 
 def count_needed_patients(facts: PrivacyFacts) -> int:
@@ -129,19 +142,41 @@ def _list_release_warnings(facts: PrivacyFacts) -> list[str]:
 
 
 def list_noise_warnings(facts: PlanFacts) -> list[str]:
-    """Return a warning if, by the facts of a plan, the noise outweighs the patients.
+    """Return warnings if, by the facts of a plan, the noise is too small or too large."""
+    if facts.privacy is None or facts.live:  # a site knows only its own patients
+        return []
+    if "release" in facts.privacy:
+        too_large = _list_release_warnings(facts.privacy)
+    else:
+        too_large = _list_training_warnings(facts.privacy, facts.model["shared"])
+    return [*_list_epsilon_warnings(facts.privacy), *too_large]
+
+
+def _list_epsilon_warnings(facts: PrivacyFacts) -> list[str]:
+    twin = max(facts["twins"].values(), key=lambda twin: twin["epsilon"])
+    epsilon, budget = twin["epsilon"], facts["budget"]
+    if epsilon <= MAX_PROTECTIVE_EPSILON:
+        return []
+    unspent = ""
+    if budget and epsilon < budget and twin["noise"] <= MIN_NOISE:
+        unspent = f" (not {budget:g}, because the noise is never below {MIN_NOISE:g})"
+    return [
+        f"{codes.DP_EPSILON_TOO_LARGE} the run spends epsilon {epsilon:g}{unspent}, which promises"
+        f" {facts['unit']}s little or no protection; set privacy.epsilon to"
+        f" {MAX_PROTECTIVE_EPSILON:g} or less (docs/how-to/privacy.md)"
+    ]
+
+
+def _list_training_warnings(facts: PrivacyFacts, shared: int) -> list[str]:
+    """Return a warning if the noise of DP-SGD in `shared` parameters outweighs the patients.
 
     In DP-SGD the mean of clipped gradients is at most `clip` long, and only if all patients agree.
     It is compared with the length of the noise in the shared parameters, in the best weighted mean
     of all steps of all twins.
     """
-    if facts.privacy is None or facts.live:  # a site knows only its own patients
-        return []
-    if "release" in facts.privacy:
-        return _list_release_warnings(facts.privacy)
-    twins, unit = facts.privacy["twins"].values(), facts.privacy["unit"]
+    twins, unit = facts["twins"].values(), facts["unit"]
     precision = sum(t["steps"] * (t["units"] * t["sampling_rate"] / t["noise"]) ** 2 for t in twins)
-    ratio = math.sqrt(facts.model["shared"] / precision)
+    ratio = math.sqrt(shared / precision)
     if ratio <= 1:
         return []
     units = format_count(sum(twin["units"] for twin in twins), unit)

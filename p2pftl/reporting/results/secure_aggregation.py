@@ -11,8 +11,8 @@ from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
 NOT_PRIVATE = (
-    "a secure sum alone is not private: a member can test whether an image was among the training"
-    " images"
+    "this run is not differentially private: even from a secure sum, a member can test whether an"
+    " image was used for training; to prevent that, add the key privacy"
 )
 
 
@@ -51,12 +51,12 @@ class SecureSums:
         }
 
     def describe(self) -> str:
-        """Say in one line how often twins got a sum, and why they got none."""
-        parts = [f"twins got a sum {format_count(self.completed, 'time')}"]
+        """Say in one line how many sums the twins received, and why they missed others."""
+        parts = [f"the twins received {format_count(self.completed, 'sum')} in all"]
         if self.completed:
-            parts[0] += f", of {self.members / self.completed:.3g} twins on average"
+            parts.append(f"on average {self.members / self.completed:.3g} twins took part in a sum")
         parts += [
-            f"none {format_count(count, 'time')}, as {reason}"
+            f"they missed {format_count(count, 'sum')} because {reason}"
             for reason, count in self.aborted.most_common()
         ]
         return "; ".join(parts)

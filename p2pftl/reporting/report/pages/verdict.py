@@ -17,7 +17,7 @@ from p2pftl.reporting.results.formatting import (
     format_percent,
     format_sentence,
 )
-from p2pftl.reporting.results.privacy import describe_promise
+from p2pftl.reporting.results.privacy import describe_promise, list_noise_warnings
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -196,6 +196,7 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
         yield f"suspected attackers: {suspects}"
     yield from state.records.list_findings()
     yield from state.list_warnings()
+    yield from list_noise_warnings(run.facts)
 
 
 def _list_limits(run: RunRecord) -> Iterator[str]:

@@ -18,7 +18,7 @@ from p2pftl.reporting.results.formatting import (
     format_seconds,
     format_wall_time,
 )
-from p2pftl.reporting.results.privacy import list_noise_warnings, name_mechanism
+from p2pftl.reporting.results.privacy import name_mechanism
 from p2pftl.reporting.results.run_state import RunState, TickerNote
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -88,8 +88,7 @@ class PlainDisplay:
             self._print_line(describe_run_start(run_state))
             for sentence in run_state.facts.attack_script:
                 self._print_line(f"{TONE_MARKS['warn']} {sentence}, as scripted")
-            of_noise = list_noise_warnings(run_state.facts)
-            for warning in (*run_state.list_warnings(), *of_noise):
+            for warning in run_state.list_warnings():
                 self._print_line(f"{TONE_MARKS['warn']} {warning}")
             self._notes_seen = run_state.note_count
             return

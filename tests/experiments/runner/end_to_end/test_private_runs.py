@@ -45,7 +45,7 @@ def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None
     top = ran.page.partition("<nav")[0]
     assert f"epsilon {spent['epsilon']:g}" in top
     assert "best model" not in ran.page
-    assert ran.out.count("E169") == 2  # at the start and at the end
+    assert (ran.out.count("E169"), top.count("E169"), ran.out.count("E170")) == (1, 1, 0)
     with safe_open(ran.folder / "models" / "ct-01.safetensors", "np") as file:
         card = json.loads(file.metadata()["p2pftl"])["privacy"]
     assert (card["epsilon"], card["unit"]) == (spent["epsilon"], "patient")
@@ -64,6 +64,23 @@ def test_the_plan_warns_only_if_the_noise_outweighs_the_patients(tmp_path: Path)
         plan = CliRunner().invoke(app, ["plan", str(file), "--set", f"privacy={{noise: {noise}}}"])
         assert (plan.exit_code, "E169" in plan.stdout) == (0, bool(warning))
         assert warning in plan.stdout
+
+
+def test_the_plan_explains_a_huge_epsilon_and_whom_shared_noise_trusts(tmp_path: Path) -> None:
+    twins = {"use": "complete", "twins": 3}
+    file = write_private_scenario(tmp_path, method="gossip_lda", training=None, topology=twins)
+
+    def plan(*settings: str) -> str:
+        result = CliRunner().invoke(app, ["plan", str(file), *(f"--set={one}" for one in settings)])
+        assert result.exit_code == 0, result.output
+        return " ".join(result.stdout.replace("│", " ").split())
+
+    huge, shared = plan("privacy.epsilon=1000"), plan("privacy.epsilon=8", "secure_aggregation={}")
+    assert "E170 the run spends epsilon 91.96 (not 1000, because the noise" in huge
+    assert "E170" not in shared
+    assert ("at most a third" in shared, "at most a third" in huge) == (True, False)
+    assert "not differentially private" not in shared
+    assert "not differentially private" in plan("privacy=null", "secure_aggregation={}")
 
 
 def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
