@@ -218,6 +218,10 @@ def validate(
     from p2pftl.scenario.robustness import describe_robustness
 
     scenario = _load_scenario(file, settings, method, variant, seed)
+    if scenario.privacy and scenario.privacy.public:
+        from p2pftl.scenario.public_images import check_public_path
+
+        check_public_path(scenario.privacy.public)
     graph = scenario.topology.build(scenario.seed)
     size = f"{format_count(len(graph.names), 'twin')}, {format_count(scenario.rounds, 'round')}"
     text = f"{scenario.name}, {size}, seed {scenario.seed}"

@@ -147,8 +147,8 @@ def list_method_notes(
     values = dump_method(scenario)
     notes = [f"warning {warning}"] if (warning := describe_overridden_method(values)) else []
     notes += [
-        f"note the method's default for {key} does not fit your keys, and is not used"
-        for key in scenario.dropped_presets
+        f"note the method's own setting of {key} is left out, to avoid this conflict: {reason}"
+        for key, reason in scenario.dropped_presets
     ]
     if method is not None:
         with suppress(P2pftlError):  # the settings may be valid only with the new method
@@ -267,7 +267,8 @@ def _resolve_conflicts(document: Document, folder: Path) -> Scenario:
         without = remove_value(document, path)
         if _create_scenario(without, folder)[1] != conflict:
             scenario = _resolve_conflicts(without, folder)
-            dropped = (format_key_path(path), *scenario.dropped_presets)
+            reason = f"{format_key_path(_split_path(conflict))}: {conflict.problem}"
+            dropped = ((format_key_path(path), reason), *scenario.dropped_presets)
             return replace(scenario, dropped_presets=dropped)
     raise _explain_conflict(_point_at_written_key(conflict, document), document)
 

@@ -42,7 +42,12 @@ from p2pftl.scenario.privacy import (
     describe_release,
     plan_privacy,
 )
-from p2pftl.scenario.public_images import compute_projection, read_projection, read_public_images
+from p2pftl.scenario.public_images import (
+    check_public_path,
+    compute_projection,
+    read_projection,
+    read_public_images,
+)
 from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.layout import compute_positions
@@ -415,7 +420,8 @@ def _make_projection(
 ) -> Projection | None:
     scenario = plan.scenario
     assert scenario.privacy is not None
-    public = scenario.privacy.public
+    if public := scenario.privacy.public:
+        check_public_path(public)
     if public and public.endswith(".safetensors"):
         return read_projection(public, get_last_weight_shape(strip_extra_layout(plan.layout))[1])
     if is_preview and not public:

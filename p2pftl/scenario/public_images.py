@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.archives import is_folder, list_unfolded_files
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, DataSource, Shard
 from p2pftl.data.dicom.decoders import SliceDecoder
@@ -31,6 +32,28 @@ MIN_IMAGES, MAX_IMAGES = 200, 2000
 SYNTHETIC = SyntheticCT(task="lesion_type", patients=24, slices=4, size=256)
 CROPS_PER_SLICE = 10
 SMALLEST_CROP = 1 / 12  # of a slice's side: about the patch around a nodule
+
+
+def check_public_path(public: str) -> None:
+    """Raise E301 unless `privacy.public` names a folder with files, or a projection's file."""
+    if public.endswith(".safetensors"):
+        kind, exists = "file", os.path.isfile(public)
+    else:
+        kind, exists = "folder", is_folder(Path(public))
+    if not exists:
+        fix = (
+            "correct the path (a relative one is looked up beside the scenario file, then in the"
+            " working folder), or leave it out to use synthetic CT"
+        )
+        raise DataError(codes.DATA_NOT_FOUND, f"{public} is no {kind}", where=KEY, fix=fix)
+    if kind == "folder" and not list_unfolded_files(public, KEY):
+        raise _make_no_images_error(public)
+
+
+def _make_no_images_error(folder: str) -> DataError:
+    problem = f"{folder} holds neither pictures nor DICOM files"
+    fix = "name a folder of PNG, JPEG or DICOM files, or leave it out to use synthetic CT"
+    return DataError(codes.DATA_NOT_FOUND, problem, where=KEY, fix=fix)
 
 
 def read_public_images(folder: str | None, source: DataSource, private: Collection[str]) -> Cohort:
@@ -116,7 +139,13 @@ def _read_pictures(files: list[Path], folder: str, source: DataSource) -> Cohort
 
 def _read_slices(folder: str, size: int) -> Cohort:
     reader, slices = FolderReader("skip", False), []
-    entries = list(reader.read_headers(reader.list_dicom_files(folder, None)))
+    try:
+        files = reader.list_dicom_files(folder, None)
+    except DataError as error:
+        if error.code != codes.DATA_NOT_FOUND:
+            raise
+        raise _make_no_images_error(folder) from None
+    entries = list(reader.read_headers(files))
     for entry in (entries[row] for row in _spread_rows(len(entries))):
         with reader.notes.skipping("slices"):
             slices.append(SliceDecoder(size).decode(entry.file).arrays["hu"][entry.header.frame])

@@ -164,7 +164,8 @@ class Scenario:
         tune: settings that a comparison searches for each variant first, null for none
         sinks: further outputs for the events of the run, such as tensorboard, mlflow or wandb
         version: version of the file format
-        dropped_presets: keys that its method would set, but that its other keys rule out
+        dropped_presets: keys that its method would set, but that its other keys rule out, each
+            with the conflict
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file
     """
@@ -238,7 +239,9 @@ class Scenario:
     version: Annotated[
         int, Ge(1), AfterValidator(_check_version), WithJsonSchema({"const": SCHEMA_VERSION})
     ] = SCHEMA_VERSION
-    dropped_presets: tuple[str, ...] = field(default=(), compare=False, metadata={"key": False})
+    dropped_presets: tuple[tuple[str, str], ...] = field(
+        default=(), compare=False, metadata={"key": False}
+    )
     seed_chosen: bool = field(default=False, compare=False, metadata={"key": False})
     files: frozenset[PolicyFile] = field(
         default=frozenset(), compare=False, metadata={"key": False}

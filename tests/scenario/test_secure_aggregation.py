@@ -54,6 +54,19 @@ def test_what_would_show_single_models_is_refused(
         load_scenario(write_scenario(tmp_path, SECURE, **change))
 
 
+def test_too_large_a_k_is_blamed_on_the_option_that_set_it(tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, SECURE, secure_aggregation={"k": 3})
+    with pytest.raises(ScenarioError, match="E131") as raised:
+        load_scenario(file, ["secure_aggregation.k=10"])
+    assert raised.value.where.startswith("--set")
+
+
+def test_a_default_that_is_left_out_names_its_conflict(tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, SECURE, method="gossip_lda")
+    ((key, reason),) = load_scenario(file, method="fedavg").dropped_presets
+    assert (key, "several sums" in reason) == ("knowledge", True)
+
+
 def test_a_server_strategy_does_not_inherit_that_it_needs_only_the_mean(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Clipped(FedAvg):

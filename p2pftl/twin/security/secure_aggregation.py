@@ -62,7 +62,7 @@ class SecureAggregation(Component):
         if most < self.k:
             problem = f"a sum needs {self.k} sites, but only {most} can reach each other"
             fix = "add twins or edges, or lower secure_aggregation.k"
-            yield Conflict("secure_aggregation", problem, fix, codes.INVALID_SECURE_GROUP)
+            yield Conflict("secure_aggregation.k", problem, fix, codes.INVALID_SECURE_GROUP)
 
 
 def _check_method(scenario: Any) -> Iterator[Conflict]:

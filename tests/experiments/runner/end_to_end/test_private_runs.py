@@ -83,6 +83,29 @@ def test_the_plan_explains_a_huge_epsilon_and_whom_shared_noise_trusts(tmp_path:
     assert "not differentially private" in plan("privacy=null", "secure_aggregation={}")
 
 
+@pytest.mark.parametrize(
+    ("command", "public", "found"),
+    [
+        ("validate", "gone", "is no folder"),
+        ("validate", "gone.safetensors", "is no file"),
+        ("validate", "empty", "neither pictures nor DICOM"),
+        ("plan", "gone", "is no folder"),
+        ("plan", "texts", "neither pictures nor DICOM"),
+    ],
+)
+def test_public_images_that_are_missing_are_refused_by_their_key(
+    command: str, public: str, found: str, tmp_path: Path
+) -> None:
+    for name in ("empty", "texts"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "texts" / "readme.txt").write_text("no image")
+    privacy = {"epsilon": 3, "public": public}
+    file = write_private_scenario(tmp_path, method="gossip_lda", training=None, privacy=privacy)
+    result = CliRunner().invoke(app, [command, str(file)])
+    assert (result.exit_code, result.stderr[:4]) == (2, "E301")
+    assert all(part in result.stderr for part in ("privacy.public", str(tmp_path / public), found))
+
+
 def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
