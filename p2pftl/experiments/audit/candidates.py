@@ -52,6 +52,7 @@ class Candidates:
         """Return the loss of a model for each image, [images].
 
         Images are not augmented, and random patches, masks or regions are the same for all models.
+        Where labels belong to bags, an image has the loss of one of its bag's key slices.
 
         Args:
             round: round that it is from; the outputs of layers frozen then are computed once
@@ -66,7 +67,7 @@ class Candidates:
             network.load(vector)
             network.set_trainable(())
             objective.begin_phase(Phase(()), frozen)
-            objective.begin_epoch(0)
+            objective.begin_epoch(1)  # in the first, a bag has no key slices yet
             for step, (row, draw) in enumerate(np.ndindex(losses.shape)):
                 with use_own_random_state(network.device, step):
                     batch = objective.make_batch(np.array([row]), step)

@@ -120,7 +120,9 @@ def _score_patients(part: Part, whitening: Floats) -> Outcome:
     sender = part.sender
     by_image = sender.usual_leverage - compute_log_leverage(sender.features, whitening)
     members = [by_image[sender.find_rows(one) & part.rows].mean() for one in part.members]
-    others = [by_image[sender.find_rows(one)].mean() for one in part.others]
+    # Key slices are unusual images, so members' key slices must meet those of the others.
+    is_key = sender.cohort.find_key_slices()
+    others = [by_image[sender.find_rows(one) & is_key].mean() for one in part.others]
     return Outcome.join(np.array(members), np.array(others))
 
 

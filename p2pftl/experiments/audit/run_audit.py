@@ -236,12 +236,14 @@ def _list_message_notes(
     scenario, attacks, group = plan.scenario, document["attacks"], plan.catalogue.group
     if not views:
         if scenario.exchanges and not scenario.sends_statistics_once:
-            yield "the models or updates that travel in each round were not attacked, and may show more"
+            yield "the models or updates that travel in each round were not attacked"
         return
     changes = [view for name in ("added", "withdrawn") for view in views.get(f"patient_{name}", ())]
     if changes:
         fewest = format_count(min(view.patients for view in changes), group)
         yield f"subtracting two versions of the statistics can single out as few as {fewest}"
+    if plan.label_unit != "image" and not (scenario.privacy or scenario.secure_aggregation):
+        yield "versions that differ only in their choice of key slices were not attacked"
     if "patient_added" not in attacks:
         yield f"the twins have too few {group}s to test what the arrival of new ones reveals"
     if scenario.arrivals or scenario.attacks or scenario.incidents:

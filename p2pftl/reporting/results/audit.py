@@ -19,7 +19,7 @@ _ATTACKS = {
     "sum": "looks for a patient's images in the sum of all twins' statistics",
     "patient_added": "subtracts the statistics before new patients came from those after",
     "patient_withdrawn": "subtracts the statistics after patients withdrew from those before",
-    "knows_all_others": "the worst case: knows all other patients, so only the noise hides the last",
+    "knows_all_others": "knows all other patients, so that only the noise hides this one",
 }
 _COVERED = (
     "the claimed epsilon applies to this attack, which must not show a larger one; against an"

@@ -29,7 +29,7 @@ SHARED_NOISE = (
     " (one site, if there are fewer than six)"
 )
 MAX_PROTECTIVE_EPSILON = 8.0
-"""The default budget of a live site; one release at this epsilon allows an attack an AUC of 0.88."""
+"""The default budget of a live site; an attack on one such release reaches an AUC of 0.88."""
 MIN_PATIENTS_PER_NOISE = 100
 """Training patients for each unit of noise in the sum; with fewer, no study has shown a gain."""
 
@@ -96,7 +96,8 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
         f"DP-SGD, epsilon {_format_range(twin['epsilon'] for twin in twins)} per {unit}, delta"
         f" {facts['delta']:g}{budget}",
         f"noise {_format_range(twin['noise'] for twin in twins)} x clip {facts['clip']:g}; a step"
-        f" draws {per_step} {unit}s on average; norm statistics stay fixed, no best model is chosen",
+        f" draws {per_step} {unit}s on average; norm statistics stay fixed, no best model is"
+        " chosen",
         RANDOMNESS[facts["randomness"]],
         f"not covered: {NOT_COVERED}",
     ))  # fmt: skip
