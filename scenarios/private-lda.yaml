@@ -8,8 +8,10 @@ method: gossip_lda
 privacy: {epsilon: 3}
 secure_aggregation: {k: 3}
 
-topology: {use: ring, twins: 6}
-data: {use: synthetic_ct, task: consolidation, patients: 96, slices: 3, size: 128}
+# Many small sites: together they have enough patients for the noise.
+topology: {use: exponential, twins: 24}
+data: {use: synthetic_ct, task: consolidation, patients: 320, slices: 1, size: 128}
+model: {backbone: compact, embedding: all}   # random, so no download; a pretrained one is far better
 local_baseline: true
 
 variants:

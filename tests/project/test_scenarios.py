@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.guard import list_hub_models
 from p2pftl.core.errors import ScenarioError
+from p2pftl.reporting.results.privacy import count_needed_patients
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.load import load_scenario
@@ -94,6 +95,11 @@ def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     assert len(plan.topology.names) == 6
     assert plan.scenario.local_baseline
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
+
+
+def test_the_private_example_has_enough_patients_for_its_noise() -> None:
+    facts = compile_plan(load_scenario(ROOT / "scenarios" / "private-lda.yaml")).facts()["privacy"]
+    assert sum(twin["units"] for twin in facts["twins"].values()) >= count_needed_patients(facts)
 
 
 def test_shipped_scenarios_do_not_point_outside_the_repository() -> None:
