@@ -241,7 +241,7 @@ def _list_message_notes(
     changes = [view for name in ("added", "withdrawn") for view in views.get(f"patient_{name}", ())]
     if changes:
         fewest = format_count(min(view.patients for view in changes), group)
-        yield f"subtracting two versions of the statistics can single out as few as {fewest}"
+        yield f"each update of the statistics adds or removes at least {fewest}"
     if plan.label_unit != "image" and not (scenario.privacy or scenario.secure_aggregation):
         yield "versions that differ only in their choice of key slices were not attacked"
     if "patient_added" not in attacks:

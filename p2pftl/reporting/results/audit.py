@@ -82,7 +82,8 @@ def _judge_within_claim(audit: Audit) -> list[str]:
         sentences = [f"patients are exposed: {_describe_leak(exposure)}", advice]
     else:
         sentences = [
-            "these attacks exposed no patients beyond what the claimed epsilon allows",
+            "these attacks exposed no patients through what leaves a site, beyond what the claimed"
+            " epsilon allows",
             "an audit can show a leak, but cannot prove that there is none",
         ]
     if any(attack["is_covered"] for attack in audit["attacks"].values()):

@@ -43,7 +43,7 @@ def audit_lda(run: Path) -> tuple[int, str, dict[str, Any]]:
 
 
 def get_smallest_difference(found: dict[str, Any]) -> int:
-    (note,) = (note for note in found["notes"] if "single out" in note)
+    (note,) = (note for note in found["notes"] if "each update" in note)
     return int(note.split()[-2])
 
 

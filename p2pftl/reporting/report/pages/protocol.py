@@ -87,11 +87,12 @@ def tabulate_releases(spent: privacy.PrivacySummary) -> Table:
 
     It has no number of patients, as the plan knows only those of the start.
     """
-    rows = [
-        (name, "yes" if twin["steps"] else "no", f"{twin['epsilon']:.4g}")
-        for name, twin in spent["twins"].items()
-    ]
-    return Table(["twin", "released", ">epsilon"], rows)
+    alike: dict[tuple[str, str], set[str]] = {}
+    for name, twin in spent["twins"].items():
+        cells = "yes" if twin["steps"] else "no", f"{twin['epsilon']:.4g}"
+        alike.setdefault(cells, set()).add(name)
+    rows = [(abbreviate_names(names), *cells) for cells, names in alike.items()]
+    return Table(["twins", "released", ">epsilon"], rows)
 
 
 def tabulate_secure_aggregation(run: RunRecord) -> Table:
