@@ -54,6 +54,19 @@ def test_what_would_show_single_models_is_refused(
         load_scenario(write_scenario(tmp_path, SECURE, **change))
 
 
+def test_too_large_a_k_is_blamed_on_the_option_that_set_it(tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, SECURE, secure_aggregation={"k": 3})
+    with pytest.raises(ScenarioError, match="E131") as raised:
+        load_scenario(file, ["secure_aggregation.k=10"])
+    assert raised.value.where.startswith("--set")
+
+
+def test_a_default_that_is_left_out_names_its_conflict(tmp_path: Path) -> None:
+    file = write_scenario(tmp_path, SECURE, method="gossip_lda")
+    ((key, reason),) = load_scenario(file, method="fedavg").dropped_presets
+    assert (key, "several sums" in reason) == ("knowledge", True)
+
+
 def test_a_server_strategy_does_not_inherit_that_it_needs_only_the_mean(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Clipped(FedAvg):
@@ -89,7 +102,8 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(
         "aborted": {},
         "aborted_by_twin": {},
     }
-    assert "is not private" in ran.page.partition("<nav")[0]
+    for text in (ran.out, ran.page.partition("<nav")[0]):
+        assert "not differentially private" in text
     predicted, sent = ran.of(RunPlanned)[0].facts["predicted"], ran.of(MessageSent)
     assert predicted["messages"] == pytest.approx(len(sent), rel=0.3)
     assert predicted["bytes"] == pytest.approx(sum(event.bytes for event in sent), rel=0.05)

@@ -1,20 +1,17 @@
-"""Summarise the differential privacy guarantee of a run, its spent budget and its audit."""
+"""Summarise the differential privacy guarantee of a run, and its spent budget."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.events.facts import PrivacyFacts, PrivacySettings, TwinPrivacyFacts
-from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.learning.privacy.accounting import MIN_NOISE
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.run_state import RunState
 
-AUDIT_FILE = "audit.json"
-ATTACK_HEADINGS = ("attack", "AUC", "TPR at 1 % FPR", "epsilon >=", "claim")
 RANDOMNESS = {
     "seed": "noise from the seed: a simulation, whoever knows the seed can take it out",
     "system": "noise from the operating system: the run cannot be repeated",
@@ -27,6 +24,12 @@ STAYS_AT_SITE = (
     "each twin blends the shared head with its own, which has no noise; its model, scores and"
     " report must stay at its site"
 )
+SHARED_NOISE = (
+    "the sites share the noise, so the guarantee holds only while at most a third of them collude"
+    " (one site, if there are fewer than six)"
+)
+MAX_PROTECTIVE_EPSILON = 8.0
+"""The default budget of a live site; an attack on one such release reaches an AUC of 0.88."""
 MIN_PATIENTS_PER_NOISE = 100
 """Training patients for each unit of noise in the sum; with fewer, no study has shown a gain."""
 
@@ -87,13 +90,14 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
     twins, unit = facts["twins"].values(), facts["unit"]
     if "release" in facts:
         return _describe_planned_release(facts)
-    per_step = _format_range(twin["units"] * twin["sampling_rate"] for twin in twins)
+    per_step = _format_range(round(twin["units"] * twin["sampling_rate"], 1) for twin in twins)
     budget = f"; no twin spends more than {facts['budget']:g}" if facts["budget"] else ""
     return "\n".join((
         f"DP-SGD, epsilon {_format_range(twin['epsilon'] for twin in twins)} per {unit}, delta"
         f" {facts['delta']:g}{budget}",
-        f"noise {_format_range(twin['noise'] for twin in twins)} x clip {facts['clip']:g},"
-        f" {per_step} {unit}s a step; norm statistics stay fixed, no best model is chosen",
+        f"noise {_format_range(twin['noise'] for twin in twins)} x clip {facts['clip']:g}; a step"
+        f" draws {per_step} {unit}s on average; norm statistics stay fixed, no best model is"
+        " chosen",
         RANDOMNESS[facts["randomness"]],
         f"not covered: {NOT_COVERED}",
     ))  # fmt: skip
@@ -102,16 +106,22 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
 def _describe_planned_release(facts: PrivacyFacts) -> str:
     release, twin = facts["release"], next(iter(facts["twins"].values()), None)
     images = "public images" if release["has_public_images"] else "synthetic CT"
-    adders = "shared by the sites" if release["is_shared"] else "added whole by each twin"
     epsilon = twin["epsilon"] if twin else facts["budget"]
     return "\n".join((
         f"one release of each {facts['unit']}'s statistics: epsilon {epsilon:g}, delta"
         f" {facts['delta']:g}",
-        f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum,"
-        f" {adders}",
+        f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum",
+        describe_trust(facts),
         RANDOMNESS[facts["randomness"]],
         STAYS_AT_SITE,
     ))  # fmt: skip
+
+
+def describe_trust(facts: PrivacySettings) -> str:
+    """Say on whom the guarantee of private statistics depends."""
+    if facts["release"]["is_shared"]:
+        return SHARED_NOISE
+    return "each twin adds the whole noise, so the guarantee holds whoever colludes"
 
 
 def count_needed_patients(facts: PrivacyFacts) -> int:
@@ -133,19 +143,41 @@ def _list_release_warnings(facts: PrivacyFacts) -> list[str]:
 
 
 def list_noise_warnings(facts: PlanFacts) -> list[str]:
-    """Return a warning if, by the facts of a plan, the noise outweighs the patients.
+    """Return warnings if, by the facts of a plan, the noise is too small or too large."""
+    if facts.privacy is None or facts.live:  # a site knows only its own patients
+        return []
+    if "release" in facts.privacy:
+        too_large = _list_release_warnings(facts.privacy)
+    else:
+        too_large = _list_training_warnings(facts.privacy, facts.model["shared"])
+    return [*_list_epsilon_warnings(facts.privacy), *too_large]
+
+
+def _list_epsilon_warnings(facts: PrivacyFacts) -> list[str]:
+    twin = max(facts["twins"].values(), key=lambda twin: twin["epsilon"])
+    epsilon, budget = twin["epsilon"], facts["budget"]
+    if epsilon <= MAX_PROTECTIVE_EPSILON:
+        return []
+    unspent = ""
+    if budget and epsilon < budget and twin["noise"] <= MIN_NOISE:
+        unspent = f" (not {budget:g}, because the noise is never below {MIN_NOISE:g})"
+    return [
+        f"{codes.DP_EPSILON_TOO_LARGE} the run spends epsilon {epsilon:g}{unspent}, which promises"
+        f" {facts['unit']}s little or no protection; set privacy.epsilon to"
+        f" {MAX_PROTECTIVE_EPSILON:g} or less (docs/how-to/privacy.md)"
+    ]
+
+
+def _list_training_warnings(facts: PrivacyFacts, shared: int) -> list[str]:
+    """Return a warning if the noise of DP-SGD in `shared` parameters outweighs the patients.
 
     In DP-SGD the mean of clipped gradients is at most `clip` long, and only if all patients agree.
     It is compared with the length of the noise in the shared parameters, in the best weighted mean
     of all steps of all twins.
     """
-    if facts.privacy is None or facts.live:  # a site knows only its own patients
-        return []
-    if "release" in facts.privacy:
-        return _list_release_warnings(facts.privacy)
-    twins, unit = facts.privacy["twins"].values(), facts.privacy["unit"]
+    twins, unit = facts["twins"].values(), facts["unit"]
     precision = sum(t["steps"] * (t["units"] * t["sampling_rate"] / t["noise"]) ** 2 for t in twins)
-    ratio = math.sqrt(facts.model["shared"] / precision)
+    ratio = math.sqrt(shared / precision)
     if ratio <= 1:
         return []
     units = format_count(sum(twin["units"] for twin in twins), unit)
@@ -201,65 +233,3 @@ def _format_range(values: Iterable[float]) -> str:
     ordered = sorted(values)
     low, high = f"{ordered[0]:.4g}", f"{ordered[-1]:.4g}"
     return low if low == high else f"{low} to {high}"
-
-
-def list_attack_rows(audit: Mapping[str, Any]) -> list[list[str]]:
-    """Return the cells of the table of an audit, under `ATTACK_HEADINGS`."""
-    rows = [
-        [
-            attack.replace("_", " "),
-            "{:.3f} ({:.3f} to {:.3f})".format(figures["auc"], *figures["auc_interval"]),
-            "{:.1%} ({:.1%} to {:.1%})".format(figures["tpr"], *figures["tpr_interval"]),
-            f"{figures['epsilon_bound']:.2f}",
-            "covered" if figures["is_covered"] else "not covered" if audit["claimed"] else "none",
-        ]
-        for attack, figures in audit["attacks"].items()
-    ]
-    return [*rows, ["guessing", "0.500", f"{audit['chance_tpr']:.1%}", "0.00", ""]]
-
-
-def describe_audit(audit: Mapping[str, Any]) -> str:
-    """Say who was attacked."""
-    text = (
-        f"membership inference on the final models: {audit['members']} training patients against"
-        f" {audit['non_members']} validation patients of the same twins, {audit['shadows']} shadow"
-        " models, 95 % intervals"
-    )
-    if sent := _list_attacks(audit, "messages"):
-        text += f"; and on the statistics that travel: {', '.join(sent).replace('_', ' ')}"
-    return rename_patients(text, audit["group"])
-
-
-def breaks_claim(audit: Mapping[str, Any]) -> bool:
-    """Return whether an audit found a larger epsilon than claimed, where the claim applies."""
-    return any(
-        attack["is_covered"] and attack["epsilon_bound"] > audit["claimed"]["epsilon"]
-        for attack in audit["attacks"].values()
-    )
-
-
-def judge_audit(audit: Mapping[str, Any]) -> str:
-    """Put the epsilon that an audit found beside the claimed one."""
-    claimed, bound = audit["claimed"], audit["epsilon_bound"]
-    claim = f"{claimed['epsilon']:g} per {claimed['unit']}" if claimed else "none (no `privacy`)"
-    return f"epsilon found: at least {bound:.2f}; claimed: {claim}; {state_verdict(audit)}"
-
-
-def state_verdict(audit: Mapping[str, Any]) -> str:
-    """Say without figures what an audit found."""
-    if breaks_claim(audit):
-        return "THE CLAIM DOES NOT HOLD"
-    findings = []
-    for target, subject in (("messages", "the statistics that travel"), ("models", "the models")):
-        attacks = _list_attacks(audit, target).values()
-        if any(attack["epsilon_bound"] > 0 or attack["beats_guessing"] for attack in attacks):
-            is_covered = all(attack["is_covered"] for attack in attacks)
-            scope = ", within the claim" if is_covered else ", which the claim does not cover"
-            told = f"{subject} tell something of who was trained on"
-            findings.append(told + scope if audit["claimed"] else told)
-    nothing = "these attacks found no leak, which does not prove that there is none"
-    return "; ".join(findings) or nothing
-
-
-def _list_attacks(audit: Mapping[str, Any], target: str) -> dict[str, Any]:
-    return {name: one for name, one in audit["attacks"].items() if one["target"] == target}

@@ -17,7 +17,7 @@ from p2pftl.reporting.results.formatting import (
     format_percent,
     format_sentence,
 )
-from p2pftl.reporting.results.privacy import describe_promise
+from p2pftl.reporting.results.privacy import describe_promise, list_noise_warnings
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -58,7 +58,8 @@ def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     quality, comparison, figures = judge(run)
     faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
     if audit:
-        (faults if audit.breaks_claim else limits).append(format_sentence(audit.verdict))
+        found = format_sentence(f"privacy audit: {audit.verdict[0]}")
+        (faults if audit.exposes_patients else limits).append(found)
     return RunAssessment(
         (quality, comparison), figures[:4], [*map(format_sentence, faults)], limits
     )
@@ -195,6 +196,7 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
         yield f"suspected attackers: {suspects}"
     yield from state.records.list_findings()
     yield from state.list_warnings()
+    yield from list_noise_warnings(run.facts)
 
 
 def _list_limits(run: RunRecord) -> Iterator[str]:
