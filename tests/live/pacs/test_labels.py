@@ -10,8 +10,16 @@ import pytest
 
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.live.pacs.overview import read_overview
-from p2pftl.live.pacs.training_data import select_series
-from tests.live.pacs.studies import PATIENT, TWIN, Bench, list_files, make_series, open_bench
+from p2pftl.live.pacs.training_data import list_series, locate_source, select_series
+from tests.live.pacs.studies import (
+    PATIENT,
+    SOURCE,
+    TWIN,
+    Bench,
+    list_files,
+    make_series,
+    open_bench,
+)
 
 TABLE = f"PatientID,label\n{PATIENT},lung-Nodule\nB,healthy\n"
 
@@ -79,6 +87,30 @@ def test_an_accession_number_labels_the_studies_of_one_patient_only(tmp_path: Pa
         studies = read_overview(bench.store, [TWIN], 0.0).studies
         assert (studies.unused, studies.waiting) == (2, 3)
     assert not any(b"47110815" in file.read_bytes() for file in list_files(site))
+
+
+@pytest.mark.parametrize(
+    ("column", "unit", "bags"),
+    [("SeriesInstanceUID", "series", 3), ("StudyInstanceUID", "study", 2),
+     ("AccessionNumber", "patient", 1), ("PatientID", "patient", 1)],
+)  # fmt: skip
+def test_series_that_share_a_label_are_one_bag(
+    tmp_path: Path, column: str, unit: str, bags: int
+) -> None:
+    path, ids = tmp_path / "labels.csv", {}
+    with open_bench(tmp_path / "site", labels=path) as bench:
+        for number, study in enumerate((0, 0, 1)):
+            images = make_series(
+                "A", study, number, AccessionNumber="7", RescaleIntercept=-1024 + number
+            )
+            ids[images[0][column].value] = None
+            bench.receive(images)
+        bench.work()
+        write_table(bench, path, f"{column},label\n" + "".join(f"{one},healthy\n" for one in ids))
+        series = select_series(bench.store, TWIN, by_mask=False)
+        catalogue = list_series(locate_source(SOURCE, bench.store, TWIN), TWIN, series, 0)
+    assert catalogue.label_unit == unit
+    assert len({sample.place and sample.place.bag for sample in catalogue.samples}) == bags
 
 
 def test_targets_are_numbers_under_their_declared_names(tmp_path: Path) -> None:
