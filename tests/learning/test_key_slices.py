@@ -98,6 +98,29 @@ def test_later_versions_show_no_single_slices_of_released_patients(
     assert (before != after[: len(before)]).any() == is_exposed
 
 
+@pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
+@pytest.mark.parametrize("patient", [18, 19])
+def test_calibration_does_not_show_the_further_series_of_one_patient(
+    min_patients: int, is_exposed: bool, patient: int
+) -> None:
+    first = draw_studies(range(20), finding=20)
+    whole = draw_studies([*range(20), 21], finding=150)
+    owners = np.append(first.get_patients(), [patient] * SLICES)
+    assert whole.bags is not None
+    pixels = np.concatenate((first.pixels, whole.pixels[-SLICES:]))
+    second = Cohort(pixels, owners % 2, "grey", patients=owners)
+    second = replace(second, bags=replace(whole.bags, keys=owners))
+    task = build_task(first, LdaHead(min_patients=min_patients))
+    vector = choose_rows(task, first)[0]
+    total = task.split_vector(vector)[1]
+    before, after = (
+        one.measure_losses(vector, 0, DATA, total, 1.0)
+        for one in (task, build_task(second, task.policy, ledger=task.ledger))
+    )
+    assert before.any()
+    assert (before != after).any() == is_exposed
+
+
 def test_one_patient_changes_a_private_release_by_at_most_one() -> None:
     policy = LdaHead(privacy=Privacy(epsilon=3))
     projection, releases = Projection(np.zeros(SIDE**2), np.eye(SIDE**2)), []

@@ -16,7 +16,7 @@ from annotated_types import Ge, Interval
 from p2pftl.core.params import ParameterLayout, Vector, weighted_sum
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.bags import Bags
+from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
@@ -336,7 +336,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         cohort, classes = self.task.cohort("train", data), self.task.classes
         model = self.split_vector(vector)[0]
         rows = is_sent = self.select_rows(self.mark_key_slices(model, cohort, round))
-        if cohort.bags:  # a bag is judged by all of its slices
+        # A bag is judged by all of its slices, unless these may change for a single patient.
+        if cohort.bags and self.policy.min_patients == 1:
             rows = np.isin(cohort.bags.keys, cohort.bags.keys[is_sent])
         embeddings = self.task.embed_images(model, cohort, round)
         labels, patients = cohort.labels, cohort.get_patients()[rows]
@@ -358,9 +359,19 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         logits, labels = logits[rows], labels[rows]
         if cohort.bags:
             bags = cohort.bags.select(np.flatnonzero(rows))
-            bags = _with_offsets(bags, measure_offsets(logits, labels, bags))
-            logits, labels = bags.pool(logits), labels[bags.first_rows]
+            logits, labels = self._pool_held_out(logits, labels, bags), labels[bags.first_rows]
         return (weight * sum_log_losses(logits, labels)).astype(np.float32)
+
+    def _pool_held_out(self, logits: Floats, labels: private.Labels, bags: Bags) -> Floats:
+        """Return the logits of the bags for those of the images that `measure_losses` takes."""
+        offsets = measure_offsets(logits, labels, bags)
+        is_negative = labels == bags.pooling.negative
+        pooled = _with_offsets(bags, offsets).pool(logits)
+        if self.policy.min_patients == 1 or not is_negative.any():
+            return pooled
+        # What was released of a positive bag is its key slices already.
+        means = replace(bags, pooling=Pooling(offsets=offsets)).pool(logits)
+        return np.where(is_negative[bags.first_rows, None], pooled, means)
 
     @property
     def epsilon(self) -> float | None:
