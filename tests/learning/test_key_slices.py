@@ -17,7 +17,8 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.lda.key_slices import measure_offsets, select_key_slices
+from p2pftl.learning.lda.class_statistics import get_class_counts
+from p2pftl.learning.lda.key_slices import PASSES, measure_offsets, select_key_slices
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
@@ -66,6 +67,23 @@ def test_site_finds_the_slices_with_the_finding_at_home() -> None:
     rows = choose_rows(build_task(cohort, LdaHead()), cohort)[1].reshape(40, SLICES)
     assert rows[::2].all()
     assert np.argwhere(rows[1::2])[:, 1].tolist() == [3] * 20
+
+
+def test_mean_of_the_twins_holds_each_present_choice_once() -> None:
+    cohorts = draw_studies(range(0, 20, 2)), draw_studies(range(1, 20, 2))
+    tasks = [build_task(cohort, LdaHead()) for cohort in cohorts]
+    vectors = [task.initial_parameters() for task in tasks]
+    states: list[Any] = [None, None]
+    for round in range(PASSES + 3):
+        results = [
+            task.train_locally(vector, round, DATA, state)
+            for task, vector, state in zip(tasks, vectors, states, strict=True)
+        ]
+        models, own = zip(*(tasks[0].split_vector(one.vector) for one in results), strict=True)
+        mean = np.mean(own, 0)
+        vectors = [np.concatenate((model, mean)) for model in models]
+        states = [one.optimizer_state for one in results]
+    assert (2 * get_class_counts(mean, 2)).tolist() == [10 * SLICES, 10]
 
 
 def test_head_that_lacks_a_class_chooses_nothing() -> None:

@@ -287,8 +287,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
         Statistics of frozen features are thus averaged until all twins agree. An exact mean is
         taken anew in each round, since a twin that was absent from the first would else never be
-        in it. Key slices are chosen anew in the first rounds with the same data. `teachers` are
-        ignored.
+        in it. Key slices are chosen anew in the first rounds with the same data. Then all twins
+        start again, or the mean would keep the others' earlier choices. `teachers` are ignored.
 
         Raises:
             TrainingDiverged: E340
@@ -298,16 +298,17 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             model = self.split_vector(result.vector)[0]
             own = self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
-        earlier, state = optimizer_state or {}, dict[str, int]()
-        if self.task.cohort("train", data).bags:
+        earlier, state, chooses = optimizer_state or {}, dict[str, int](), False
+        if bags := self.task.cohort("train", data).bags:
             passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
-            vector = self.start_key_slices(vector, round, data) if passes <= PASSES else vector
+            chooses = passes <= PASSES and bags.pooling.negative is not None
+            vector = self.start_key_slices(vector, round, data) if chooses else vector
             state = {"passes": passes + 1, "version": data.version}
         own = self.compute_frozen_statistics(vector, round, data)
         loss = float(self.score(vector, "train", data, round)["loss"])  # of the last merged head
         state["statistics"] = zlib.crc32(own.data)
         has_changed = state["statistics"] != earlier.get("statistics")
-        if has_changed or round < self.exact_rounds:
+        if has_changed or chooses or round < self.exact_rounds:
             vector = np.concatenate((self.split_vector(vector)[0], own))
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
 
