@@ -73,12 +73,18 @@ def iterate_logits(
 
 
 @torch.no_grad()
-def iterate_outputs(layers: FrozenLayers, cohort: Cohort) -> Iterator[Tensor]:
-    """Yield the outputs of a network in evaluation mode with its present values, as above."""
+def iterate_outputs(
+    layers: FrozenLayers, cohort: Cohort, batches: Iterable[npt.NDArray[np.int64]] = ()
+) -> Iterator[Tensor]:
+    """Yield the outputs of a network in evaluation mode with its present values, as above.
+
+    Args:
+        batches: the rows of each batch; by default all, in order
+    """
     network, view, rows = layers.cache.network, View(cohort), np.arange(len(cohort))
     layers.prefetch(view)
-    for part in cohort.split_for_inference():
-        yield network.forward_from(layers.read(view, rows[part]), layers.depth).cpu()
+    for batch in batches or (rows[part] for part in cohort.split_for_inference()):
+        yield network.forward_from(layers.read(view, batch), layers.depth).cpu()
 
 
 def pool_outputs(outputs: Tensor, cohort: Cohort) -> Tensor:

@@ -41,9 +41,9 @@ def draw_studies(patients: Iterable[int], finding: int = 100) -> Cohort:
     return Cohort(flat, owners % 2, "grey", patients=owners, bags=bags)
 
 
-def build_learner(cohort: Cohort) -> Any:
+def build_learner(cohort: Cohort, *layers: nn.Module) -> Any:
     torch.manual_seed(0)
-    body = nn.Sequential(nn.Flatten(), nn.Linear(SIDE**2, SIDE**2))
+    body = nn.Sequential(nn.Flatten(), nn.Linear(SIDE**2, SIDE**2), *layers)
     module = nn.Sequential(body, nn.Linear(SIDE**2, 2))
     model = flatten_module(module, torch.zeros(2, 1, SIDE, SIDE), ("0", "1"))
     fields = model, model.to_vector(), {"train": cohort}, TrainingConfig(), Head(), 1, 2
@@ -167,3 +167,17 @@ def test_batch_of_a_patient_does_not_depend_on_others_and_its_loss_is_pooled() -
     assert batches[0].targets.tolist() == [[1, 0]] * 4 + [[1, 1]] * 2
     outputs = torch.tensor([[0.0, 4], [0, -4], [0, 1], [0, -1], [0, 9], [0, -9]])
     assert objective.compute_loss(outputs, batches[0].targets) == pytest.approx(np.log(2))
+
+
+def test_layer_that_mixes_its_batch_lets_no_patient_choose_the_key_slices_of_others() -> None:
+    inputs = []
+    for finding in (0, 150):
+        cohort = draw_studies([1, 2, 4, 6])
+        cohort.pixels[: SLICES // 2, 2:] += finding
+        norm = nn.BatchNorm1d(SIDE**2, track_running_stats=False)
+        learner = build_learner(cohort, norm, nn.ReLU())
+        objective = learner.make_objective(cohort, learner.recipe, (1, "ct-01", 1))
+        objective.begin_phase(Phase(()), 0)
+        objective.begin_epoch(0)
+        inputs.append(objective.make_batch(np.array([1, 2, 3]) * SLICES, 0).inputs)
+    assert torch.equal(*inputs)

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pftl.data.bags import Bags
+from p2pftl.data.bags import Bags, Floats
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.metrics import iterate_outputs, join_batches
 from p2pftl.learning.networks.deep_supervision import SeveralOutputs
@@ -47,10 +47,17 @@ class BagObjective(NetworkObjective):
         if is_first or self._bags.pooling.share == 1:
             return
         self.network.freeze()
-        outputs = join_batches(iterate_outputs(self._layers, self.cohort), len(self.cohort))
+        outputs = self._compute_image_outputs()
         self.network.set_trainable(self._trained)
-        scores = self._bags.pooling.rank_images(outputs.double().numpy())
+        scores = self._bags.pooling.rank_images(outputs)
         self._key_rows = [self._bags.find_key_rows(own) for own in scores.T]
+
+    def _compute_image_outputs(self) -> Floats:
+        """Return the outputs [N, K]. Each bag runs alone, since a layer may mix its batch."""
+        size, bags = self.cohort.inference_batch, self._bags.rows
+        parts = [part for rows in bags for part in np.split(rows, range(size, len(rows), size))]
+        outputs = join_batches(iterate_outputs(self._layers, self.cohort, parts), len(self.cohort))
+        return outputs.double().numpy()[np.concatenate(bags).argsort()]
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
         """Return key slices of the bags of `rows`; a further column of the targets groups them."""
