@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,6 +13,8 @@ import pytest
 import torch
 from torch import nn
 
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
@@ -181,3 +185,26 @@ def test_layer_that_mixes_its_batch_lets_no_patient_choose_the_key_slices_of_oth
         objective.begin_epoch(0)
         inputs.append(objective.make_batch(np.array([1, 2, 3]) * SLICES, 0).inputs)
     assert torch.equal(*inputs)
+
+
+def compute_first_loss(cohort: Cohort, recipe: TrainingConfig, outputs: list[float]) -> float:
+    """Return the loss of a batch from the first bag, if the network gives these outputs."""
+    objective = build_learner(cohort).make_objective(cohort, recipe, (1, "ct-01", 1))
+    objective.begin_phase(Phase(()), 0)
+    objective.begin_epoch(0)
+    targets = objective.make_batch(np.arange(4), 0).targets
+    return float(objective.compute_loss(torch.tensor([outputs] * 4), targets))
+
+
+def test_augmentation_may_return_soft_labels_but_not_more_images() -> None:
+    def augment_by(function: Any) -> TrainingConfig:
+        own: Any = SimpleNamespace(load=lambda: function)
+        return TrainingConfig(augment=own)
+
+    cohort = draw_studies([0, 1])
+    soft = augment_by(lambda images, *_: (images, torch.tensor([[0.75, 0.25]] * 4)))
+    expected = -0.75 * np.log(0.2) - 0.25 * np.log(0.8)
+    assert compute_first_loss(cohort, soft, [0.0, math.log(4)]) == pytest.approx(expected)
+    doubled = augment_by(lambda images, labels, _: (images.repeat(2, 1, 1, 1), labels.repeat(2)))
+    with pytest.raises(ScenarioError, match=codes.USER_CODE_FAILED):
+        compute_first_loss(cohort, doubled, [0.0, 0.0])

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.data.bags import Bags, Floats
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.metrics import iterate_outputs, join_batches
@@ -33,6 +35,7 @@ class BagObjective(NetworkObjective):
         self._bags: Bags = self.cohort.bags
         self._key_rows = [self._bags.rows]  # for each output that has key slices of its own
         self._trained: tuple[str, ...] = ()
+        self._target_shape: tuple[int, ...] = ()
         self._positions = np.zeros(len(self.cohort), np.int64)  # unlike rows, not moved by others
         for rows in self._bags.rows:
             self._positions[rows] = np.arange(len(rows))
@@ -70,6 +73,11 @@ class BagObjective(NetworkObjective):
             chosen += [(key, group, column) for key in keys[places % len(keys)]]
         key_rows, groups, columns = np.array(chosen).T
         batch = super().make_batch(key_rows, step)
+        if not isinstance(batch.targets, Tensor) or len(batch.targets) != len(rows):
+            problem = "labels belong to several images, so a batch needs one target for each image"
+            fix = "return as many images as were given, and one tensor of targets"
+            raise ScenarioError(codes.USER_CODE_FAILED, problem, where="training.augment", fix=fix)
+        self._target_shape = batch.targets.shape[1:]  # an augmentation may return soft labels
         targets = batch.targets.reshape(len(rows), -1)
         if len(self._key_rows) > 1:  # the slices say nothing about the other labels
             is_other = torch.from_numpy(columns[:, None] != np.arange(targets.shape[1]))
@@ -86,5 +94,4 @@ class BagObjective(NetworkObjective):
 
         is_several = isinstance(outputs, SeveralOutputs)
         pooled: Any = SeveralOutputs(map(pool, outputs)) if is_several else pool(outputs)
-        labels = targets[:, :-1] if self.cohort.target_names else targets[:, 0]
-        return super().compute_loss(pooled, labels)
+        return super().compute_loss(pooled, targets[:, :-1].reshape(-1, *self._target_shape))
