@@ -208,3 +208,12 @@ def test_augmentation_may_return_soft_labels_but_not_more_images() -> None:
     doubled = augment_by(lambda images, labels, _: (images.repeat(2, 1, 1, 1), labels.repeat(2)))
     with pytest.raises(ScenarioError, match=codes.USER_CODE_FAILED):
         compute_first_loss(cohort, doubled, [0.0, 0.0])
+
+
+def test_balanced_loss_counts_classes_as_the_batches_do() -> None:
+    cohort = draw_studies([0, 2, 4, 6, 1, 3, 5, 7])
+    keys = np.append(np.zeros(4 * SLICES, np.int64), cohort.get_patients()[4 * SLICES :])
+    cohort = replace(cohort, bags=Bags("study", keys, keys, Pooling(0.05, negative=0)))
+    # Both classes have 80 slices. The long study brings four of them when drawn, a short one one.
+    loss = compute_first_loss(cohort, TrainingConfig(loss="balanced"), [0.0, 0.0])
+    assert loss == pytest.approx(-np.log(0.8), abs=0.01)

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.data.bags import Bags, Floats
+from p2pftl.data.bags import Bags, Floats, Rows
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.metrics import iterate_outputs, join_batches
 from p2pftl.learning.networks.deep_supervision import SeveralOutputs
@@ -84,6 +84,11 @@ class BagObjective(NetworkObjective):
             targets = targets.masked_fill(is_other.to(targets.device), torch.nan)
         marks = torch.from_numpy(groups[:, None]).to(targets)
         return replace(batch, targets=torch.cat((targets, marks), 1))
+
+    def list_drawn_labels(self) -> Rows:
+        """Return each image's label as often as its bag has slices in a batch."""
+        counts = np.minimum([*map(len, self._key_rows[0])], SLICES_PER_BAG)
+        return np.repeat(self.cohort.labels, counts[self._bags.numbers])
 
     def compute_loss(self, outputs: Any, targets: Any) -> Tensor:
         is_together = targets[:, -1:] == targets[:, -1]

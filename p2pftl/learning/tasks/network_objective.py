@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -92,10 +94,15 @@ class NetworkObjective(Objective):
             self.network.fix_statistics()  # a single value has no variance
             return self.network.forward_from(batch.inputs, batch.depth)
 
+    def list_drawn_labels(self) -> npt.NDArray[np.int64]:
+        """Return labels in which each class has the share that it has in the batches."""
+        labels: npt.NDArray[np.int64] = self.cohort.labels
+        return labels
+
     def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         loss = self.recipe.loss
         if loss == "balanced":
-            log_priors = compute_log_priors(self.cohort.labels, outputs.shape[1])
+            log_priors = compute_log_priors(self.list_drawn_labels(), outputs.shape[1])
             outputs = outputs + torch.from_numpy(log_priors).to(outputs)
         compute = loss.load() if isinstance(loss, OwnFunction) else self.policy.compute_loss
         return compute_mean_loss(compute, outputs, targets)
