@@ -115,3 +115,11 @@ def test_picture_table_says_what_a_label_belongs_to(
     assert measure_bags(catalogue) == (unit, sizes)
     patients = {(sample.place and sample.place.bag, sample.patient) for sample in catalogue.samples}
     assert not sizes or len(patients) == len(sizes)  # no split divides a bag
+
+
+def test_blocks_of_a_study_are_not_taken_for_studies(archive: Path, tmp_path: Path) -> None:
+    (tmp_path / "t.csv").write_text("PatientID,label\nA,x\nB,y")
+    source = Dicom(str(archive), size=16, manifest=str(tmp_path / "t.csv"), block=1)
+    catalogue = source.list_samples({}, 0)
+    assert measure_bags(catalogue) == ("image", [])
+    assert any("remove data.block" in note for note in catalogue.notes)

@@ -128,7 +128,8 @@ class Dicom(DicomSource):
         if self.block:
             _divide_into_blocks(items, slices, self.block, notes)
         if manifest and label == "manifest":
-            group_into_bags(items, manifest, [item.row.where for item in items])
+            lines = [item.row.where for item in items]
+            notes.findings += group_into_bags(items, manifest, lines, has_blocks=bool(self.block))
         if manifest:
             _note_unused_lines(manifest, slices, notes)
         if label == "boxes":

@@ -166,7 +166,8 @@ class Images(SiteSource):
         find_originals(items, same_patient=True)
         pseudonymize_patients(items)
         if self.manifest:
-            group_into_bags(items, manifest, _find_lines(items, manifest))
+            places = _find_lines(items, manifest)
+            notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
         return build_catalogue(items, classes, "grey", notes.format(), group)

@@ -109,8 +109,10 @@ def pseudonymize_patients(items: Sequence[ListedItem]) -> int:
     return moved
 
 
-def group_into_bags(items: Sequence[ListedItem], manifest: Manifest, lines: Sequence[str]) -> None:
-    """Set the places of images that have their labels and pseudonyms, if some share a label.
+def group_into_bags(
+    items: Sequence[ListedItem], manifest: Manifest, lines: Sequence[str], *, has_blocks: bool
+) -> tuple[Finding, ...]:
+    """Set the places of images that have their labels and pseudonyms, and return the notes.
 
     A bag is the images of one patient that one line of the table names, or that have one value in
     its column `study` or `series`. That column is ignored if labels differ within a value: they
@@ -118,6 +120,8 @@ def group_into_bags(items: Sequence[ListedItem], manifest: Manifest, lines: Sequ
 
     Args:
         lines: where the line of each item is
+        has_blocks: whether `block` has divided the patients. A piece of a study may lack its
+            finding, and is no study, so there are no bags then.
     """
     named = [(item.patient, item.row.bag or line) for item, line in zip(items, lines, strict=True)]
     labelled = {(key, item.label, item.row.targets) for key, item in zip(named, items, strict=True)}
@@ -125,11 +129,18 @@ def group_into_bags(items: Sequence[ListedItem], manifest: Manifest, lines: Sequ
     keys = named if column else [(i.patient, line) for i, line in zip(items, lines, strict=True)]
     groups = group_rows(keys)
     if len(groups) == len(items):
-        return
+        return ()
+    if has_blocks:
+        problem = (
+            "block divides studies, so each image is learnt and scored with the label of its"
+            " study; for a finding in few slices remove data.block"
+        )
+        return (Finding(codes.INVALID_LABEL, problem),)
     unit = _name_unit([[items[row].series for row in rows] for rows in groups], manifest, column)
     bags, series = number_keys(keys).tolist(), number_keys(item.series for item in items).tolist()
     for item, *numbers in zip(items, bags, series, strict=True):
         item.place = BagPlace(unit, *numbers)
+    return ()
 
 
 def _name_unit(
