@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import ClassVar, Literal, TypeVar
@@ -256,7 +256,10 @@ class DicomSource(SiteSource):
     has_ct_window: ClassVar[bool] = True
 
     def describe_preprocessing(self) -> dict[str, object]:
-        return {"assume_hu": True} if self.assume_hu else {}
+        facts: dict[str, object] = {"assume_hu": True} if self.assume_hu else {}
+        if self.series:
+            facts |= {"series": asdict(self.series), "kernels": self.kernels}
+        return facts
 
     def _make_reader(self, kind: type[_Reader]) -> _Reader:
         choice = self.series or SeriesChoice()

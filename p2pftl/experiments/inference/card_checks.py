@@ -11,6 +11,8 @@ from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.data.bags import Unit
+from p2pftl.data.dicom.series_choice import Phase
+from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.learning.tasks.interfaces import TaskPolicy
 
 _Count = Annotated[int, Interval(ge=1, le=4096)]
@@ -19,6 +21,16 @@ _Length = Annotated[float, Interval(gt=0)]
 
 class _Strict(BaseModel):
     model_config = ConfigDict(strict=True, allow_inf_nan=False)
+
+
+class _Series(_Strict, extra="forbid"):
+    kernel: str | list[str] | None
+    thickness: float | str | None
+    phase: Phase | None
+    plane: Literal["axial", "coronal", "sagittal"] | None
+    description: str | None
+    body_part: str | list[str] | None
+    pick: Literal["all", "thinnest", "best"]
 
 
 class _Input(_Strict):
@@ -31,6 +43,8 @@ class _Input(_Strict):
     stretch: bool
     scale: Literal["HU", "HU without air", "HU + 1024", "other"] = "HU"
     assume_hu: bool = False
+    series: _Series | None = None
+    kernels: dict[str, BuiltInKernel] = {}
     channel: Annotated[int, Interval(ge=0, le=9999)] | None = None
     nested: dict[str, list[str]] = {}
     mean: list[float] | None = None

@@ -23,6 +23,7 @@ from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts, measure_pixel_mm
 from p2pftl.data.dicom.folder import FolderReader
+from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import name_file_by_rank
 from p2pftl.data.findings import Notes, Reason, count_reasons
@@ -180,13 +181,11 @@ def predict_files(
     size = images.get("read_size") or images["size"]
     result.notes += [*model.list_notes(), *_check_dataset_range(model), *_check_level(model, by)]
     with torch.no_grad():
-        for path in paths:
-            if "masks" in model.task.data_kinds:
+        if "masks" in model.task.data_kinds:
+            for path in paths:
                 _write_masks(model, path, masks, result)
-                continue
-            read = _read_slices if images["unit"] == "HU" else _read_pictures
-            read = _read_boxes if images["slices"] else read
-            for origins, cohort in read(path, images | {"size": size}, result.notes):
+        else:
+            for origins, cohort in _read_inputs(paths, images | {"size": size}, by, result.notes):
                 inputs = _prepare_input(model, cohort)
                 rows = [*_tabulate_answers(model, origins, inputs)]
                 result.rows += rows
@@ -320,12 +319,31 @@ def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> B
     return (boxes / size * (sides * 2)).astype(np.float32)
 
 
-def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
+def _read_inputs(paths: Sequence[Path], images: Any, by: str, notes: list[str]) -> _Batches:
+    """Yield the inputs in all paths. A study or patient gets the series that training chose."""
+    if images["slices"] or images["unit"] != "HU":
+        for path in paths:
+            yield from (_read_boxes if images["slices"] else _read_pictures)(path, images, notes)
+    elif images.get("series") and by in ("study", "patient"):
+        yield from _read_slices(paths, images, notes, SeriesChoice(**images["series"]))
+    else:
+        for path in paths:
+            yield from _read_slices([path], images, notes, SeriesChoice())
+
+
+def _read_slices(
+    paths: Sequence[Path], images: Any, notes: list[str], choice: SeriesChoice
+) -> _Batches:
     """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
-    reader, size = FolderReader("skip", images.get("assume_hu", False)), images["size"]
-    has_many = path.is_dir() or find_archive(path)
-    reader.notes.totals["files"] = 1
-    files = reader.list_dicom_files(str(path), None) if has_many else [ListedFile(path, str(path))]
+    size, kernels = images["size"], images.get("kernels", {})
+    reader = FolderReader("skip", images.get("assume_hu", False), kernels, choice=choice)
+    files: list[ListedFile] = []
+    for path in paths:
+        if path.is_dir() or find_archive(path):
+            files += reader.list_dicom_files(str(path), None)
+        else:
+            files.append(ListedFile(path, str(path)))
+    reader.notes.totals["files"] = len(files) + len(reader.notes.reasons["files"])
     slices, is_empty = _decode_slices(reader, files, size), True
     while batch := [*islice(slices, BATCH)]:
         origins, facts, pixels = zip(*batch, strict=True)
@@ -333,7 +351,7 @@ def _read_slices(path: Path, images: Any, notes: list[str]) -> _Batches:
         pixel_mm = measure_pixel_mm(facts, size)
         yield [*origins], Cohort(np.stack(pixels), labels, "HU", window, pixel_mm)
     if is_empty:
-        raise reader.notes.make_empty_error("CT slice", str(path))
+        raise reader.notes.make_empty_error("CT slice", str(paths[0]))
     notes += reader.notes.format()
 
 
@@ -341,7 +359,9 @@ def _decode_slices(
     reader: FolderReader, files: Sequence[ListedFile], size: int
 ) -> Iterator[tuple[_Origin, SliceFacts, Array]]:
     """Yield each usable slice with its pixels, [size, size] int16 HU; a file is decoded once."""
-    for file, group in groupby(reader.read_headers(files), key=lambda entry: entry.file):
+    slices = reader.read_headers(files)
+    chosen = {*map(id, reader.choose_series(slices))}  # it would change their order
+    for file, group in groupby((s for s in slices if id(s) in chosen), key=lambda s: s.file):
         entries = [*group]
         with reader.notes.skipping("slices", len(entries)):
             decoded = SliceDecoder(size).decode(file)

@@ -112,6 +112,20 @@ def test_predict_answers_by_study_and_names_the_key_slices(run: p2pftl.Run, tmp_
     assert "patient" not in run.twin("ct-01").predict(tmp_path, by="image")
 
 
+@pytest.mark.slow
+def test_predict_judges_a_study_by_the_series_that_training_chose(
+    data: dict[str, Any], tmp_path: Path
+) -> None:
+    series = {"kernel": ["B30f", "B70f"], "thickness": 5, "pick": "best"}
+    model = train(tmp_path / "run", data | {"series": series}, rounds=1).twin("ct-01")
+    write_study(tmp_path / "whole", 100, 20, {})
+    bright = make_slice(np.pad(np.full((8, 8), 300), 4, constant_values=-1000), 100, 2)
+    save(bright, tmp_path / "other/1.dcm")
+    paths = tmp_path / "other", tmp_path / "whole"
+    assert model.predict(*paths).equals(model.predict(tmp_path / "whole"))
+    assert model.predict(*paths, by="series")["images"].tolist() == [1, 20]
+
+
 def test_model_file_gives_the_loss_of_its_run_with_its_offsets(run: p2pftl.Run) -> None:
     model, plan = load_model(run.path / "models/ct-01.safetensors"), restore_plan(run.path)
     assert model.pooling is not None
