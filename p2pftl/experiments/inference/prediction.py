@@ -197,6 +197,8 @@ def predict_files(
 
 def _check_level(model: TrainedModel, by: str) -> list[str]:
     """Return a note if the model has been tested on another unit than it answers for."""
+    if by == "folder" and model.label_unit not in ("image", "folder"):
+        return [f"it was tested by {model.label_unit}; each folder must hold exactly one"]
     if (by == "image") == (model.label_unit == "image") or model.card["input"]["slices"]:
         return []
     return [f"it was tested by {model.label_unit}; its answers by {by} are not validated"]

@@ -14,6 +14,7 @@ import pytest
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
+from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
@@ -110,6 +111,15 @@ def test_predict_answers_by_study_and_names_the_key_slices(run: p2pftl.Run, tmp_
     by_patient = run.twin("ct-01").predict(tmp_path, by="patient")
     assert by_patient["p(finding)"].tolist() == table["p(finding)"].tolist()
     assert "patient" not in run.twin("ct-01").predict(tmp_path, by="image")
+
+
+def test_answer_for_a_folder_says_that_it_must_hold_one_study(
+    run: p2pftl.Run, tmp_path: Path
+) -> None:
+    write_study(tmp_path, 100, 2, {})
+    model = load_model(run.path / "models/ct-01.safetensors")
+    notes = [predict_files(model, [tmp_path], tmp_path, by).notes for by in ("folder", "study")]
+    assert [any("each folder" in note for note in own) for own in notes] == [True, False]
 
 
 @pytest.mark.slow
