@@ -93,6 +93,7 @@ def run(data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> p2pft
 def test_studies_are_learnt_scored_and_reported_as_studies(run: p2pftl.Run) -> None:
     scores, evaluation = read_scores(run), read_summary(run)["evaluation"]
     assert (scores["images"], scores["auroc"][0], scores["accuracy"][0]) == (12, 1, 1)
+    assert read_summary(run)["status"] == "done"
     assert evaluation["flow"]["test"]["labels"] == [6, 6]
     thresholds = evaluation["classifier"]["thresholds"].values()
     assert {one["positives"] + one["negatives"] for one in thresholds} == {1}
