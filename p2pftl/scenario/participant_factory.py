@@ -328,13 +328,13 @@ class ParticipantFactory:
 
     def read_samples(self, name: str, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples into their bags, if any, with the classes numbered as a twin does."""
-        cohort, classes = self._read_samples(samples), self.class_names
+        cohort, last = self._read_samples(samples), len(self.class_names) - 1
+        pooling = self.scenario.choose_pooling(self.class_names)
         if name in self.scenario.data.permuted_labels:
-            cohort, classes = (
-                replace(cohort, labels=len(classes) - 1 - cohort.labels),
-                classes[::-1],
-            )
-        return attach_bags(cohort, samples, self.scenario.choose_pooling(classes))
+            cohort = replace(cohort, labels=last - cohort.labels)
+            if pooling and pooling.negative is not None:
+                pooling = replace(pooling, negative=last - pooling.negative)
+        return attach_bags(cohort, samples, pooling)
 
     def _read_samples(self, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples, of which there may be none: an empty cohort has the shape of others."""

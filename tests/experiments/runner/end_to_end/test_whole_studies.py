@@ -250,3 +250,11 @@ def test_two_real_covid_slices_of_forty_are_found_by_four_sites(
         scores.append([read_scores(run)[key][0] for key in ("auroc", "accuracy")])
     print("AUROC and accuracy by fold:", scores)
     assert np.mean(scores, 0)[0] >= 0.85
+
+
+@pytest.mark.slow
+def test_twin_with_permuted_labels_guesses_the_same_negative_class(tmp_path: Path) -> None:
+    data = write_archive(tmp_path, "ab") | {"permuted_labels": ["ct-02"]}
+    run = train(tmp_path / "run", data, method="local", rounds=1, save_predictions=None)
+    cards = [run.twin(name).card for name in ("ct-01", "ct-02")]
+    assert [card["classes"][card["pooling"]["negative"]] for card in cards] == ["a", "a"]
