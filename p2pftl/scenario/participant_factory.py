@@ -189,6 +189,8 @@ class ParticipantFactory:
         )
         if isinstance(cohorts["train"], VolumeCohort):
             description["labels"] = cohorts["train"].count_contours()
+        elif isinstance(test := cohorts["test"], Cohort):  # what its scores are weighted by
+            description["test"] = len(test.case_rows)
         return description
 
     def read_cohorts(self, name: str) -> dict[str, Cohort]:

@@ -220,15 +220,17 @@ class Plan(Federation):
             facts["group"] = self.catalogue.group
         if self.label_unit != "image":
             facts["unit"], facts["cases"] = self.label_unit, len(self.list_cases(samples))
-            facts["pooling"] = self._describe_pooling()
+            facts["pooling"] = self.describe_pooling()
         facts["test"] = len(self.test_cases)
         if has_common_test:
             facts["tests"] = self._count_test_patients()
         return facts | self._describe_test_images()
 
-    def _describe_pooling(self) -> str:
+    def describe_pooling(self) -> str:
+        """Say what a bag of images is judged by; "" if labels belong to single images."""
         pooling = self.scenario.choose_pooling(self.catalogue.classes)
-        assert pooling is not None
+        if pooling is None or self.label_unit == "image":
+            return ""
         text = pooling.describe(self.catalogue.classes)
         if pooling.negative is not None and self.positive_class and self.positive_class[1]:
             return f"{text} (a guess: set evaluate.positive_class)"

@@ -131,6 +131,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         owners,
         plan.catalogue.group == "patient",
         plan.label_unit,
+        plan.describe_pooling(),
     )
 
 

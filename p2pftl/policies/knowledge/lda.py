@@ -103,9 +103,8 @@ class LdaHead(ParameterExtension):
             return f"{sums}: projected, clipped for each {self.privacy.unit}, with noise, and once"
         return (
             f"{sums}; with fewer images than features these reveal the span of the embeddings, and"
-            " with one image of a class its embedding"
-            + "; differences of versions can show single key slices"
-            * (self.min_patients == 1)
+            " with one image of a class its embedding; with min_patients 1, differences of versions"
+            " can show single images"
         )
 
     @property

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.metrics import Metric
+from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.learning.tasks.interfaces import join_names
 from p2pftl.reporting.results.formatting import (
     format_bytes,
@@ -99,6 +100,7 @@ def describe_rates(classifier: SummaryDict) -> str:
 def describe_site_scores(document: SummaryDict) -> list[str]:
     """Describe the leading metric of each twin of this site, and of the sum with other sites."""
     lead, sites, lines = read_metrics(document).leading, document["sites"], []
+    unit = document.get("evaluation", {}).get("unit", "image")
     for name in document["twins"]:
         twin = sites["twins"][name]
         if (value := (twin["test"] or {}).get(lead.key)) is None:
@@ -106,15 +108,15 @@ def describe_site_scores(document: SummaryDict) -> list[str]:
             continue
         lines.append(
             f"test {lead.title} of {name} after round {twin['tested_after']}:"
-            f" {format_metric(value)} on {format_count(twin['test_images'] or 0, 'image')} of"
+            f" {format_metric(value)} on {format_count(twin['test_images'] or 0, unit)} of"
             " this site"
         )
     total = sites["total"]
     if total and not {*total["twins"]} <= {*document["twins"]}:
-        how = "mean weighted by images" if lead.key in total["weighted"] else "summed"
+        how = f"mean weighted by {pluralize(unit)}" if lead.key in total["weighted"] else "summed"
         lines.append(
             f"test {lead.title} of {name_total(total)}: {format_metric(total['test'][lead.key])} on"
-            f" {format_count(total['test_images'], 'image')} ({how}; each model at its own site)"
+            f" {format_count(total['test_images'], unit)} ({how}; each model at its own site)"
         )
     return lines if document["twins"] else ["this site has no twin", *lines]
 

@@ -123,6 +123,11 @@ class RunRecord:
         return f"{self.summary['name'] or 'run'}{self.site and f' at site {self.site}'}"
 
     @property
+    def unit(self) -> str:
+        """What is scored, as `PlanFacts.unit`; a site may have got its studies after its plan."""
+        return str(self.summary.get("evaluation", {}).get("unit", self.facts.unit))
+
+    @property
     def test_set(self) -> str:
         return f"this site's test {self.facts.group}s" if self.site else "the common test set"
 

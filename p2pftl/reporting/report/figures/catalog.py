@@ -130,7 +130,7 @@ def _list_confusions(
         if twin["test"].get("confusion") and name not in run.facts.attacks
     }
     is_mean = len(matrices) > 1 and not run.site
-    title = f"Test {pluralize(run.facts.unit)} by true and predicted class"
+    title = f"Test {pluralize(run.unit)} by true and predicted class"
     title += ", mean over the twins" * is_mean
     if run.classifier:
         yield "confusion", title, run.classifier["confusion"], run.classes

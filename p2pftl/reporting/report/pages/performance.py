@@ -42,10 +42,10 @@ def tabulate_performance(run: RunRecord) -> Table:
     classifier = run.classifier
     local = classifier.get("local_baseline", {})
     columns = {
-        f"by {run.facts.unit}": classifier["by_image"],
+        f"by {run.unit}": classifier["by_image"],
         # if labels belong to patients, the column above has this title, and there is no other
         **({"by patient": classifier["by_patient"]} if classifier["by_patient"] else {}),
-        f"by {run.facts.unit}, at 0.5": classifier["at_half"],
+        f"by {run.unit}, at 0.5": classifier["at_half"],
         "local training": local.get("by_image"),
         "difference": local.get("difference"),
     }
@@ -74,7 +74,7 @@ def tabulate_classes(run: RunRecord) -> Table:
         if (entry := entries.get(name))
     ]
     titles = [
-        pluralize(run.facts.unit),
+        pluralize(run.unit),
         *(metric.title for metric in CLASS_METRICS),
         "average precision",
     ]
@@ -86,7 +86,7 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
     counted = [f">{run.facts.group}s"] * (run.facts.group != "image")
     for kind in ("site", "scanner", "vendor", "kernel"):
         groups = run.classifier["subgroups"].get(kind, {})
-        headings = [kind, *counted, f">{pluralize(run.facts.unit)}: {' / '.join(run.classes)}"]
+        headings = [kind, *counted, f">{pluralize(run.unit)}: {' / '.join(run.classes)}"]
         headings += [f">{metric.title}" for metric in _SUBGROUP_METRICS]
         rows = [
             [
@@ -129,14 +129,11 @@ def tabulate_own_prior(run: RunRecord) -> Table:
     if run.local_baseline and (local := run.local_baseline.last_state.own_prior):
         with_prior = summarize_own_prior(local.values())["with"]
         scores["local-only baseline with the site's prior"] = with_prior
-    rare = format_count(int(summary["with"]["rare_images"] or 0), f"test {run.facts.unit}")
+    rare = format_count(int(summary["with"]["rare_images"] or 0), f"test {run.unit}")
     return Table(
         [
             "",
-            *(
-                text.replace("images", pluralize(run.facts.unit))
-                for text in _PRIOR_COLUMNS.values()
-            ),
+            *(text.replace("images", pluralize(run.unit)) for text in _PRIOR_COLUMNS.values()),
         ],
         [[title, *(row[key] for key in _PRIOR_COLUMNS)] for title, row in scores.items()],
         f"At each twin's own site; {rare} are of a class that is rarer there.",

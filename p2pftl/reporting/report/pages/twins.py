@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.core.metrics import Metric
-from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.core.utils.terminal_text import join_names, pluralize
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
     format_bytes,
@@ -101,7 +101,8 @@ def tabulate_sites(run: RunRecord) -> Table:
     if total:
         rows.append([Cell("sum", style="strong"), name_total(total), "", ""])
         rows[-1] += list_results(total, "final")
-    headings = ["twin", "site", "state", ">rounds", ">training images", ">test images"]
+    headings = ["twin", "site", "state", ">rounds", ">training images"]
+    headings.append(f">test {pluralize(run.unit)}")
     headings += ["test scores", *([">sensitivity", ">specificity"] if positive else [])]
     return Table([*headings, *(f">{metric.title}" for metric in _list_metrics(run))], rows)
 

@@ -110,8 +110,8 @@ def _describe_classifier(run: RunRecord) -> str:
     kind = "synthetic " * run.synthetic + "internal " * any(
         m.test == "left_out" for m in run.metrics
     )
-    tested = format_count(scores["images"], f"{kind}test {run.facts.unit}")
-    if run.facts.group == "patient" != run.facts.unit:
+    tested = format_count(scores["images"], f"{kind}test {run.unit}")
+    if run.facts.group == "patient" != run.unit:
         tested += f" of {format_count(scores['patients'], 'patient')}"
     tested += " of this site" * bool(run.site)
     models = {row.model for row in run.state.honest_rows}
@@ -211,7 +211,7 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield "Which class is the positive one is a guess: set evaluate.positive_class."
     counts = run.classifier.get("by_image", {}).get("labels", ())
     if missing := [name for name, count in zip(run.classes, counts, strict=False) if not count]:
-        yield f"No test {run.facts.unit} is of {join_names(missing)}."
+        yield f"No test {run.unit} is of {join_names(missing)}."
     state, honest = run.state, run.state.honest_rows
     if state.status and (early := sum(row.round < state.rounds for row in honest)):
         yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."

@@ -41,6 +41,7 @@ class HeldOutSet:
         owners: at a site the twin that tests each image, [N]; empty if every twin tests all
         has_patients: False if `patients` are only blocks of files, or single images
         unit: what stands in the place of an image where labels belong to bags, such as "study"
+        pooling: what such a one is judged by, in words
     """
 
     flow: Mapping[str, object]
@@ -51,6 +52,7 @@ class HeldOutSet:
     owners: Sequence[str] = ()
     has_patients: bool = True
     unit: str = "image"
+    pooling: str = ""
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,8 @@ def summarize_evaluation(
         baseline: the same of the local-only baseline, if there was one
     """
     summary: dict[str, object] = {"flow": run.test.flow}
+    if run.test.unit != "image":
+        summary |= {"unit": run.test.unit, "pooling": run.test.pooling}
     if answers := run.join():
         classes = state.plan.classes if state.plan else ()
         classifier = summary["classifier"] = _summarize_classifier(run, answers, classes)

@@ -97,6 +97,7 @@ def test_studies_are_learnt_scored_and_reported_as_studies(run: p2pftl.Run) -> N
     assert evaluation["flow"]["test"]["labels"] == [6, 6]
     thresholds = evaluation["classifier"]["thresholds"].values()
     assert {one["positives"] + one["negatives"] for one in thresholds} == {1}
+    assert (evaluation["unit"], evaluation["flow"]["test"]["cases"]) == ("study", 12)
     assert "12 test studies" in (run.path / "report.html").read_text()
 
 
