@@ -141,6 +141,19 @@ def card(folder: SiteFolder = DEFAULT_FOLDER) -> int:
 
 
 @app.command()
+def renew(folder: SiteFolder = DEFAULT_FOLDER) -> int:
+    """Replace this site's keys and certificate, and write its new card."""
+    from p2pftl.live.membership.site import open_site
+
+    site = open_site(folder)
+    site.renew_keys()
+    print_text("renewed the keys; the split, the privacy ledger and the pseudonyms stay")
+    _write_card(site)
+    print_text(f"next, the organiser: p2pftl federate --update FILE --add {site.config.name}.card")
+    return 0
+
+
+@app.command()
 def check(
     file: FederationArgument, folder: SiteFolder = DEFAULT_FOLDER, accept: Accept = None
 ) -> int:
@@ -206,14 +219,17 @@ def confirm(
     federation: Which = None,
     accept: Accept = None,
 ) -> int:
-    """Admit a site that the organiser has added; a running node follows at once."""
+    """Admit a card that the organiser has added or replaced; a running node follows at once."""
     from p2pftl.live.membership.cards import check_cards
     from p2pftl.live.membership.consent import check_fingerprint
 
     _, consent = find_federation(folder, federation)
     members = consent.load_members()
-    if name in members.cards:
-        print_text(f"{name} is a member already")
+    if known := members.cards.get(name):
+        fix = "for a newer card, get the organiser's file and give it with --federation FILE"
+        if accept is not None:
+            check_fingerprint(accept, known.fingerprint, f"the card of {name} known here", fix)
+        print_text(f"{name} is a member already: {known.describe()}; {fix}")
         return 0
     if name not in members.pending:
         fix = (
@@ -279,10 +295,10 @@ def federate(
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
     from p2pftl.live.membership.cards import read_card
-    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
+    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
-    from p2pftl.live.organiser import change_members, create_federation, load_without_data
+    from p2pftl.live.organiser import create_federation, load_without_data
 
     is_update = bool(update and (add or remove) and not (files or out or settings))
     if not is_update and (update or add or remove or len(files or ()) < 2):
@@ -290,22 +306,7 @@ def federate(
         raise UsageError(codes.INVALID_OPTIONS, "these arguments do not fit together", fix=fix)
     site = open_site(folder)
     if update:
-        members = change_members(
-            read_federation(update), site, [*map(read_card, add or ())], remove or ()
-        )
-        _print_rows(
-            [
-                (card.site, f"{card.describe()}; card {card.fingerprint}")
-                for card in members.listed.cards
-            ]
-        )
-        print_text(
-            f"wrote {update}, member list {members.listed.version}; this site's node spreads it"
-        )
-        if add:
-            print_text(
-                "next: send the file to the new sites; the others run p2pftl site confirm SITE"
-            )
+        _update_members(site, update, add or (), remove or ())
         return 0
     assert files is not None
     path, *cards = files
@@ -330,6 +331,31 @@ def federate(
     print_text(f"fingerprint {format_fingerprint(file.terms.fingerprint)}")
     print_text(f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}")
     return 0
+
+
+def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
+    from p2pftl.live.membership.cards import read_card
+    from p2pftl.live.membership.federation_file import read_federation
+    from p2pftl.live.organiser import change_members
+
+    file, added = read_federation(path), [*map(read_card, add)]
+    before = {card.site: card for card in file.list_members().listed.cards}
+    listed = change_members(file, site, added, remove).listed
+    _print_rows([(c.site, f"{c.describe()}; card {c.fingerprint}") for c in listed.cards])
+    print_text(f"wrote {path}, member list {listed.version}")
+    changed = [before[card.site] for card in added if before.get(card.site, card) != card]
+    if unreachable := [card.site for card in changed if card.url]:
+        print_text(
+            f"next: send ALL sites the file, as they cannot reach {', '.join(unreachable)} by the"
+            f" old card; they run p2pftl site confirm SITE --federation {path.name}"
+        )
+    elif added:
+        print_text(
+            f"next: send the file to {', '.join(card.site for card in added)}; this site's node"
+            " tells the others, who run p2pftl site confirm SITE"
+        )
+    else:
+        print_text("this site's node spreads it")
 
 
 def is_federation(file: Path) -> bool:

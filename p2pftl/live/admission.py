@@ -109,5 +109,5 @@ def _check_own_card(site: Site, members: Members, path: Path) -> None:
     problem = f"{name} is not a member; the members are {', '.join(listed)}"
     if name in listed:
         problem = f"the card of {name} has other keys, twins or addresses than {site.folder}"
-    fix = "send the organiser the file that p2pftl site card writes"
+    fix = "send the organiser the file that p2pftl site card writes, and use the file that you get"
     raise UsageError(codes.NOT_A_MEMBER, problem, where=str(path), fix=fix)

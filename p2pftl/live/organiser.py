@@ -120,9 +120,7 @@ def change_members(
         UsageError: E642 if the site is not the organiser, E641 if the cards do not fit
     """
     terms, members = file.terms, file.list_members()
-    if site.keys.derive_public_keys().signing != terms.organiser:
-        problem = "only the site that made a federation can change its members"
-        raise UsageError(codes.NOT_A_MEMBER, problem, fix="name that site with --site")
+    key = find_organiser_key(site, terms)
     store = ConsentStore(site, terms)
     store.refresh(members)  # the file may be an old copy
     cards = {card.site: card for card in members.listed.cards}
@@ -134,12 +132,25 @@ def change_members(
     cards |= {card.site: card for card in added}
     check_cards(list(cards.values()), terms.outline.receivers)
     listed = MemberList(version=members.listed.version + 1, cards=tuple(cards.values()))
-    members.update(Signed.sign(listed, site.keys.signing, terms.fingerprint))
+    members.update(Signed.sign(listed, key, terms.fingerprint))
     file.replace_members(members.signed)
     if store.is_given:
         store.confirm(card.fingerprint for card in added)
     store.refresh(members)
     return members
+
+
+def find_organiser_key(site: Site, terms: Terms) -> bytes:
+    """Return the private key with which a site has made a federation.
+
+    Raises:
+        UsageError: E642 if the site is not its organiser
+    """
+    key = site.read_signing_keys().get(terms.organiser)
+    if key is None:
+        problem = "only the site that made a federation can change it"
+        raise UsageError(codes.NOT_A_MEMBER, problem, fix="name that site with --site")
+    return key
 
 
 def get_today() -> date:

@@ -84,7 +84,7 @@ def run_site(
         return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
     check_sinks(site.config.sinks)
     lock, log = admission.lock_folder(), LogFile(site.folder, enabled=True)
-    with closing(lock), log, InterruptHandler(time_limit) as interrupts:
+    with closing(lock), site.lock_keys(), log, InterruptHandler(time_limit) as interrupts:
         logger.info("federation %s, members %s", folder.name, ", ".join(admission.members.cards))
         with ExitStack() as stack:
             with block_signals():

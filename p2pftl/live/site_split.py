@@ -27,7 +27,7 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
     """
     data, file = scenario.data, site.folder / SPLIT_FILE
     # The twins of a site run in processes of their own, and may share patients.
-    with translate_disk_errors("the split"), site.identity_file.open() as lock:
+    with translate_disk_errors("the split"), site.secret_file.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
             earlier = dict(json.loads(file.read_text(encoding="ascii"))) if file.exists() else {}
@@ -36,9 +36,7 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
             raise CheckpointError(
                 codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
             ) from None
-        shard, record = split_site(
-            catalogue, site.keys.exchange, data.test, data.validation, earlier
-        )
+        shard, record = split_site(catalogue, site.secret, data.test, data.validation, earlier)
         if keep and record != earlier:
             write_atomically(file, json.dumps(record), mode=0o600, durable=True)
     return replace(shard, own_test=())

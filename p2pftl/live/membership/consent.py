@@ -34,6 +34,7 @@ from p2pftl.twin.security.secure_aggregation import SecureAggregation
 
 LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 """Keys that would write, read or load something at a site, so that no terms may have them."""
+_ASK_SENDER = "ask its sender for it by telephone, and type it or give --accept FINGERPRINT"
 
 
 class Consent(StrictModel):
@@ -117,11 +118,10 @@ def list_consents(site: Site) -> list[ConsentStore]:
     return [ConsentStore(site, consent.terms) for consent in consents]
 
 
-def check_fingerprint(typed: str, expected: str, subject: str) -> None:
+def check_fingerprint(typed: str, expected: str, subject: str, fix: str = _ASK_SENDER) -> None:
     """Raise E643 unless `typed` is `expected`; case, spaces and hyphens do not count."""
     if re.sub(r"[\s-]", "", typed.lower()) != expected.replace("-", ""):
         problem = f"{'this is not' if typed else 'consent needs'} the fingerprint of {subject}"
-        fix = "ask its sender for it by telephone, and type it or give --accept FINGERPRINT"
         raise UsageError(codes.NO_CONSENT, problem, fix=fix)
 
 
@@ -197,7 +197,7 @@ def list_covered_cards(terms: Terms, members: Members, site: Site) -> list[Card]
 
     These are the first members and the site itself. The organiser has signed the others too.
     """
-    is_organiser = site.keys.derive_public_keys().signing == terms.organiser
+    is_organiser = terms.organiser in site.read_signing_keys()
     return [
         card
         for card in members.listed.cards

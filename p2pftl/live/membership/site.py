@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import math
 import os
 import re
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Literal
@@ -219,14 +222,80 @@ class Site:
         """File with the TLS key and certificate."""
         return self.keys_folder / "site" / "tls.pem"
 
+    @property
+    def secret_file(self) -> Path:
+        """File with `first_keys`. It is never replaced, so it also serves as a lock."""
+        return self.identity_file.with_name("site.key")
+
     @cached_property
+    def first_keys(self) -> PrivateKeys:
+        """The keys that the site was made with; a renewal leaves them as they are."""
+        return read_private_keys(self.secret_file.parent, self.secret_file.stem)
+
+    @property
+    def secret(self) -> bytes:
+        """Key of the split, the ledger and the pseudonyms. Nothing of it is in the card."""
+        return self.first_keys.exchange
+
+    @property
     def keys(self) -> PrivateKeys:
-        """Keys of the site itself: one signs its status, the other keys the split of patients."""
-        return read_private_keys(self.identity_file.parent, "site")
+        """The newest key that signs the site's status, together with its `secret`."""
+        return replace(self.first_keys, signing=[*self.read_signing_keys().values()][-1])
+
+    def read_signing_keys(self) -> dict[bytes, bytes]:
+        """Return each private signing key that the site has had by its public key, oldest first.
+
+        An organiser needs the former ones for the federations that it has made with them.
+        """
+        folder = self.secret_file.parent
+        renewed = [read_private_keys(folder, f"site-{n}") for n in self._list_renewals()]
+        return {k.derive_public_keys().signing: k.signing for k in (self.first_keys, *renewed)}
+
+    def renew_keys(self) -> None:
+        """Replace the certificate and all keys of the card; `secret` stays.
+
+        Raises:
+            UsageError: E512 while a node runs, E608 without the secret, E510 if it cannot write
+        """
+        self.read_signing_keys()  # without the secret, new keys would only hide its loss
+        number = max(self._list_renewals(), default=0) + 1
+        try:
+            with self.lock_keys(is_exclusive=True):
+                write_key_files(self.secret_file.parent, f"site-{number}", PrivateKeys())
+                write_identity(self.identity_file, self.config.name)
+                for name in self.config.seats:
+                    write_key_files(self.keys_folder, name, PrivateKeys())
+        except OSError as error:
+            raise _refuse_unwritable(self.keys_folder, error) from None
+
+    @contextmanager
+    def lock_keys(self, *, is_exclusive: bool = False) -> Iterator[None]:
+        """Keep a renewal and running nodes apart.
+
+        Raises:
+            UsageError: E512 if the other of the two holds the lock
+        """
+        descriptor = os.open(self.keys_folder, os.O_RDONLY)
+        try:
+            try:
+                kind = fcntl.LOCK_EX if is_exclusive else fcntl.LOCK_SH
+                fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+            except BlockingIOError:
+                problem, fix = "are in use", "stop this site's node, or let the renewal end"
+                where = str(self.keys_folder)
+                raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
+            yield
+        finally:
+            os.close(descriptor)
+
+    def _list_renewals(self) -> list[int]:
+        names = (file.name for file in self.secret_file.parent.glob("site-*.key"))
+        found = (re.fullmatch(r"site-([1-9][0-9]*)\.key", name) for name in names)
+        return sorted(int(match[1]) for match in found if match)
 
     def open_store(self) -> StudyStore:
         """Open the store of the received studies; the caller closes it."""
-        return StudyStore(self.folder, self.keys.exchange)
+        return StudyStore(self.folder, self.secret)
 
     def make_card(self) -> Card:
         """Return the site's card.
@@ -244,7 +313,7 @@ class Site:
             certificate = read_certificate(file)
             make_tls_context(file, certificate, is_server=True)
         except (OSError, ValueError):
-            problem, fix = "is missing or damaged", "restore it, or make a new site"
+            problem, fix = "is missing or damaged", "restore it, or run p2pftl site renew"
             raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
         key = self.keys.derive_public_keys().signing
         return Card(
@@ -293,8 +362,7 @@ def create_site(
         write_identity(site.identity_file, site.config.name)
         write_atomically(folder / SITE_FILE, text, mode=0o600, durable=True)
     except OSError as error:
-        problem = f"cannot be written: {os.strerror(error.errno or 0).lower()}"
-        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(folder)) from None
+        raise _refuse_unwritable(folder, error) from None
     return site
 
 
@@ -308,6 +376,11 @@ def open_site(folder: Path) -> Site:
         fix = "run this where p2pftl site init ran, or name its folder with --site"
         raise UsageError(codes.INVALID_SITE, "no site that can be read", where=str(folder), fix=fix)
     return Site(folder.absolute(), _parse_config(read_document(folder / SITE_FILE), folder))
+
+
+def _refuse_unwritable(folder: Path, error: OSError) -> UsageError:
+    problem = f"cannot be written: {os.strerror(error.errno or 0).lower()}"
+    return UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(folder))
 
 
 def _parse_config(document: Document, folder: Path) -> SiteConfig:

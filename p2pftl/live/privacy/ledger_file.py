@@ -2,7 +2,7 @@
 
     SITE/privacy/ledger.sqlite                    the ledger
     SITE/keys/site/has-ledger                     tells a deleted ledger from one that never was
-    $XDG_STATE_HOME/p2pftl/KEY/ledger.sqlite      its copy; KEY is the site's public key
+    $XDG_STATE_HOME/p2pftl/KEY/ledger.sqlite      its copy; KEY is the site's first public key
 
 Every transaction goes to both, with a random token. One that lacks the other's last transactions is
 brought up to date: the ledger after a restore, the copy after a crash or on a new machine.
@@ -129,7 +129,7 @@ def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transactio
     ledger, copy = _find_ledger(site), make_copy_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
         # The second lock is for a copied site folder, which shares only the ledger's copy.
-        for path in (site.identity_file, copy.parent):
+        for path in (site.secret_file, copy.parent):
             descriptor = os.open(path, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -149,11 +149,11 @@ def _find_marker(site: Site) -> Path:
 
 
 def _find_copy_folder(site: Site) -> Path:
-    return get_state_home() / "p2pftl" / site.keys.derive_public_keys().signing.hex()
+    return get_state_home() / "p2pftl" / site.first_keys.derive_public_keys().signing.hex()
 
 
 def _synchronise(site: Site, ledger: Path, copy: Path, verify: bool) -> None:
-    owner = hmac.digest(site.keys.exchange, b"ledger", "sha256")
+    owner = hmac.digest(site.secret, b"ledger", "sha256")
     if not has_ledger(site):
         with closing(sqlite3.connect(":memory:")) as new:
             new.executescript(_SCHEMA)

@@ -140,7 +140,7 @@ class TwinLedger(ReleaseLedger):
     # ------------------------------------------------------------------ statistics without noise
 
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
-        rows, key = np.flatnonzero(allowed), self._site.keys.exchange
+        rows, key = np.flatnonzero(allowed), self._site.secret
         classes = [simplify_spelling(name) for name in self._release.classes]
         is_key = cohort.find_key_slices()
         with open_transaction(self._site) as ledger:
@@ -252,7 +252,7 @@ class TwinLedger(ReleaseLedger):
 
     def _recognise(self, ledger: Transaction, training: TrainingPatients) -> list[int]:
         """Return the ledger's patient of each sample, charged with the accounts of 0.2.0."""
-        key = self._site.keys.exchange
+        key = self._site.secret
         patients = recognise_patients(ledger, key, training.keys, training.identities)
         for entry, epsilon in read_old_accounts(self._site, self._twin).items():
             name = f"0.2.0 {entry}"

@@ -29,7 +29,7 @@ from p2pftl.twin.security.keys import (
 PRIVATE_SUFFIX = ".key"
 MAX_FILE_BYTES = 4096
 _PEM_BLOCK = re.compile(rb"-----BEGIN [A-Z ]+-----.+?-----END [A-Z ]+-----", re.DOTALL)
-_RESTORE = "restore the file, or make a new site"
+_RESTORE = "restore the file; p2pftl site renew replaces any but keys/site/site*.key"
 
 
 @dataclass(frozen=True, kw_only=True)

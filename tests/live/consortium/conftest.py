@@ -1,0 +1,3 @@
+from tests.live.consent.conftest import desk, template
+
+__all__ = ["desk", "template"]

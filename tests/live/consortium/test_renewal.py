@@ -1,0 +1,112 @@
+"""A site with new keys, a new address or a new machine is still the same site to its patients."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import yaml
+
+from p2pftl.core import codes
+from p2pftl.live.membership.consent import list_consents
+from p2pftl.live.membership.site import open_site
+from p2pftl.live.privacy.budget import describe_budget
+from tests.live.consent.steps import agree, make
+from tests.live.nodes import p2pftl, read_error, read_fingerprint
+from tests.live.privacy.test_limits import PRIVATE, edit, init, join, run
+
+
+def renew(desk: Path, site: str) -> str:
+    """Renew a site's keys, and return the fingerprint of its new card."""
+    return read_fingerprint(p2pftl(desk / site, "site", "renew"), "card")
+
+
+def replace_card(desk: Path, site: str) -> str:
+    options = "--update=lung.federation", f"--add={site}/{site}.card", "--site=north/site"
+    result = p2pftl(desk, "federate", *options)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+@pytest.mark.slow
+def test_renewal_and_a_move_give_no_budget_back_and_move_no_patient(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    init(tmp_path, "--files-per-patient=1", count=20)
+    folder = tmp_path / "north/site"
+    unspent = shutil.copytree(folder, tmp_path / "backup")
+    run(tmp_path, **PRIVATE)
+    split, spent = (folder / "split.json").read_text(), describe_budget(open_site(folder))
+
+    def check_that_nothing_is_forgotten() -> None:
+        assert read_error(join(tmp_path, **PRIVATE)).startswith(codes.SITE_LIMIT)  # 6 + 6 > 8
+        assert json.loads((folder / "split.json").read_text()) == json.loads(split)
+        assert describe_budget(open_site(folder)) == spent
+
+    renew(tmp_path, "north")
+    check_that_nothing_is_forgotten()
+    shutil.rmtree(folder)  # a backup without split and ledger, under keys that nobody has seen
+    shutil.copytree(unspent, folder)
+    renew(tmp_path, "north")
+    check_that_nothing_is_forgotten()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new-machine"))
+    data = (tmp_path / "north/ct").rename(tmp_path / "moved")
+    twins = {"ct-01": {"path": str(data), "files_per_patient": 1}}
+    edit(tmp_path, url="https://127.0.0.1:1", twins=twins)
+    renew(tmp_path, "north")
+    check_that_nothing_is_forgotten()
+
+
+def test_renewal_replaces_every_key_of_the_card_and_no_pseudonym(desk: Path) -> None:
+    def look() -> tuple[set[bytes], str]:
+        site = open_site(desk / "south/site")
+        card, seat = site.make_card(), site.make_card().seats["ct-02"]
+        with closing(site.open_store()) as store:
+            pseudonym = store.pseudonymize_uid("1.2.3")
+        return {card.certificate, card.key, seat.signing, seat.exchange}, pseudonym
+
+    keys, pseudonym = look()
+    (desk / "south/site/keys/site/tls.pem").unlink()
+    (desk / "south/site/keys/ct-02.key").write_text("damaged")
+    for _ in range(11):  # the tenth key is newer than the ninth
+        renew(desk, "south")
+        new, same = look()
+        assert (new & keys, same) == (set(), pseudonym)
+        keys |= new
+
+
+def test_renewal_is_refused_without_the_secret_and_while_a_node_runs(desk: Path) -> None:
+    site = open_site(desk / "south/site")
+    card = site.make_card()
+    with site.lock_keys():
+        assert read_error(p2pftl(desk / "south", "site", "renew")).startswith(codes.FOLDER_LOCKED)
+    site.secret_file.unlink()
+    assert read_error(p2pftl(desk / "south", "site", "renew")).startswith(codes.INVALID_KEY_FILE)
+    assert site.make_card() == card
+
+
+@pytest.mark.parametrize("change", ["keys", "address"])
+def test_a_new_card_of_the_only_listener_needs_the_file_and_its_own_fingerprint(
+    desk: Path, change: str
+) -> None:
+    make(desk)
+    assert agree(desk).exit_code == agree(desk, "north").exit_code == 0
+    if change == "keys":
+        card = renew(desk, "north")
+    else:
+        file = desk / "north/site/site.yaml"
+        file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | {"url": "https://new"}))
+        card = read_fingerprint(p2pftl(desk / "north", "site", "card"), "card")
+    assert "--federation" in replace_card(desk, "north")
+    confirm = "site", "confirm", "north", "--site=south/site", "--accept", card
+    error = read_error(p2pftl(desk, *confirm))
+    assert error.startswith(codes.NO_CONSENT)
+    assert "--federation" in error
+    assert p2pftl(desk, *confirm, "--federation=lung.federation").exit_code == 0
+    assert agree(desk, "north").exit_code == 0
+    for site in ("north", "south"):
+        members = list_consents(open_site(desk / site / "site"))[-1].load_members()
+        assert members.cards["north"].fingerprint == card
