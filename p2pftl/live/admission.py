@@ -72,7 +72,8 @@ def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
     _check_own_card(site, members, path)
     if not consent.is_given:
         if get_today() > file.terms.ends:
-            problem, fix = f"ended on {file.terms.ends}", "ask the organiser for a new federation"
+            problem = f"ended on {file.terms.ends} (this machine's date is {get_today()})"
+            fix = "correct the clock, or ask the organiser for a new federation"
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
         typed = ask(describe_terms(file, members, site))
         check_fingerprint(typed, format_fingerprint(file.terms.fingerprint), path.name)

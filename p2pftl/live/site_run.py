@@ -42,7 +42,7 @@ from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.node import TICK_SECONDS, Node
-from p2pftl.live.node.remote_events import RemoteEventFeed
+from p2pftl.live.node.remote_events import RAN_TWICE, RemoteEventFeed
 from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView, serve_metrics
 from p2pftl.live.organiser import get_today
@@ -62,6 +62,7 @@ from p2pftl.twin.security.key_files import KeyFolder
 logger = logging.getLogger(__name__)
 
 FINISHED_FILE = "finished"  # no member needs this node any more
+EXPIRED_FILE = "expired"  # the results were written after the end date, by this machine's clock
 SAVE_SECONDS = 1.0
 
 
@@ -79,8 +80,9 @@ def run_site(
         P2pftlError: for everything that the operator can correct
     """
     site, folder = admission.site, admission.folder
-    if (folder / FINISHED_FILE).exists():
-        line = f"this federation is over; its results are in {folder}"
+    if is_over(admission):
+        cause = "is over" if (folder / FINISHED_FILE).exists() else _describe_expiry(admission)
+        line = f"this federation {cause}; its results are in {folder}"
         return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
     check_sinks(site.config.sinks)
     lock, log = admission.lock_folder(), LogFile(site.folder, enabled=True)
@@ -94,6 +96,7 @@ def run_site(
             except KeyboardInterrupt:
                 return log_outcome(RunOutcome(folder, stop_signal=interrupts.stop_signal))
             lock.remove_derived_files()
+            (folder / EXPIRED_FILE).unlink(missing_ok=True)
             run = _SiteRun(admission, plan, hosts, view, executor)
             if (port := site.config.metrics_port) is not None:
                 with block_signals():
@@ -111,6 +114,16 @@ def run_site(
             ended.lines.append("the same command continues")
             ended.stop_signal = interrupts.stop_signal
         return log_outcome(ended)
+
+
+def is_over(admission: Admission) -> bool:
+    """Return whether a site has written its last results; a corrected clock can undo that."""
+    folder, is_late = admission.folder, get_today() > admission.file.terms.ends
+    return (folder / FINISHED_FILE).exists() or (is_late and (folder / EXPIRED_FILE).exists())
+
+
+def _describe_expiry(admission: Admission) -> str:
+    return f"ended on {admission.file.terms.ends} (this machine's date is {get_today()})"
 
 
 def _prepare(
@@ -210,20 +223,23 @@ class _SiteRun:
         ended, wall = RunOutcome(self.folder), self.results.journal.wall_seconds
         if outcome.error and not (self.plan and self.node.started.is_set()):
             raise outcome.error
-        if outcome.error and self._is_removed:  # one line says it all
+        if outcome.error and (self._is_removed or self.node.board.is_copy):  # one line says it all
             self.admission.consent.refresh(self.node.members)
             write_results(self.folder, outcome, None, self.executor, wall)
             raise outcome.error
-        ends = self.admission.file.terms.ends
+        expiry = f"the federation {_describe_expiry(self.admission)}"
         if self._is_over and not self.node.started.is_set():
-            problem = f"the federation ended on {ends}, before its first round"
-            raise UsageError(codes.FEDERATION_ENDED, problem, fix="ask the organiser for a new one")
+            fix = "correct the clock, or ask the organiser for a new one"
+            raise UsageError(codes.FEDERATION_ENDED, f"{expiry}, before a round began", fix=fix)
         if self.plan and self.node.started.is_set():
             ended = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if (self.folder / MODELS_FOLDER).is_dir():
             ended.lines.append(f"models {self.folder / MODELS_FOLDER}")
-        if self._is_over and (get_today() > ends or not self.node.presence.list_unfinished()):
+        if self._is_over and not self.node.presence.list_unfinished():
             (self.folder / FINISHED_FILE).touch()
+        elif self._is_over and get_today() > self.admission.file.terms.ends:
+            (self.folder / EXPIRED_FILE).touch()
+            ended.lines.append(expiry)
         return ended
 
     @property
@@ -386,6 +402,8 @@ class _SiteRun:
         for name in {node.site.config.name: None, **node.members.cards}:
             status, is_present = node.board.get_status(name), node.board.is_present(name)
             problem = node.client.problems.get(name, "")
+            if node.board.has_run_twice(name):
+                problem = RAN_TWICE
             age = node.board.measure_age(name)
             sites[name] = SiteView(
                 present=is_present,

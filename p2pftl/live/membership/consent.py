@@ -24,7 +24,7 @@ from p2pftl.live.membership.privacy_terms import (
     describe_privacy,
     has_meaningful_privacy,
 )
-from p2pftl.live.membership.records import Signed, StrictModel, format_fingerprint
+from p2pftl.live.membership.records import Count, Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
 from p2pftl.scenario.parsing.validation import PATH_KEYS
@@ -38,9 +38,14 @@ _ASK_SENDER = "ask its sender for it by telephone, and type it or give --accept 
 
 
 class Consent(StrictModel):
-    """The operator's consent to one federation, with the fingerprints of the confirmed `cards`."""
+    """The operator's consent to one federation, with the fingerprints of the confirmed `cards`.
+
+    Attributes:
+        serial: number of consents before this one; a wrong clock would put them out of order
+    """
 
     given_at: datetime
+    serial: Count = 0
     terms: Terms
     cards: tuple[str, ...]
 
@@ -62,6 +67,7 @@ class ConsentStore:
         earlier = _read_consent(self._file) if self.is_given else None
         consent = Consent(
             given_at=earlier.given_at if earlier else datetime.now(UTC),
+            serial=earlier.serial if earlier else len([*self._file.parent.glob("*.json")]),
             terms=self.terms,
             cards=tuple(sorted({*cards, *(earlier.cards if earlier else ())} - {*revoked})),
         )
@@ -114,7 +120,7 @@ class ConsentStore:
 def list_consents(site: Site) -> list[ConsentStore]:
     """Return the federations that a site has agreed to, the oldest consent first."""
     consents = [_read_consent(file) for file in site.folder.glob("consents/*.json")]
-    consents.sort(key=lambda consent: consent.given_at)
+    consents.sort(key=lambda consent: (consent.serial, consent.given_at))
     return [ConsentStore(site, consent.terms) for consent in consents]
 
 

@@ -26,7 +26,8 @@ HEADER_VALUES = {
 STATUS_VALUES = {
     "the number of training images": ("train",),
     "progress and restarts": (
-        "state", "round", "goal", "incarnation", "version", "process", "leaving",
+        "state", "round", "goal", "incarnation", "version", "process", "leaving", "predecessors",
+        "copies",
     ),
     "the time of computation": ("busy_seconds",),
     "traffic": ("bytes_sent", "rates", "partners", "heard"),

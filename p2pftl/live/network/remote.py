@@ -146,6 +146,11 @@ async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:
 
 def _explain_error(error: Exception) -> str:
     match error:
+        case aiohttp.ClientHttpProxyError(status=HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
+            return (
+                "the proxy wants a valid user and password (407); in site.yaml write proxy:"
+                " http://USER:PASSWORD@HOST:PORT, with %40 for an @ in them"
+            )
         case aiohttp.ClientHttpProxyError():
             return f"the proxy replies {error.status}; does it allow CONNECT to that host and port?"
         case aiohttp.ClientProxyConnectionError():

@@ -16,6 +16,9 @@ from p2pftl.live.membership.records import Amount, Count, Name, Signed, StrictMo
 MAX_STATUS_BYTES = 1 << 18
 MAX_SWAP_BYTES = 1 << 24
 SWAP_PAUSE_FACTOR = 20  # between two swaps with one site, times the CPU time of the last
+MAX_PROCESSES = 16
+_Process = Annotated[bytes, Field(max_length=16)]
+_Processes = Annotated[tuple[_Process, ...], Field(max_length=MAX_PROCESSES)]
 _Images = Annotated[int, Field(ge=0, le=10**9)]
 TwinState = Literal[
     "starting", "ready", "training", "waiting", "alone", "idle", "disk full", "done"
@@ -78,11 +81,15 @@ class SiteStatus(StrictModel):
         version: number of the node's start, and of this status since then
         process: random, chosen at the node's start
         leaving: whether the node needs nothing more from the others
+        predecessors: other processes of this site whose statuses the node has seen
+        copies: those of them that had seen this one, and so ran at the same time; they must stop
     """
 
     version: tuple[Count, Count]
-    process: Annotated[bytes, Field(max_length=16)]
+    process: _Process
     leaving: bool
+    predecessors: _Processes = ()
+    copies: _Processes = ()
     twins: dict[Name, TwinStatus]
 
 
@@ -127,6 +134,7 @@ class StatusBoard:
     Attributes:
         leaving: see `SiteStatus`
         earlier: newest status that an earlier process of this site signed, None if none is known
+        is_copy: whether another node runs with this site's keys, and this one must stop
         swapped_at: monotonic time of the last swap with any site
     """
 
@@ -142,16 +150,22 @@ class StatusBoard:
         self._key, self._describe = key, describe
         self._process, self._start, self._counter = os.urandom(8), 1, 0
         self._entries: dict[str, _Entry] = {}
-        self.leaving = False
+        self._predecessors: tuple[bytes, ...] = ()
+        self._copies: tuple[bytes, ...] = ()
+        self.leaving = self.is_copy = False
         self.earlier: SiteStatus | None = None
         self.swapped_at = time.monotonic()
 
     def get_status(self, site: str) -> SiteStatus | None:
         """Return the newest status of a member, None if there is none."""
         if site == self.site:
-            version, twins = (self._start, self._counter), self._describe()
             return SiteStatus(
-                version=version, process=self._process, leaving=self.leaving, twins=twins
+                version=(self._start, self._counter),
+                process=self._process,
+                leaving=self.leaving,
+                predecessors=self._predecessors,
+                copies=self._copies,
+                twins=self._describe(),
             )
         entry = self._entries.get(site) if site in self.members.cards else None
         return entry.status if entry else None
@@ -168,6 +182,11 @@ class StatusBoard:
             return 0.0
         entry = self._entries.get(site)
         return time.monotonic() - entry.heard_at if entry else None
+
+    def has_run_twice(self, site: str) -> bool:
+        """Return whether a site's present node has met another one with the same keys."""
+        status = self.get_status(site)
+        return bool(status and status.copies)
 
     def is_present(self, site: str) -> bool:
         """Return whether a site was heard lately."""
@@ -200,6 +219,7 @@ class StatusBoard:
             if status is None:
                 continue
             if site == self.site:
+                self._look_for_copy(status)
                 self._continue_above(status)
                 continue
             now = time.monotonic()
@@ -225,10 +245,29 @@ class StatusBoard:
             return None
         return status if status.twins.keys() <= card.seats.keys() else None
 
+    def _look_for_copy(self, status: SiteStatus) -> None:
+        """Tell a second node of this site from an earlier one, and decide which of the two stops.
+
+        Only a status that knows of this process counts, so no replay of old ones stops a node.
+        """
+        own, other = self._process, status.process
+        if other == own:  # a machine can be cloned with its memory
+            self.is_copy |= status.version > (self._start, self._counter)
+        elif own in status.copies:  # if each has named the other, one must still go on
+            self.is_copy |= other not in self._copies or own < other
+        elif own in status.predecessors:
+            self._copies = _append_process(self._copies, other)
+        else:
+            self._predecessors = _append_process(self._predecessors, other)
+
     def _continue_above(self, status: SiteStatus) -> None:
         """Learn from an earlier status of this site, which may have been restored from a backup."""
-        if status.process == self._process:
+        if status.process == self._process or self.is_copy:
             return
         self._start = max(self._start, status.version[0] + 1)
         if self.earlier is None or status.version > self.earlier.version:
             self.earlier = status
+
+
+def _append_process(known: tuple[bytes, ...], process: bytes) -> tuple[bytes, ...]:
+    return known if process in known else (*known, process)[-MAX_PROCESSES:]

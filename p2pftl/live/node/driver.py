@@ -158,7 +158,9 @@ class Driver:
             except* HostDied:
                 self._tell(f"the process of {self.name} died; it is started again", "bad")
             except* _Superseded:
-                self._tell(f"{self.name} was restored from a backup, and continues from there")
+                board = self.node.transport_state.board
+                if not (board.is_copy or board.has_run_twice(board.site)):
+                    self._tell(f"{self.name} was restored from a backup, and continues from there")
             self._set_state("starting")
             await asyncio.sleep(min(MAX_REVIVAL_PAUSE, 0.5 * self._failures**2))
             self._failures += 1

@@ -74,7 +74,8 @@ class Node:
         """Serve and learn until `watch` returns, and return its result.
 
         Raises:
-            P2pftlError: if the port cannot be used, a twin fails, or the site was removed
+            P2pftlError: if the port cannot be used, a twin fails, the site was removed, or another
+                node has its keys
         """
         self._load_statuses()
         try:
@@ -116,6 +117,10 @@ class Node:
 
     async def _supervise(self) -> None:
         while True:
+            if self.board.is_copy:
+                problem = f"another node runs with the same keys as {self.site.config.name}"
+                fix = "run only one copy of a site; if you made none, run p2pftl site renew"
+                raise UsageError(codes.SITE_RUNS_TWICE, f"{problem}, so this one stops", fix=fix)
             if self.members.cards != self._known_cards:
                 self._apply_members()
             if not self.started.is_set() and not self.presence.list_awaited():

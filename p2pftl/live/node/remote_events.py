@@ -16,6 +16,7 @@ from p2pftl.topology.graph import CLOUD
 OUTAGE = "outage"
 MIRROR_SECONDS = 0.5
 MAX_SCORE = 1e6
+RAN_TWICE = "two nodes ran with the same keys, and one was told to stop; its operator must know why"
 
 
 class RemoteEventFeed:
@@ -39,6 +40,7 @@ class RemoteEventFeed:
         self._absent: set[str] = set()
         self._reported_absent: set[str] = set()  # since their sites were last present
         self._told: set[str] = set()
+        self._doubled: set[str] = set()
         self._members = set(node.members.cards)
         self._since = node.clock()
         self._failing_since: dict[str, float] = {}
@@ -115,6 +117,9 @@ class RemoteEventFeed:
             elif site not in members.pending:
                 yield events.Notice(t=t, text=f"the organiser has removed {site}")
         self._members = set(members.cards)
+        for site in filter(self.node.board.has_run_twice, sorted(self._members - self._doubled)):
+            self._doubled.add(site)
+            yield events.Notice(t=t, text=f"{site}: {RAN_TWICE}", tone="bad")
         for site, card in members.pending.items():
             if card.fingerprint not in self._told:
                 self._told.add(card.fingerprint)

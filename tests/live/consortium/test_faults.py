@@ -1,0 +1,140 @@
+"""What happens over the years: a wrong clock, a cloned machine, a proxy with a password."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import json
+import random
+from datetime import UTC, date, datetime
+from pathlib import Path
+
+import pytest
+
+from p2pftl.core import codes
+from p2pftl.live.membership.consent import list_consents
+from p2pftl.live.membership.site import open_site
+from p2pftl.live.network.remote import Remote, RequestFailed
+from p2pftl.live.network.status import StatusBoard
+from tests.live.consent.steps import agree, make
+from tests.live.nodes import FINGERPRINT, Sites, read_error, write_pictures
+from tests.live.test_runs import init_one_site, run_one_site
+
+
+@pytest.fixture
+def sites(tmp_path: Path) -> Sites:
+    return Sites.create(tmp_path, "ab")
+
+
+def swap(caller: StatusBoard, server: StatusBoard) -> None:
+    request, reply = caller.make_swap(1), server.make_swap(1)
+    server.take_swap(request)
+    caller.take_swap(reply)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_one_of_two_copies_stops_and_every_site_knows(sites: Sites, seed: int) -> None:
+    relay, *copies = (sites.make_station(name).board for name in "abb")
+    for board in random.Random(seed).choices(copies, k=40):
+        if not board.is_copy:
+            swap(board, relay)
+    (survivor,) = (board for board in copies if not board.is_copy)
+    assert survivor.has_run_twice("b")
+    assert relay.has_run_twice("b")
+    assert not relay.has_run_twice("a")
+
+
+def test_one_copy_goes_on_if_both_name_the_other_at_once(sites: Sites) -> None:
+    first, second = (sites.make_station("b").board for _ in range(2))
+    for _ in range(4):
+        swap(first, second)
+    assert first.is_copy != second.is_copy
+
+
+def test_a_copy_with_the_memory_of_the_original_stops(sites: Sites) -> None:
+    relay, original = (sites.make_station(name).board for name in "ab")
+    clone = copy.copy(original)
+    for board in (original, original, clone, original):
+        swap(board, relay)
+    assert (original.is_copy, clone.is_copy) == (False, True)
+
+
+def test_replayed_statuses_of_earlier_starts_stop_no_node(sites: Sites) -> None:
+    relay, kept = sites.make_station("a").board, []
+    for _ in range(20):
+        board = sites.make_station("b").board
+        for _ in range(2):
+            swap(board, relay)
+            kept.append(relay.make_swap(1))
+    for old in (*kept, *reversed(kept)):
+        board.take_swap(old)
+        swap(board, relay)
+    assert not board.is_copy
+    assert not relay.has_run_twice("b")
+
+
+@pytest.mark.slow
+def test_a_node_continues_when_its_clock_is_right_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_pictures(tmp_path / "north/a", 1)
+    write_pictures(tmp_path / "north/b", 2)
+    init_one_site(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pftl.live.site_run.get_today", lambda: guess_date(tmp_path))
+        stopped = run_one_site(tmp_path, rounds=8, live={"round_seconds": 0.7})
+        assert "9999-01-01" in stopped.output
+        again = run_one_site(tmp_path)
+        assert "9999-01-01" in again.output
+        assert again.exit_code == stopped.exit_code == 3
+    assert run_one_site(tmp_path).exit_code == 0
+    (file,) = tmp_path.glob("north/site/lung-*/summary.json")
+    assert json.loads(file.read_text())["twins"]["ct-01"]["rounds"] == 8
+
+
+def guess_date(folder: Path) -> date:
+    """Return a date that jumps ahead once the twins have begun."""
+    has_begun = any(folder.glob("north/site/lung-*/*/*.incarnation"))
+    return date(9999 if has_begun else 2000, 1, 1)
+
+
+def test_a_consent_with_a_wrong_date_does_not_stay_the_newest(desk: Path) -> None:
+    make(desk, name="lung")
+    agree(desk)
+    (file,) = desk.glob("south/site/consents/*.json")
+    given_at = datetime(9999, 1, 1, tzinfo=UTC).isoformat()
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"given_at": given_at}))
+    make(desk, rounds=7)
+    agree(desk)
+    assert list_consents(open_site(desk / "south/site"))[-1].terms.outline.rounds == 7
+
+
+def test_a_wrong_date_before_consent_is_named(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make(desk)
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pftl.live.admission.get_today", lambda: date(9999, 1, 1))
+        error = read_error(agree(desk))
+    assert error.startswith(codes.FEDERATION_ENDED)
+    assert "9999-01-01" in error
+    assert agree(desk).exit_code == 0
+
+
+def test_a_proxy_that_wants_a_password_gets_its_own_hint(sites: Sites) -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    async def dial() -> None:
+        async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
+            proxy = f"http://me:wrong-secret@127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            identity = sites.by_name["b"].identity_file
+            remote = Remote(sites.get_card("a"), identity, FINGERPRINT, proxy)
+            try:
+                await remote.call("POST", "/probe", 5, 16)
+            finally:
+                await remote.close()
+
+    with pytest.raises(RequestFailed, match="USER:PASSWORD@") as failure:
+        asyncio.run(dial())
+    assert "wrong-secret" not in str(failure.value)
