@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pftl import __version__
-from p2pftl.cli import audit, cache, compare, doctor, figures, models, site
+from p2pftl.cli import audit, cache, compare, doctor, figures, models, node, site
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
 from p2pftl.cli.options import (
     ADVANCED,
@@ -151,6 +151,14 @@ def run(
     ] = False,
     site_folder: site.SiteFolder = site.DEFAULT_FOLDER,
     accept: site.Accept = None,
+    stay: Annotated[
+        bool,
+        typer.Option(
+            "--stay",
+            help="Keep the node running after the end, for further experiments.",
+            rich_help_panel=site.PANEL,
+        ),
+    ] = False,
 ) -> int:
     """Simulate a scenario, or run this site's node of a federation; write the report."""
     simulator_only: dict[str, object] = {"--address": address != os.environ.get("RAY_ADDRESS")}
@@ -162,9 +170,10 @@ def run(
     if site.is_federation(file):
         changes = {"--set": settings, "--method": method, "--variant": variant, "--seed": seed}
         _refuse_options(simulator_only | changes | {"--out": out, "--force": force}, "a federation")
-        return site.run_node(file, site_folder, accept, executor.value, quiet, time_limit)
+        return node.run_node(file, site_folder, accept, executor.value, quiet, time_limit, stay)
     _refuse_options(
-        {"--accept": accept, "--site": site_folder != site.DEFAULT_FOLDER}, "a scenario"
+        {"--accept": accept, "--stay": stay, "--site": site_folder != site.DEFAULT_FOLDER},
+        "a scenario",
     )
     _refuse_options(simulator_only if live else {}, "--live")
     if resume and not (out and file.is_file() and _is_unused(out)):

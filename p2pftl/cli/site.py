@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pftl.cli.options import argument, option
-from p2pftl.cli.outcomes import report_outcome
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.utils.terminal_text import escape_control_characters, format_count, print_text
@@ -161,7 +160,7 @@ def check(
     from p2pftl.live.preflight import check_site
 
     failed = []
-    for finding in check_site(_admit(file, folder, accept)):
+    for finding in check_site(admit_site(file, folder, accept)):
         print_text(f"{finding.verdict:<7}{finding.subject}: {finding.text}")
         failed += [finding.subject] * (finding.verdict == "FAILED")
     if failed:
@@ -184,6 +183,7 @@ def status(
 ) -> int:
     """Show all sites as this one knows them."""
     from p2pftl.live.admission import find_run_folder
+    from p2pftl.live.membership.proposals import PROPOSED, ProposalStore
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.node.view import read_view
     from p2pftl.live.privacy.budget import describe_budget
@@ -195,6 +195,10 @@ def status(
         f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
     )
     _print_network(view, site.config.name, 0 if terms.outline.cycle else terms.outline.rounds)
+    if ProposalStore(site.folder, terms).is_pending() and not (
+        view.is_current and PROPOSED in view.waiting
+    ):
+        print_text(PROPOSED)
     if site.config.twins:
         print_text(f"privacy budget: {describe_budget(site)}")
     if site.config.pacs:
@@ -251,13 +255,33 @@ def confirm(
 
 
 @app.command()
+def approve(
+    folder: SiteFolder = DEFAULT_FOLDER, federation: Which = None, accept: Accept = None
+) -> int:
+    """Show how a proposed experiment differs, and agree to it; a running node follows at once."""
+    from p2pftl.live.consortium.approval import approve_proposal
+    from p2pftl.live.membership.consent import ConsentStore, find_current_file
+    from p2pftl.live.membership.federation_file import read_federation
+
+    site, present = find_federation(folder, federation)
+    if federation:
+        present = ConsentStore(site, find_current_file(site, read_federation(federation)).terms)
+    admission = approve_proposal(site, present, lambda rows: _ask(rows, accept, "the proposal"))
+    name = admission.file.terms.name
+    print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
+    for pending in admission.members.pending:
+        print_text(f"{pending} has a new card; to admit it: p2pftl site confirm {pending}")
+    return 0
+
+
+@app.command()
 def service(
     file: FederationArgument, folder: SiteFolder = DEFAULT_FOLDER, accept: Accept = None
 ) -> int:
     """Print a systemd unit that keeps this site's node running."""
     from p2pftl.live.service import format_unit
 
-    admission = _admit(file, folder, accept)
+    admission = admit_site(file, folder, accept)
     print_text(format_unit(admission).rstrip())
     if admission.site.folder.stat().st_uid == 0:
         print_text(f"warning the node would run as root, who owns {folder}; chown it", sys.stderr)
@@ -280,6 +304,10 @@ def federate(
         int, typer.Option(min=0, max=3650, metavar="N", help="Days until it ends.")
     ] = 90,
     force: Annotated[bool, typer.Option("--force", help="Overwrite FILE.")] = False,
+    after: Annotated[
+        Path | None,
+        option("--after", metavar="FILE", help="Propose SCENARIO to this federation's members."),
+    ] = None,
     update: Annotated[
         Path | None,
         option("--update", metavar="FILE", help="Change the members of this federation."),
@@ -295,14 +323,19 @@ def federate(
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
     from p2pftl.live.membership.cards import read_card
-    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX
+    from p2pftl.live.membership.consent import find_current_file
+    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
-    from p2pftl.live.organiser import create_federation, load_without_data
+    from p2pftl.live.organiser import create_federation, load_without_data, propose_experiment
 
-    is_update = bool(update and (add or remove) and not (files or out or settings))
-    if not is_update and (update or add or remove or len(files or ()) < 2):
-        fix = "p2pftl federate SCENARIO CARD..., or --update FILE with --add CARD or --remove SITE"
+    is_update = bool(update and (add or remove) and not (files or out or settings or after))
+    has_members = len(files or ()) == 1 if after else len(files or ()) > 1
+    if not is_update and (update or add or remove or not has_members):
+        fix = (
+            "p2pftl federate SCENARIO CARD..., SCENARIO --after FILE, or --update FILE with"
+            " --add CARD or --remove SITE"
+        )
         raise UsageError(codes.INVALID_OPTIONS, "these arguments do not fit together", fix=fix)
     site = open_site(folder)
     if update:
@@ -315,10 +348,17 @@ def federate(
     if not is_federation(out):
         problem = f"must end with {FEDERATION_SUFFIX}"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(out), fix="change --out")
+    if after and out.resolve() == after.resolve():
+        fix = "give the scenario another name, or choose another file with --out"
+        raise UsageError(codes.OUTPUT_EXISTS, "is the present federation", where=str(out), fix=fix)
     if os.path.lexists(out) and not force:
         fix = "--force makes a new federation; --update changes its members"
         raise UsageError(codes.OUTPUT_EXISTS, "exists", where=str(out), fix=fix)
-    file, notes = create_federation(scenario, path, [*map(read_card, cards)], site, out, days)
+    if after:
+        present = find_current_file(site, read_federation(after))
+        file, notes = propose_experiment(scenario, path, present, site, out, days)
+    else:
+        file, notes = create_federation(scenario, path, [*map(read_card, cards)], site, out, days)
     listed = file.list_members().listed.cards
     if vacant := file.terms.outline.receivers.keys() - {
         name for card in listed for name in card.seats
@@ -329,25 +369,31 @@ def federate(
         print_text(f"note {note}")
     print_text(f"wrote {out}, valid until {file.terms.ends}")
     print_text(f"fingerprint {format_fingerprint(file.terms.fingerprint)}")
-    print_text(f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}")
+    if after:
+        print_text("next: this site's node spreads it; every site, also this: p2pftl site approve")
+    else:
+        print_text(
+            f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}"
+        )
     return 0
 
 
 def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
     from p2pftl.live.membership.cards import read_card
+    from p2pftl.live.membership.consent import find_current_file
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.organiser import change_members
 
-    file, added = read_federation(path), [*map(read_card, add)]
+    file, added = find_current_file(site, read_federation(path)), [*map(read_card, add)]
     before = {card.site: card for card in file.list_members().listed.cards}
     listed = change_members(file, site, added, remove).listed
     _print_rows([(c.site, f"{c.describe()}; card {c.fingerprint}") for c in listed.cards])
-    print_text(f"wrote {path}, member list {listed.version}")
+    print_text(f"wrote {file.path}, member list {listed.version}")
     changed = [before[card.site] for card in added if before.get(card.site, card) != card]
     if unreachable := [card.site for card in changed if card.url]:
         print_text(
             f"next: send ALL sites the file, as they cannot reach {', '.join(unreachable)} by the"
-            f" old card; they run p2pftl site confirm SITE --federation {path.name}"
+            f" old card; they run p2pftl site confirm SITE --federation {file.path.name}"
         )
     elif added:
         print_text(
@@ -363,38 +409,27 @@ def is_federation(file: Path) -> bool:
     return file.suffix == ".federation"
 
 
-def run_node(
-    file: Path,
-    folder: Path,
-    accept: str | None,
-    executor: str,
-    quiet: bool,
-    time_limit: float | None,
-) -> int:
-    """Run this site's node, after the operator's consent."""
-    from p2pftl.live.site_run import run_site
-    from p2pftl.reporting.report.terminal.live import choose_display
-
-    admission, view = _admit(file, folder, accept), choose_display(quiet)
-    return report_outcome(run_site(admission, executor, view=view, time_limit=time_limit))
-
-
-def _admit(file: Path, folder: Path, accept: str | None) -> "Admission":
+def admit_site(file: Path, folder: Path, accept: str | None) -> "Admission":
+    """Admit a site to a federation, or to the last experiment that it has approved after that."""
     from p2pftl.live.admission import admit
-    from p2pftl.live.membership.consent import check_fingerprint
+    from p2pftl.live.membership.consent import check_fingerprint, find_current_file
+    from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
 
-    admission = admit(open_site(folder), file, lambda rows: _ask(rows, accept, file.name))
+    site, named = open_site(folder), read_federation(file)
+    path = find_current_file(site, named).path
+    admission = admit(site, path, lambda rows: _ask(rows, accept, path.name))
     if accept:  # also if consent was given before: a script must not run another federation
-        check_fingerprint(accept, format_fingerprint(admission.file.terms.fingerprint), file.name)
+        check_fingerprint(accept, format_fingerprint(named.terms.fingerprint), file.name)
     return admission
 
 
 def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> str:
     """Show what the operator agrees to, and return the fingerprint that they give.
 
-    The true one is not shown, so that it has to come from the sender by another channel.
+    The true one is not shown, so that it has to come from the sender by another channel. Only that
+    of a proposal is, which a known key has signed: typing it ties the approval to what was shown.
     """
     _print_rows(rows, stderr=True)
     if accept is not None or not (sys.stdin and sys.stdin.isatty()):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.experiments.runner.run_folder import RunFolder
 from p2pftl.live.membership.cards import Members
@@ -20,6 +20,7 @@ from p2pftl.live.membership.consent import (
 )
 from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
 from p2pftl.live.membership.model_inputs import check_model_inputs
+from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.organiser import get_today
@@ -37,10 +38,19 @@ class Admission:
     file: FederationFile
     members: Members
     consent: ConsentStore
+    proposals: ProposalStore
 
     @property
     def folder(self) -> Path:
         return find_run_folder(self.site, self.file.terms)
+
+    def save_members(self) -> None:
+        """Save a newer member list, and reread the confirmations; a full disk only delays it."""
+        try:
+            self.consent.refresh(self.members)
+        except P2pftlError as error:
+            if error.code != codes.DISK_FULL:
+                raise
 
     def lock_folder(self) -> RunFolder:
         """Create and lock the run folder.
@@ -56,8 +66,13 @@ class Admission:
             raise UsageError(error.code, error.problem, where=error.where, fix=fix) from None
 
 
-def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
+def admit(
+    site: Site, path: Path, ask: AskConsent, *, known_cards: Collection[str] | None = None
+) -> Admission:
     """Check a federation file for a site, and get the operator's consent unless it was given.
+
+    Args:
+        known_cards: only for a proposal, see `list_covered_cards`
 
     Raises:
         P2pftlError: E641 altered file, E642 not a member, E643 no consent, E644 beyond the site's
@@ -75,13 +90,14 @@ def admit(site: Site, path: Path, ask: AskConsent) -> Admission:
             problem = f"ended on {file.terms.ends} (this machine's date is {get_today()})"
             fix = "correct the clock, or ask the organiser for a new federation"
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
-        typed = ask(describe_terms(file, members, site))
-        check_fingerprint(typed, format_fingerprint(file.terms.fingerprint), path.name)
-        consent.confirm(card.fingerprint for card in list_covered_cards(file.terms, members, site))
+        covered = list_covered_cards(file.terms, members, site, known_cards)
+        shown = describe_terms(file, members, site, covered)
+        check_fingerprint(ask(shown), format_fingerprint(file.terms.fingerprint), path.name)
+        consent.give(file, shown, covered)
     elif site.config.name in members.pending:
         consent.confirm([site.make_card().fingerprint])
     consent.refresh(members)
-    admission = Admission(site, file, members, consent)
+    admission = Admission(site, file, members, consent, ProposalStore(site.folder, file.terms))
     _claim_folder(admission.folder, file.terms.fingerprint.hex())
     return admission
 

@@ -26,11 +26,13 @@ from p2pftl.live.membership.federation_file import (
     SCENARIO_ENTRY,
     FederationFile,
     Outline,
+    Sequel,
     Terms,
     read_federation,
     write_federation,
 )
 from p2pftl.live.membership.model_inputs import list_approval_notes
+from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import RELEASE, Signed
 from p2pftl.live.membership.site import Site
 from p2pftl.live.site_plan import (
@@ -63,7 +65,13 @@ def load_without_data(path: Path, overrides: Sequence[str]) -> Scenario:
 
 
 def create_federation(
-    scenario: Scenario, path: Path, cards: Sequence[Card], site: Site, out: Path, days: int
+    scenario: Scenario,
+    path: Path,
+    cards: Sequence[Card],
+    site: Site,
+    out: Path,
+    days: int,
+    sequel: Sequel | None = None,
 ) -> tuple[FederationFile, list[str]]:
     """Write a federation file. No data are read.
 
@@ -102,11 +110,37 @@ def create_federation(
         outline=outline,
         cards=tuple(card.fingerprint for card in cards),
         files={entry: hashlib.sha256(content).hexdigest() for entry, content in files.items()},
+        sequel=sequel,
     )
     listed = MemberList(version=1, cards=tuple(cards))
     write_federation(out, terms, files, Signed.sign(listed, site.keys.signing, terms.fingerprint))
     file = read_federation(out)
     return file, notes + list_approval_notes(file)
+
+
+def propose_experiment(
+    scenario: Scenario, path: Path, present: FederationFile, site: Site, out: Path, days: int
+) -> tuple[FederationFile, list[str]]:
+    """Write a federation of the `present` members, and give it to the site's node to spread.
+
+    For arguments and result see `create_federation`.
+
+    Raises:
+        P2pftlError: E642 if the site is not the organiser, and those of `create_federation`
+    """
+    terms, members = present.terms, present.list_members()
+    find_organiser_key(site, terms)
+    ConsentStore(site, terms).refresh(members)  # the file may be an old copy
+    if site.make_card() not in members.listed.cards:
+        problem = f"the present card of {site.config.name} is not in {terms.name}"
+        fix = f"first run p2pftl federate --update {present.path} --add {site.config.name}.card"
+        raise UsageError(codes.NOT_A_MEMBER, problem, fix=fix)
+    store = ProposalStore(site.folder, terms)
+    number = max(terms.number, store.read_number()) + 1
+    sequel = Sequel(consortium=terms.consortium, number=number)
+    file, notes = create_federation(scenario, path, members.listed.cards, site, out, days, sequel)
+    store.publish(number, out.read_bytes(), site.read_signing_keys().values())
+    return file, notes
 
 
 def change_members(

@@ -24,9 +24,9 @@ User={user}
 ExecStart={command}
 Restart=always
 RestartSec=10
-# 0 and 3: the federation is over. 2: an error that needs the operator.
-RestartPreventExitStatus=0 2 3
-SuccessExitStatus=3 143
+# 2: an error that needs the operator.
+RestartPreventExitStatus=2
+SuccessExitStatus=143
 # The node ends its Ray processes itself.
 KillMode=mixed
 Environment={home}
@@ -58,15 +58,14 @@ def format_unit(admission: Admission) -> str:
     data = sorted(
         {path for t in twins for path in (t.path, t.manifest, t.boxes, t.annotations) if path}
     )
+    command = sys.executable, "-m", "p2pftl", "run", file, "--site", site.folder, "--stay"
     owner = site.folder.stat().st_uid
     users = {entry.pw_uid: entry.pw_name for entry in pwd.getpwall()}
     return _UNIT.format(
         name=admission.file.terms.name,
         site=site.config.name,
         user=users.get(owner, owner),
-        command=_quote(sys.executable, "-m", "p2pftl", "run", file, "--site", site.folder).replace(
-            "$", "$$"
-        ),
+        command=_quote(*command).replace("$", "$$"),
         home=_quote(f"HOME={site.folder}"),  # Ray keeps its token there
         state=_format_state(site),
         mounts=_quote(site.folder, *data),

@@ -10,11 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any
-
-import psutil
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import DataError, P2pftlError, UsageError
@@ -33,18 +30,21 @@ from p2pftl.experiments.runner.finalize import (
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
-from p2pftl.live.admission import Admission
+from p2pftl.live.admission import Admission, find_run_folder
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.membership.federation_file import Terms
+from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
+from p2pftl.live.node.network_view import view_network
 from p2pftl.live.node.node import TICK_SECONDS, Node
-from p2pftl.live.node.remote_events import RAN_TWICE, RemoteEventFeed
+from p2pftl.live.node.remote_events import RemoteEventFeed, explain_absence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
-from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView, serve_metrics
+from p2pftl.live.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.live.organiser import get_today
 from p2pftl.live.preflight import check_disk
 from p2pftl.live.privacy.budget import check_budget, make_ledger_opener
@@ -67,7 +67,12 @@ SAVE_SECONDS = 1.0
 
 
 def run_site(
-    admission: Admission, executor: str, *, view: RunDisplay, time_limit: float | None = None
+    admission: Admission,
+    executor: str,
+    *,
+    view: RunDisplay,
+    time_limit: float | None = None,
+    stays: bool = False,
 ) -> RunOutcome:
     """Run or continue a site's part of a federation, and write its models and report.
 
@@ -75,12 +80,13 @@ def run_site(
         executor: "ray" for the twins as actors on a private cluster, "local" for this process
         view: shows the progress
         time_limit: seconds after which the node ends; None for no limit
+        stays: whether to wait for absent members even if none can need this site
 
     Raises:
         P2pftlError: for everything that the operator can correct
     """
     site, folder = admission.site, admission.folder
-    if is_over(admission):
+    if is_over(site, admission.file.terms):
         cause = "is over" if (folder / FINISHED_FILE).exists() else _describe_expiry(admission)
         line = f"this federation {cause}; its results are in {folder}"
         return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
@@ -97,7 +103,7 @@ def run_site(
                 return log_outcome(RunOutcome(folder, stop_signal=interrupts.stop_signal))
             lock.remove_derived_files()
             (folder / EXPIRED_FILE).unlink(missing_ok=True)
-            run = _SiteRun(admission, plan, hosts, view, executor)
+            run = _SiteRun(admission, plan, hosts, view, executor, stays)
             if (port := site.config.metrics_port) is not None:
                 with block_signals():
                     run.links["metrics"] = stack.enter_context(
@@ -110,15 +116,15 @@ def run_site(
                 view.show_status(f"page {site.folder / PAGE_FILE}")
             outcome = run.run(interrupts)
         ended = run.finish(outcome)
-        if not outcome.ran_to_end:
-            ended.lines.append("the same command continues")
+        if not outcome.ran_to_end or (stays and interrupts.stop_requested):
+            ended.lines += ["the same command continues"] * (not run.is_replaced)
             ended.stop_signal = interrupts.stop_signal
         return log_outcome(ended)
 
 
-def is_over(admission: Admission) -> bool:
+def is_over(site: Site, terms: Terms) -> bool:
     """Return whether a site has written its last results; a corrected clock can undo that."""
-    folder, is_late = admission.folder, get_today() > admission.file.terms.ends
+    folder, is_late = find_run_folder(site, terms), get_today() > terms.ends
     return (folder / FINISHED_FILE).exists() or (is_late and (folder / EXPIRED_FILE).exists())
 
 
@@ -156,6 +162,7 @@ class _SiteRun:
         plan: None for a relay
         network: the newest view, which the metrics are made from in another thread
         pacs: None at a site that receives no studies
+        is_replaced: whether the operator has approved the next experiment, which ends this one
     """
 
     def __init__(
@@ -165,6 +172,7 @@ class _SiteRun:
         hosts: Hosts,
         view: RunDisplay,
         executor: str,
+        stays: bool,
     ) -> None:
         self.admission, self.plan, self.hosts, self.view = admission, plan, hosts, view
         self.executor, self.folder, site = executor, admission.folder, admission.site
@@ -188,6 +196,7 @@ class _SiteRun:
             {name: self._make_hosted(name, journal.earlier) for name in site.config.seats},
             RunClock(last + downtime if last else 0.0),
             self._record,
+            admission.proposals,
         )
         self._remote_events = RemoteEventFeed(self.node, planned, journal.earlier)
         self._sent_statuses = AppendLog(self.folder / SENT_FOLDER / "statuses.jsonl")
@@ -197,6 +206,8 @@ class _SiteRun:
         self._saved_at, self._has_report, self._is_over = -math.inf, False, False
         self._was_cut_off = False
         self._last_waiting = ""
+        self._stays, self.is_replaced = stays, False
+        self._told_proposal = admission.file.terms.number
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
         """Run the node until nobody needs it, the federation ends, or a signal comes."""
@@ -204,7 +215,7 @@ class _SiteRun:
         async def watch(node: Node) -> None:
             while not interrupts.stop_requested:
                 await self._tick()
-                if self._is_over:
+                if self._is_over or self.is_replaced:
                     break
                 await node.transport_state.news.wait(TICK_SECONDS)
             self._save_state()
@@ -273,6 +284,13 @@ class _SiteRun:
         self._last_waiting = waiting
         if time.monotonic() - self._saved_at >= SAVE_SECONDS:
             self._save_state()
+            self._follow_proposals()
+
+    def _follow_proposals(self) -> None:
+        self.is_replaced = self.admission.consent.find_successor() is not None
+        if (number := self.admission.proposals.read_number()) > self._told_proposal:
+            self._told_proposal = number
+            self.node.record(events.Notice(t=self.node.clock(), text=PROPOSED))
 
     def _report_connection(self) -> None:
         """Say once that this site reaches no other, and once that this is over."""
@@ -291,7 +309,7 @@ class _SiteRun:
     def _may_leave(self, unfinished: Sequence[str]) -> bool:
         """Return whether no member can need this node any more."""
         node, board = self.node, self.node.board
-        if not self._has_report:
+        if not self._has_report or (self._stays and unfinished):
             return False
         if not node.site.config.url and not node.site.config.cloud:
             # It keeps no inbox, and those who do pass on its last status and messages.
@@ -374,65 +392,37 @@ class _SiteRun:
         card = self.node.members.find_owner(name)
         assert card is not None
         is_present = self.node.board.is_present(card.site)
-        reason = "starting" if is_present else self._remote_events.explain_absence(card.site)
+        reason = "starting" if is_present else explain_absence(self.node, card.site)
         return f"{name} ({reason})"
 
     def _save_state(self) -> None:
         """Reread the consent, and write the view of the network; a full disk only delays it."""
         node, self._saved_at = self.node, time.monotonic()
-        self.network = self._view_network()
+        self.network = view_network(node, self._explain_waiting(), self.links)
         if self.pacs:
             self.pacs.view = self.network
         twins = self.network.model_dump(mode="json")["sites"][node.site.config.name]["twins"]
         if twins != self._last_status:
             self._last_status = twins
             self._sent_statuses.append_json(twins=twins)
-        try:
-            self.admission.consent.refresh(node.members)
-        except P2pftlError as error:
-            if error.code != codes.DISK_FULL:
-                raise
+        self.admission.save_members()
         with suppress(OSError):
             self._sent_statuses.flush()
             node.save_statuses()
             write_atomically(self.folder / VIEW_FILE, self.network.model_dump_json())
 
-    def _view_network(self) -> NetworkView:
-        node, sites, process = self.node, {}, psutil.Process()
-        for name in {node.site.config.name: None, **node.members.cards}:
-            status, is_present = node.board.get_status(name), node.board.is_present(name)
-            problem = node.client.problems.get(name, "")
-            if node.board.has_run_twice(name):
-                problem = RAN_TWICE
-            age = node.board.measure_age(name)
-            sites[name] = SiteView(
-                present=is_present,
-                age=None if age is None or age >= 1e9 else round(age, 1),
-                problem=problem if is_present else self._remote_events.explain_absence(name),
-                twins=status.twins if status else {},
-            )
-        return NetworkView(
-            taken_at=datetime.now(UTC),
-            process=(process.pid, process.create_time()),
-            waiting=self._explain_waiting(),
-            sites=sites,
-            pending=tuple(node.members.pending),
-            links=self.links,
-        )
-
     def _judge(self, error: Exception | None) -> PassOutcome:
         reasons, unfinished = list(self._find_rare_members()), self.node.presence.list_unfinished()
         if self.node.outline.cycle:  # nobody finishes, and the end date is its regular end
-            return self.results.judge(self._is_over, reasons, error)
+            return self.results.judge(self._is_over or self.is_replaced, reasons, error)
         if unfinished and get_today() > (ends := self.admission.file.terms.ends):
             reasons.append(
                 f"the federation ended on {ends}, before {', '.join(unfinished)} finished"
             )
         outcome = self.results.judge(self._has_report or self._is_over, reasons, error)
         if unfinished and outcome.ran_to_end:
-            outcome.notes.append(
-                f"{', '.join(unfinished)} had not finished; run again for all scores"
-            )
+            advice = "" if self.is_replaced else "; run again for all scores"
+            outcome.notes.append(f"{', '.join(unfinished)} had not finished{advice}")
         return outcome
 
     def _find_rare_members(self) -> Iterator[str]:

@@ -116,7 +116,7 @@ def test_consent_needs_the_fingerprint_once_and_does_not_show_it(desk: Path) -> 
     assert not (desk / "west/site/consents").exists()
     assert p2pftl(desk, *command, "--accept", fingerprint.upper().replace("-", " ")).exit_code == 0
     unit = p2pftl(desk, *command).stdout
-    assert f"run {desk}/lung.federation --site {desk}/west/site\n" in unit
+    assert f"run {desk}/lung.federation --site {desk}/west/site --stay\n" in unit
     assert "ProtectSystem=strict" in unit
     assert "LimitNOFILE=524288" in unit
 

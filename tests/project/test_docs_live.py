@@ -102,6 +102,22 @@ def run_federation(reader: Reader) -> str:
     return reader.run("south", "predict")
 
 
+def renew_and_propose(reader: Reader) -> None:
+    """Give south new keys, and let north go on to a further experiment."""
+    north = reader.folder / "north"
+    reader.run("south", "site renew")
+    card = read_fingerprint(reader.result, "card")
+    shutil.copy(reader.folder / "south/south.card", north)
+    reader.run("north", "federate --update lung.federation --add south")
+    reader.run("north", "site confirm south", "--accept", card)
+    stayed = p2pftl(north, *reader.find("north", "run lung.federation --stay"), "--time-limit=2s")
+    assert "standing by" in stayed.output
+    scenario = yaml.safe_load((north / "lung.yaml").read_text())
+    (north / "next.yaml").write_text(yaml.safe_dump(scenario | {"name": "next"}))
+    reader.run("north", "federate next.yaml")
+    reader.run("north", "site approve", "--accept", read_fingerprint(reader.result))
+
+
 def test_three_hospitals_follow_the_tutorial_without_noise(tmp_path: Path) -> None:
     reader = Reader(tmp_path, TUTORIAL, NODE)
     make_sites(reader, is_private=False)
@@ -131,6 +147,7 @@ def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: P
     reader.run("north", "federate --update lung.federation --add")
     # no node is running that would bring the new list
     reader.run("south", "site confirm", "--accept", card, f"--federation={north}/lung.federation")
+    renew_and_propose(reader)
     reader.find("south", f"site init *{NON_PRIVATE}")  # the other test runs these two
     reader.find("north", "federate *privacy=null")
     assert not reader.unused

@@ -5,10 +5,13 @@ All of this reads the scenario as plain values, because loading it would run its
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+
+from pydantic import Field
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -16,7 +19,7 @@ from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.terminal_text import format_count, quote_text
 from p2pftl.live.membership.cards import Card, MemberList, Members
-from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
 from p2pftl.live.membership.model_inputs import describe_model_inputs
 from p2pftl.live.membership.outgoing import list_outgoing_values, list_reconstruction_risks
 from p2pftl.live.membership.privacy_terms import (
@@ -42,12 +45,16 @@ class Consent(StrictModel):
 
     Attributes:
         serial: number of consents before this one; a wrong clock would put them out of order
+        shown: what the operator was told, see `describe_terms`
+        settings: see `list_settings`
     """
 
     given_at: datetime
     serial: Count = 0
     terms: Terms
     cards: tuple[str, ...]
+    shown: tuple[tuple[str, str], ...] = ()
+    settings: dict[str, str] = Field(default_factory=dict)
 
 
 class ConsentStore:
@@ -57,21 +64,55 @@ class ConsentStore:
         self.terms = terms
         self._file = site.folder / "consents" / f"{format_fingerprint(terms.fingerprint)}.json"
         self._members_file = self._file.with_suffix(".members")
+        self._next_file = self._file.with_suffix(".next")
+        self._site_folder = site.folder
 
     @property
     def is_given(self) -> bool:
         return self._file.exists()
 
-    def confirm(self, cards: Iterable[str], revoked: Iterable[str] = ()) -> None:
-        """Give consent to the terms; add and remove the fingerprints of confirmed cards."""
-        earlier = _read_consent(self._file) if self.is_given else None
+    def give(
+        self, file: FederationFile, shown: Sequence[tuple[str, str]], cards: Iterable[Card]
+    ) -> None:
+        """Record the consent to the terms in `file`, as they were `shown`, and to these cards."""
         consent = Consent(
-            given_at=earlier.given_at if earlier else datetime.now(UTC),
-            serial=earlier.serial if earlier else len([*self._file.parent.glob("*.json")]),
+            given_at=datetime.now(UTC),
+            serial=len([*self._file.parent.glob("*.json")]),
             terms=self.terms,
-            cards=tuple(sorted({*cards, *(earlier.cards if earlier else ())} - {*revoked})),
+            cards=tuple(sorted(card.fingerprint for card in cards)),
+            shown=tuple(shown),
+            settings=list_settings(file),
         )
         self._write(self._file, consent)
+
+    def read(self) -> Consent:
+        """Return the consent that was given.
+
+        Raises:
+            UsageError: E640 if it is missing or damaged
+        """
+        return _read_consent(self._file)
+
+    def confirm(self, cards: Iterable[str], revoked: Iterable[str] = ()) -> None:
+        """Add and remove the fingerprints of confirmed cards."""
+        earlier = self.read()
+        confirmed = tuple(sorted({*cards, *earlier.cards} - {*revoked}))
+        self._write(self._file, earlier.model_copy(update={"cards": confirmed}))
+
+    def hand_over(self, successor: Path) -> None:
+        """Let an approved federation file in the site's folder take the place of this one."""
+        with translate_disk_errors("the consent"):
+            name = str(successor.relative_to(self._site_folder))  # the site may move
+            write_atomically(self._next_file, name, durable=True)
+
+    def find_successor(self) -> Path | None:
+        """Return the file of the experiment that was approved after this one, if there is one."""
+        try:
+            return self._site_folder / self._next_file.read_text(encoding="ascii")
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            raise _refuse_damaged(self._next_file) from None
 
     def refresh(self, members: Members) -> None:
         """Apply the saved confirmations to `members`; keep the newer of the two member lists.
@@ -122,6 +163,26 @@ def list_consents(site: Site) -> list[ConsentStore]:
     consents = [_read_consent(file) for file in site.folder.glob("consents/*.json")]
     consents.sort(key=lambda consent: (consent.serial, consent.given_at))
     return [ConsentStore(site, consent.terms) for consent in consents]
+
+
+def find_current_file(site: Site, file: FederationFile) -> FederationFile:
+    """Return the last experiment that a site has approved after `file`; else `file` itself."""
+    while successor := ConsentStore(site, file.terms).find_successor():
+        file = read_federation(successor)
+    return file
+
+
+def list_settings(file: FederationFile) -> dict[str, str]:
+    """Return each value of a federation's scenario as text, by its dotted key."""
+
+    def flatten(path: tuple[str, ...], value: object) -> Iterator[tuple[str, str]]:
+        if isinstance(value, dict) and value:
+            for key, part in value.items():
+                yield from flatten((*path, str(key)), part)
+        else:
+            yield ".".join(path), json.dumps(value, default=str, skipkeys=True)
+
+    return dict(flatten((), file.scenario.value))
 
 
 def check_fingerprint(typed: str, expected: str, subject: str, fix: str = _ASK_SENDER) -> None:
@@ -198,11 +259,20 @@ def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
             yield path, text
 
 
-def list_covered_cards(terms: Terms, members: Members, site: Site) -> list[Card]:
+def list_covered_cards(
+    terms: Terms, members: Members, site: Site, known: Collection[str] | None
+) -> list[Card]:
     """Return the listed cards that a site confirms with the fingerprint of the terms.
 
     These are the first members and the site itself. The organiser has signed the others too.
+
+    Args:
+        known: for a proposal, whose fingerprint comes by no other channel and so vouches for no
+            card: the fingerprints of the cards that are confirmed already
     """
+    if known is not None:
+        cards = members.listed.cards
+        return [c for c in cards if c.fingerprint in known or c.site == site.config.name]
     is_organiser = terms.organiser in site.read_signing_keys()
     return [
         card
@@ -211,10 +281,11 @@ def list_covered_cards(terms: Terms, members: Members, site: Site) -> list[Card]
     ]
 
 
-def describe_terms(file: FederationFile, members: Members, site: Site) -> list[tuple[str, str]]:
+def describe_terms(
+    file: FederationFile, members: Members, site: Site, covered: Collection[Card]
+) -> list[tuple[str, str]]:
     """Return title and text of everything that the operator agrees to."""
     terms, cards = file.terms, members.listed.cards
-    covered = list_covered_cards(terms, members, site)
     rounds = f"{terms.outline.rounds} rounds"
     if terms.outline.new_studies:
         rounds += f" whenever a twin has {terms.outline.describe_news()}"

@@ -96,6 +96,18 @@ class Outline(StrictModel):
         return f"{self.new_studies} new labelled studies"
 
 
+class Sequel(StrictModel):
+    """Place of a further experiment in its consortium.
+
+    Attributes:
+        consortium: fingerprint of the first federation
+        number: of its proposal, from 1
+    """
+
+    consortium: Key
+    number: Annotated[Count, Field(ge=1)]
+
+
 class Terms(StrictModel):
     """What the sites agree on. The SHA-256 of these terms is the federation's fingerprint.
 
@@ -106,6 +118,7 @@ class Terms(StrictModel):
         salt: random, so that no two federations have the same fingerprint
         cards: fingerprints of the first members' cards; any other card needs a confirmation
         files: SHA-256 of the scenario, of its Python files and of its weights, by entry
+        sequel: None unless the organiser has proposed it after another federation
     """
 
     name: Name
@@ -116,10 +129,23 @@ class Terms(StrictModel):
     outline: Outline
     cards: tuple[Annotated[str, Field(pattern="^[0-9a-f-]{39}$")], ...]
     files: dict[_EntryName, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]]
+    sequel: Sequel | None = None
 
     @property
     def fingerprint(self) -> bytes:
-        return hashlib.sha256(self.model_dump_json().encode()).digest()
+        # Files and consents from before there were sequels keep their fingerprints.
+        text = self.model_dump_json(exclude=None if self.sequel else {"sequel"})
+        return hashlib.sha256(text.encode()).digest()
+
+    @property
+    def consortium(self) -> bytes:
+        """Fingerprint of the first federation of these sites."""
+        return self.sequel.consortium if self.sequel else self.fingerprint
+
+    @property
+    def number(self) -> int:
+        """Number of the proposal; 0 for a first federation."""
+        return self.sequel.number if self.sequel else 0
 
 
 @dataclass(frozen=True)

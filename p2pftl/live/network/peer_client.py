@@ -14,6 +14,7 @@ from typing import BinaryIO
 
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.records import Signed
+from p2pftl.live.network.proposal_exchange import exchange_proposals_forever
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MessageId, QuotaExceeded, Spool
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SWAP_PAUSE_FACTOR, Swap
@@ -133,6 +134,8 @@ class PeerClient:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._swap_forever(remote))
+                if store := transport_state.proposals:
+                    tasks.create_task(exchange_proposals_forever(store, remote))
                 if remote.card.site in transport_state.members.cards[transport_state.site].via:
                     tasks.create_task(self._collect_forever(remote))
         finally:

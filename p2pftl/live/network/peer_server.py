@@ -6,6 +6,9 @@ GET    /messages/ID                   one of them, with Range to resume
 DELETE /messages/ID
 POST   /status                        swap the newest statuses and member list
 POST   /probe                         discard the body, to measure the bandwidth
+GET    /proposal/number               of the newest proposed experiment that this site holds
+GET    /proposal/file                 that proposal
+PUT    /proposal/file                 a newer one
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ import logging
 import os
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from pathlib import Path
 
 from aiohttp import ClientPayloadError, web
@@ -25,6 +29,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.membership.proposals import MAX_FILE_BYTES, MAX_HEAD_BYTES, ProposalStore
 from p2pftl.live.network.listener import Listener, get_certificate
 from p2pftl.live.network.spool import MessageId, QuotaExceeded
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SWAP_PAUSE_FACTOR, Swap
@@ -63,6 +68,9 @@ class PeerServer:
             ("DELETE", "/messages/{id}", self._delete_message),
             ("POST", "/status", self._swap_statuses),
             ("POST", "/probe", self._probe),
+            ("GET", "/proposal/number", self._get_proposal_number),
+            ("GET", "/proposal/file", self._get_proposal),
+            ("PUT", "/proposal/file", self._put_proposal),
             ("*", "/{other:.*}", _refuse),
         ):
             # aiohttp's own handler of Expect runs before `_admit`, and fails on bytes above 127.
@@ -127,7 +135,9 @@ class PeerServer:
     @web.middleware
     async def _admit(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
         self._get_caller(request)
-        if request.headers.get(FEDERATION_HEADER) != self.transport_state.federation:
+        # Sites approve at different times, so a member may still be in an earlier experiment.
+        is_same = request.headers.get(FEDERATION_HEADER) == self.transport_state.federation
+        if not (is_same or request.path.startswith("/proposal/")):
             raise web.HTTPConflict(headers={FEDERATION_HEADER: self.transport_state.federation})
         try:
             return await handler(request)
@@ -144,7 +154,7 @@ class PeerServer:
         except OSError:
             raise web.HTTPInsufficientStorage from None
 
-    async def _read_body(self, request: web.Request, limit: int) -> AsyncIterator[bytes]:
+    async def _read_body(self, request: web.Request, limit: int) -> AsyncGenerator[bytes, None]:
         """Yield the pieces of a body whose announced size is at most `limit` bytes."""
         if request.body_exists and request.content_length is None:
             raise web.HTTPLengthRequired
@@ -244,6 +254,29 @@ class PeerServer:
     async def _probe(self, request: web.Request) -> web.Response:
         sizes = [len(piece) async for piece in self._read_body(request, MAX_PIECE_BYTES)]
         return web.Response(text=str(sum(sizes)))
+
+    async def _get_proposal_number(self, request: web.Request) -> web.Response:
+        return web.Response(text=str(self._get_proposals().read_number()))
+
+    async def _get_proposal(self, request: web.Request) -> web.StreamResponse:
+        store = self._get_proposals()
+        if not store.read_number():
+            raise web.HTTPNotFound
+        return web.FileResponse(store.file)
+
+    async def _put_proposal(self, request: web.Request) -> web.Response:
+        sender, store = self._get_caller(request).site, self._get_proposals()
+        try:
+            async with aclosing(self._read_body(request, MAX_HEAD_BYTES + MAX_FILE_BYTES)) as body:
+                await store.receive(sender, body)
+        except ValueError:
+            raise web.HTTPBadRequest from None
+        return web.Response()
+
+    def _get_proposals(self) -> ProposalStore:
+        if self.transport_state.proposals is None:
+            raise web.HTTPNotFound
+        return self.transport_state.proposals
 
 
 async def _refuse(request: web.Request) -> web.StreamResponse:

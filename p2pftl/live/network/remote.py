@@ -132,7 +132,8 @@ class Remote:
         if match[1] != RELEASE:
             return f"it runs p2pftl {match[1]}, and this site {RELEASE}; install the same version"
         other, own = map(format_fingerprint, (bytes.fromhex(match[2]), self._fingerprint))
-        return f"it runs the federation {other}, and this site {own}; use the same file"
+        fix = "use the same file, or approve the same proposal"
+        return f"it runs the federation {other}, and this site {own}; {fix}"
 
 
 async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:

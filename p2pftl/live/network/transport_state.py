@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pftl.live.membership.cards import Members
+from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import RELEASE
 from p2pftl.live.network.spool import MessageId, Spool
 from p2pftl.live.network.status import StatusBoard
@@ -45,6 +46,7 @@ class TransportState:
         identity: file with the TLS key and certificate
         inbox: messages for this site's twins, and for the sites that it relays for
         deliver: called with each complete message for a twin of this site
+        proposals: None in a rehearsal, which has no further experiment
         arrivals: notified when a message is complete in `inbox`
         news: notified when statuses have come in
     """
@@ -55,6 +57,7 @@ class TransportState:
     board: StatusBoard
     inbox: Spool
     deliver: Callable[[MessageId], None]
+    proposals: ProposalStore | None = None
     arrivals: Signal = field(default_factory=Signal)
     news: Signal = field(default_factory=Signal)
 

@@ -15,6 +15,7 @@ from p2pftl.core.events import Event
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.live.membership.cards import Card, Members
 from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.site import Site
 from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.peer_server import PeerServer
@@ -38,7 +39,8 @@ class Node:
 
     Attributes:
         folder: holds its messages, saved states and records
-        hosted: its twins and cloud, by name
+        hosted: its twins and cloud, by name; none between two experiments
+        proposals: see `TransportState`
     """
 
     site: Site
@@ -48,6 +50,7 @@ class Node:
     hosted: Mapping[str, HostedParticipant]
     clock: RunClock
     record: Callable[[Event], None]
+    proposals: ProposalStore | None = None
     drivers: dict[str, Driver] = field(default_factory=dict, init=False)
     started: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
@@ -59,7 +62,7 @@ class Node:
         inbox, self._outbox = (Spool(self.folder / f, size) for f in (INBOX_FOLDER, OUTBOX_FOLDER))
         identity = self.site.identity_file
         self.transport_state = TransportState(
-            name, identity, self.members, self.board, inbox, self._deliver
+            name, identity, self.members, self.board, inbox, self._deliver, self.proposals
         )
         self._peer_server = PeerServer(self.transport_state)
         self._known_cards: dict[str, Card] = {}
@@ -142,9 +145,17 @@ class Node:
             driver.wake.notify()
 
     def _describe_twins(self) -> dict[str, TwinStatus]:
-        return {name: driver.describe() for name, driver in self.drivers.items()}
+        if self.hosted or not self.board.earlier:
+            return {name: driver.describe() for name, driver in self.drivers.items()}
+        # Between experiments. A late member must still learn who is done, and wait for no other.
+        return {
+            name: twin if twin.state == "done" else twin.model_copy(update={"state": "starting"})
+            for name, twin in self.board.earlier.twins.items()
+        }
 
     def _deliver(self, message: MessageId) -> None:
+        if not self.hosted:
+            return
         self.drivers[message.receiver].deliver(message)
         if not self.started.is_set():  # somebody has begun, so this site's statuses are stale
             self.client.urgent.notify()

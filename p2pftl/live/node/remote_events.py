@@ -54,16 +54,6 @@ class RemoteEventFeed:
             self._remember(event)
             node.record(event)
 
-    def explain_absence(self, site: str) -> str:
-        """Say why a site is not heard, as far as this one can tell."""
-        problems, cards = self.node.client.problems, self.node.members.cards
-        if problems.get(site):
-            return problems[site]
-        if problems and all(problems.values()):
-            return f"this site cannot reach {', '.join(sorted(problems))}"
-        down = [name for name in cards[site].via if problems.get(name)]
-        return f"its relay {down[0]} cannot be reached" if down else "no status from it"
-
     def _remember(self, event: events.Event) -> None:
         match event:
             case events.TwinReported():
@@ -142,7 +132,7 @@ class RemoteEventFeed:
             if name in self._reported_absent:  # so that a flapping state cannot fill the log
                 return
             self._reported_absent.add(name)
-            text = f"{name} at {site} is absent: {self.explain_absence(site)}"
+            text = f"{name} at {site} is absent: {explain_absence(self.node, site)}"
             yield events.IncidentBegan(t=t, twin=name, kind=OUTAGE, text=text)
 
     def _mirror_twin(
@@ -203,3 +193,14 @@ class RemoteEventFeed:
             self._told.add(site)
             if self._absent.isdisjoint(card.seats) and not (status and status.leaving):
                 yield events.Notice(t=t, text=f"cannot reach {site}: {failing[site]}")
+
+
+def explain_absence(node: Node, site: str) -> str:
+    """Say why a site is not heard, as far as a node can tell."""
+    problems, cards = node.client.problems, node.members.cards
+    if problems.get(site):
+        return problems[site]
+    if problems and all(problems.values()):
+        return f"this site cannot reach {', '.join(sorted(problems))}"
+    down = [name for name in cards[site].via if problems.get(name)]
+    return f"its relay {down[0]} cannot be reached" if down else "no status from it"

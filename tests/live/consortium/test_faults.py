@@ -12,10 +12,13 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core import codes
+from p2pftl.live.admission import admit
+from p2pftl.live.consortium.standby import stand_by
 from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.status import StatusBoard
+from p2pftl.reporting.report.terminal.live import choose_display
 from tests.live.consent.steps import agree, make
 from tests.live.nodes import FINGERPRINT, Sites, read_error, write_pictures
 from tests.live.test_runs import init_one_site, run_one_site
@@ -96,6 +99,18 @@ def guess_date(folder: Path) -> date:
     """Return a date that jumps ahead once the twins have begun."""
     has_begun = any(folder.glob("north/site/lung-*/*/*.incarnation"))
     return date(9999 if has_begun else 2000, 1, 1)
+
+
+def test_a_node_that_stays_goes_back_to_work_when_its_clock_is_right_again(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make(desk)
+    agree(desk)
+    admission = admit(open_site(desk / "south/site"), desk / "lung.federation", str)
+    years = [2000, 9999, 9999]
+    monkeypatch.setattr("p2pftl.live.consortium.standby.get_today", lambda: date(years.pop(), 1, 1))
+    assert not stand_by(admission, view=choose_display(True), time_limit=30).interrupted
+    assert not years
 
 
 def test_a_consent_with_a_wrong_date_does_not_stay_the_newest(desk: Path) -> None:

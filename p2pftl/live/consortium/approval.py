@@ -1,0 +1,97 @@
+"""Show an operator how a proposed experiment differs from the last one, and take the approval."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.live.admission import Admission, AskConsent, admit
+from p2pftl.live.membership.cards import Card, Members
+from p2pftl.live.membership.consent import ConsentStore, check_fingerprint, list_settings
+from p2pftl.live.membership.federation_file import FederationFile, Sequel, read_federation
+from p2pftl.live.membership.proposals import ProposalStore
+from p2pftl.live.membership.records import format_fingerprint
+from p2pftl.live.membership.site import Site
+from p2pftl.live.site_run import is_over
+
+Rows = Sequence[tuple[str, str]]
+
+
+def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admission:
+    """Admit a site to the experiment that is proposed after the `present` one, and switch to it.
+
+    The approval confirms no card: only those of the present members carry over.
+
+    Raises:
+        P2pftlError: E650 without a proposal, E641 if it is not what the organiser may propose, and
+            those of `admit`
+    """
+    store, members = ProposalStore(site.folder, present.terms), present.load_members()
+    if not store.is_pending():
+        problem = f"no experiment is proposed after {present.terms.name}"
+        fix = "a proposal comes by the running node; keep it running with p2pftl run FILE --stay"
+        raise UsageError(codes.NO_PROPOSAL, problem, fix=fix)
+    number, path = store.unpack()
+    file = read_federation(path)
+    if file.terms.sequel != Sequel(consortium=present.terms.consortium, number=number):
+        problem, fix = "is not the experiment that was proposed", "tell the organiser"
+        raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
+    organiser, earlier = _find_organiser(file, members), present.read()
+
+    def ask_about_changes(rows: Rows) -> str:
+        fingerprint = format_fingerprint(file.terms.fingerprint)
+        ending = "which is over" if is_over(site, present.terms) else "which ENDS here, unfinished"
+        typed = ask(
+            [
+                ("proposal", f"by {organiser.site}, fingerprint {fingerprint}; {path}"),
+                ("follows", f"{present.terms.name}, {ending}"),
+                *_compare_rows(earlier.shown, rows),
+                *_compare_settings(earlier.settings, list_settings(file)),
+            ]
+        )
+        fix = "to approve, type the one shown above, or give --accept FINGERPRINT"
+        check_fingerprint(typed, fingerprint, "the proposal", fix)
+        return typed
+
+    known = [card.fingerprint for card in members.cards.values()]
+    admission = admit(site, path, ask_about_changes, known_cards=known)
+    present.hand_over(path)
+    return admission
+
+
+def _find_organiser(file: FederationFile, members: Members) -> Card:
+    """Return the confirmed card with the organiser's key, so that a replaced key proposes none."""
+    for card in members.cards.values():
+        if card.key == file.terms.organiser:
+            return card
+    problem = "the key of its organiser is in no card that this site has confirmed"
+    fix = "if the organiser has new keys, run p2pftl site confirm SITE; else do not use it"
+    raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
+
+
+def _compare_rows(before: Rows, after: Rows) -> Iterator[tuple[str, str]]:
+    """Yield in full each subject whose text has changed, and then the titles of the others."""
+    old, new = _group_rows(before), _group_rows(after)
+    for title in new | old:
+        if old.get(title) != new.get(title):
+            texts = new.get(title, ["none any more"])
+            yield from (("" if index else title, text) for index, text in enumerate(texts))
+    if same := [title for title in new if old.get(title) == new[title]]:
+        yield "unchanged", ", ".join(same)
+
+
+def _group_rows(rows: Rows) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    subject = ""
+    for title, text in rows:
+        subject = title or subject
+        groups.setdefault(subject, []).append(text)
+    return groups
+
+
+def _compare_settings(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    changed = [key for key in {**new, **old} if old.get(key) != new.get(key)]
+    for index, key in enumerate(changed):
+        text = f"{key}: {old.get(key, 'unset')} -> {new.get(key, 'unset')}"
+        yield "" if index else "settings", text

@@ -1,0 +1,95 @@
+"""Keep a site's gateway open between two experiments, without twins, data or Ray."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import ExitStack, closing, suppress
+
+from p2pftl.core import codes
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.core.utils.log_file import LogFile
+from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
+from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
+from p2pftl.live.admission import Admission
+from p2pftl.live.membership.proposals import PROPOSED
+from p2pftl.live.node.driver import RunClock
+from p2pftl.live.node.network_view import view_network
+from p2pftl.live.node.node import Node
+from p2pftl.live.node.view import VIEW_FILE
+from p2pftl.live.organiser import get_today
+from p2pftl.live.site_run import SAVE_SECONDS
+from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.results.event_log import EVENTS_FILE
+
+logger = logging.getLogger(__name__)
+
+
+def may_need_proposal(admission: Admission, error: P2pftlError) -> bool:
+    """Return whether a node should stand by after an error, as another experiment may be the cure.
+
+    That is so after the end date, and if an approved experiment could not even begin.
+    """
+    has_begun = (admission.folder / EVENTS_FILE).exists()
+    is_approved = admission.file.terms.sequel is not None
+    return error.code == codes.FEDERATION_ENDED or (is_approved and not has_begun)
+
+
+def stand_by(
+    admission: Admission, *, view: RunDisplay, problem: str = "", time_limit: float | None = None
+) -> RunOutcome:
+    """Pass on statuses, member lists and proposals, until the site has an experiment to run.
+
+    That is an approved one, or the present one if a wrong clock had ended it.
+
+    Args:
+        problem: why the present experiment does not run, if it is not over
+
+    Raises:
+        P2pftlError: those of `Node.run`, E512 if the site's node is running
+    """
+    site, terms = admission.site, admission.file.terms
+    was_late = get_today() > terms.ends
+
+    async def watch(node: Node) -> None:
+        node.board.leaving, shown = True, ""
+        while not (interrupts.stop_requested or admission.consent.find_successor()):
+            if was_late and get_today() <= terms.ends:
+                return
+            if (waiting := _explain_waiting(admission, problem)) != shown:
+                view.show_status(shown := waiting)
+                logger.info(waiting)
+            _save_state(admission, node, waiting)
+            await asyncio.sleep(SAVE_SECONDS)
+
+    with ExitStack() as stack:
+        stack.enter_context(closing(admission.lock_folder()))
+        stack.enter_context(site.lock_keys())
+        stack.enter_context(LogFile(site.folder, enabled=True))
+        interrupts = stack.enter_context(InterruptHandler(time_limit))
+        with block_signals():
+            stack.enter_context(view)
+        node = Node(
+            site, terms.outline, admission.members, admission.folder, hosted={}, clock=RunClock(),
+            record=lambda event: None, proposals=admission.proposals,
+        )  # fmt: skip
+        try:
+            asyncio.run(node.run(watch))
+        finally:  # also the list that has removed this site
+            admission.save_members()
+        return log_outcome(RunOutcome(admission.folder, stop_signal=interrupts.stop_signal))
+
+
+def _explain_waiting(admission: Admission, problem: str) -> str:
+    parts = [f"{admission.file.terms.name} does not run: {problem}"] * bool(problem)
+    is_pending = admission.proposals.is_pending()
+    return "; ".join([*parts, PROPOSED if is_pending else "standing by for the next experiment"])
+
+
+def _save_state(admission: Admission, node: Node, waiting: str) -> None:
+    admission.save_members()
+    with suppress(OSError):  # a full disk only delays it
+        node.save_statuses()
+        view = view_network(node, waiting, {})
+        write_atomically(admission.folder / VIEW_FILE, view.model_dump_json())

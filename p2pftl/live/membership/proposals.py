@@ -1,0 +1,162 @@
+"""Keep the newest experiment that the organiser has proposed to a consortium.
+
+A proposal is stored and sent as one line with the organiser's signatures, followed by a federation
+file. A node checks signature, size and hash. Only the operator's command opens the file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, Terms
+from p2pftl.live.membership.records import Count, Key, Signed, StrictModel, format_fingerprint
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+PROPOSALS_FOLDER = "proposals"
+MAX_FILE_BYTES = 1 << 31
+MAX_HEAD_BYTES = 1 << 16
+PROPOSED = "a further experiment is proposed; to see it: p2pftl site approve"
+
+
+class Proposal(StrictModel):
+    """Number, size and hash of a proposed federation file; a higher number replaces a lower one."""
+
+    number: Count
+    size: Annotated[int, Field(gt=0, le=MAX_FILE_BYTES)]
+    sha256: Key
+
+
+class Head(StrictModel):
+    """A `Proposal`, signed with each key that the organiser has had: a site may know any one."""
+
+    signed: tuple[Signed, ...]
+
+
+class ProposalStore:
+    """The proposal that a site holds for the consortium of the `terms` that it runs.
+
+    Args:
+        site: folder of the site
+    """
+
+    def __init__(self, site: Path, terms: Terms) -> None:
+        self.terms = terms
+        self.file = site / PROPOSALS_FOLDER / format_fingerprint(terms.consortium)
+        self._senders: set[str] = set()
+
+    def read_number(self) -> int:
+        """Return the number of the proposal that is held, 0 without a valid one."""
+        with suppress(OSError, ValueError), self.file.open("rb") as file:
+            return self._open(file.readline(MAX_HEAD_BYTES)).number
+        return 0
+
+    def is_pending(self) -> bool:
+        """Return whether a proposal is held that is newer than the terms."""
+        return self.read_number() > self.terms.number
+
+    def publish(self, number: int, content: bytes, keys: Iterable[bytes]) -> None:
+        """Sign a federation file with the organiser's private keys, for the node to spread.
+
+        Raises:
+            P2pftlError: E645 if it is too large, E509 if the disk is full
+        """
+        if len(content) > MAX_FILE_BYTES:
+            problem, fix = "a proposal can have at most 2 GB", "send the sites the file instead"
+            raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix=fix)
+        digest = hashlib.sha256(content).digest()
+        proposal = Proposal(number=number, size=len(content), sha256=digest)
+        head = Head(signed=tuple(Signed.sign(proposal, k, self.terms.consortium) for k in keys))
+        with translate_disk_errors("the proposal"):
+            make_private_folder(self.file.parent)
+            pieces = [head.model_dump_json().encode(), b"\n", content]
+            write_atomically(self.file, pieces, durable=True)
+
+    async def receive(self, sender: str, pieces: AsyncIterator[bytes]) -> None:
+        """Keep what the site `sender` sends, if it is a newer proposal of the organiser.
+
+        Raises:
+            ValueError: if it is not; nothing is written before the signature is checked
+            OSError: if it cannot be written
+        """
+        if sender in self._senders:  # one transfer for each site bounds the disk space
+            raise ValueError("another transfer is under way")
+        self._senders.add(sender)
+        part = self.file.with_name(f".{self.file.name}.{sender}.part")
+        try:
+            proposal = await self._write_part(part, pieces)
+            self._check_newer(proposal)  # again: another site may have been quicker
+            part.replace(self.file)
+        finally:
+            self._senders.remove(sender)
+            part.unlink(missing_ok=True)
+
+    def unpack(self) -> tuple[int, Path]:
+        """Write the proposed federation file beside the proposal; return its number and path.
+
+        Raises:
+            P2pftlError: E641 if the proposal is damaged, E509 if the disk is full
+        """
+        try:
+            with self.file.open("rb") as file:
+                proposal, content = self._open(file.readline(MAX_HEAD_BYTES)), file.read()
+            if hashlib.sha256(content).digest() != proposal.sha256:
+                raise ValueError("another hash")
+        except (OSError, ValueError):
+            problem, fix = "is damaged", "remove it; the node fetches it again"
+            where = str(self.file)
+            raise UsageError(codes.INVALID_FEDERATION, problem, where=where, fix=fix) from None
+        # Not by the consortium: any organiser can claim that, and so replace an approved file.
+        name = f"after-{format_fingerprint(self.terms.fingerprint)}-{proposal.number}"
+        path = self.file.with_name(f"{name}{FEDERATION_SUFFIX}")
+        with translate_disk_errors("the proposal"):
+            write_atomically(path, content, durable=True)
+        return proposal.number, path
+
+    async def _write_part(self, part: Path, pieces: AsyncIterator[bytes]) -> Proposal:
+        head, first = await _split_head(pieces)
+        proposal, digest, size = self._open(head), hashlib.sha256(first), len(first)
+        self._check_newer(proposal)
+        make_private_folder(part.parent)
+        with part.open("wb") as file:
+            file.write(head + first)
+            async for piece in pieces:
+                if (size := size + len(piece)) > proposal.size:
+                    raise ValueError("longer than the organiser's")
+                digest.update(piece)
+                file.write(piece)
+            if digest.digest() != proposal.sha256:
+                raise ValueError("not the organiser's file")
+            file.flush()
+            os.fsync(file.fileno())
+        return proposal
+
+    def _check_newer(self, proposal: Proposal) -> None:
+        if proposal.number <= self.read_number():
+            raise ValueError("not newer")
+
+    def _open(self, head: bytes) -> Proposal:
+        for signed in Head.model_validate_json(head).signed:
+            with suppress(ValueError):
+                return signed.open(Proposal, self.terms.organiser, self.terms.consortium)
+        raise ValueError("not signed by the organiser")
+
+
+async def _split_head(pieces: AsyncIterator[bytes]) -> tuple[bytes, bytes]:
+    """Return the first line with its end, and what has come after it."""
+    start = bytearray()
+    async for piece in pieces:
+        start += piece
+        if b"\n" in piece or len(start) > MAX_HEAD_BYTES:
+            break
+    end = start.index(b"\n", 0, MAX_HEAD_BYTES) + 1
+    return bytes(start[:end]), bytes(start[end:])

@@ -1,0 +1,43 @@
+"""Spread the newest proposal: fetch it from a site that listens, or bring it there."""
+
+from __future__ import annotations
+
+import asyncio
+
+from p2pftl.live.membership.proposals import ProposalStore
+from p2pftl.live.network.remote import Remote, RequestFailed
+from p2pftl.live.network.transport_state import STALL_SECONDS
+
+ASK_SECONDS = 3.0
+REFUSED_SECONDS = 60.0  # after a proposal that one of the two sites does not take
+
+
+async def exchange_proposals_forever(store: ProposalStore, remote: Remote) -> None:
+    """Keep this site and another at the newer of their proposals."""
+    while True:
+        pause = ASK_SECONDS
+        try:
+            await exchange_proposal(store, remote)
+        except RequestFailed as error:  # the swap of statuses tells the operator of a dead link
+            pause = REFUSED_SECONDS if error.status else ASK_SECONDS
+        except (ValueError, OSError):
+            pause = REFUSED_SECONDS
+        await asyncio.sleep(pause)
+
+
+async def exchange_proposal(store: ProposalStore, remote: Remote) -> None:
+    """Fetch or send a proposal, if one of the two sites has a newer one.
+
+    Raises:
+        RequestFailed: if the other site cannot be reached, or refuses
+        ValueError: if it sends anything but a newer proposal of the organiser
+        OSError: if the proposal cannot be read or written
+    """
+    other = int(await remote.call("GET", "/proposal/number", STALL_SECONDS, 16))
+    if other > (own := store.read_number()):
+        async with remote.open("GET", "/proposal/file", None) as reply:
+            await store.receive(remote.card.site, reply.content.iter_any())
+    elif other < own:
+        with store.file.open("rb") as file:
+            async with remote.open("PUT", "/proposal/file", None, data=file):
+                pass

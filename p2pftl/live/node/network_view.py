@@ -1,0 +1,36 @@
+"""Take the view of the network from a running node."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import psutil
+
+from p2pftl.live.node.node import Node
+from p2pftl.live.node.remote_events import RAN_TWICE, explain_absence
+from p2pftl.live.node.view import NetworkView, SiteView
+
+
+def view_network(node: Node, waiting: str, links: dict[str, str]) -> NetworkView:
+    """Return all members as a node sees them now; for the arguments see `NetworkView`."""
+    names, process = {node.site.config.name: None, **node.members.cards}, psutil.Process()
+    return NetworkView(
+        taken_at=datetime.now(UTC),
+        process=(process.pid, process.create_time()),
+        waiting=waiting,
+        sites={name: _view_site(node, name) for name in names},
+        pending=tuple(node.members.pending),
+        links=links,
+    )
+
+
+def _view_site(node: Node, name: str) -> SiteView:
+    status, is_present = node.board.get_status(name), node.board.is_present(name)
+    problem = RAN_TWICE if node.board.has_run_twice(name) else node.client.problems.get(name, "")
+    age = node.board.measure_age(name)
+    return SiteView(
+        present=is_present,
+        age=None if age is None or age >= 1e9 else round(age, 1),
+        problem=problem if is_present else explain_absence(node, name),
+        twins=status.twins if status else {},
+    )

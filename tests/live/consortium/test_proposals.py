@@ -1,0 +1,248 @@
+"""A proposal reaches every member, and changes nothing at a site until its operator approves."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import io
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from typer.testing import Result
+
+from p2pftl.core import codes
+from p2pftl.live.membership.consent import ConsentStore, find_current_file, list_consents
+from p2pftl.live.membership.federation_file import Terms, read_federation
+from p2pftl.live.membership.proposals import ProposalStore
+from p2pftl.live.membership.records import format_fingerprint
+from p2pftl.live.membership.site import Site, open_site
+from p2pftl.live.network.peer_server import PeerServer
+from p2pftl.live.network.proposal_exchange import exchange_proposal
+from p2pftl.live.network.remote import Remote, RequestFailed
+from p2pftl.live.organiser import load_without_data, propose_experiment
+from tests.live.consent.steps import agree, make
+from tests.live.consent.test_members import add_site, list_members, update
+from tests.live.consortium.test_renewal import renew, replace_card
+from tests.live.nodes import SCENARIO, Sites, approve, p2pftl, read_error, read_fingerprint
+
+CODE = """
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pftl.policies.robust import CoordinateMedian
+
+Path({mark!r}).touch()
+
+
+@dataclass(frozen=True)
+class Rule(CoordinateMedian):
+    pass
+"""
+
+
+@pytest.fixture
+def joined(desk: Path) -> Path:
+    make(desk)
+    assert agree(desk).exit_code == agree(desk, "north").exit_code == 0
+    return desk
+
+
+def get_site(desk: Path, name: str) -> Site:
+    return open_site(desk / name / "site")
+
+
+def get_present(desk: Path, name: str) -> ConsentStore:
+    return list_consents(get_site(desk, name))[-1]
+
+
+def get_store(desk: Path, name: str) -> ProposalStore:
+    return ProposalStore(desk / name / "site", get_present(desk, name).terms)
+
+
+def propose(desk: Path, **changes: Any) -> str:
+    """Write next.federation as the organiser north, and return its fingerprint."""
+    (desk / "next.yaml").write_text(yaml.safe_dump(SCENARIO | {"name": "next"} | changes))
+    options = "--after=lung.federation", "--site=north/site", "--force"
+    return read_fingerprint(p2pftl(desk, "federate", "next.yaml", *options))
+
+
+def carry(desk: Path) -> None:
+    """Put north's proposal on south's disk, past the checks of the network."""
+    shutil.copytree(
+        desk / "north/site/proposals", desk / "south/site/proposals", dirs_exist_ok=True
+    )
+
+
+def answer(desk: Path, *options: str, site: str = "south") -> Result:
+    return p2pftl(desk, "site", "approve", f"--site={site}/site", *options)
+
+
+def find_running(desk: Path) -> Terms:
+    """Return the terms that `p2pftl run lung.federation` runs at south."""
+    file = read_federation(desk / "lung.federation")
+    return find_current_file(get_site(desk, "south"), file).terms
+
+
+@asynccontextmanager
+async def connect(desk: Path) -> AsyncIterator[Remote]:
+    """Let south dial north, each in the federation that it has agreed to last."""
+    north, members = get_site(desk, "north"), get_present(desk, "north").load_members()
+    station = Sites({"north": north}).make_station("north", members)
+    server = PeerServer(replace(station, proposals=get_store(desk, "north")))
+    await server.start(*north.config.bind_address)
+    fingerprint = get_present(desk, "south").terms.fingerprint
+    remote = Remote(north.make_card(), get_site(desk, "south").identity_file, fingerprint, None)
+    try:
+        yield remote
+    finally:
+        await remote.close()
+        await server.stop()
+
+
+def exchange(desk: Path) -> None:
+    async def dial() -> None:
+        async with connect(desk) as remote:
+            await exchange_proposal(get_store(desk, "south"), remote)
+
+    asyncio.run(dial())
+
+
+def test_operator_sees_what_differs_and_approves_exactly_that(joined: Path) -> None:
+    assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
+    seen = propose(joined, rounds=5, training={"steps": 3, "batch": 4})
+    exchange(joined)
+    shown = answer(joined)
+    assert read_error(shown).startswith(codes.NO_CONSENT)
+    text = " ".join(shown.stderr.split())
+    assert all(part in text for part in (seen, "rounds: 2 -> 5", "training.steps: 1 -> 3", "ENDS"))
+    assert "unchanged members, task, reads, network" in text
+    assert "training.batch" not in text
+    other = propose(joined, rounds=50)  # while the operator reads
+    exchange(joined)
+    assert read_error(answer(joined, "--accept", seen)).startswith(codes.NO_CONSENT)
+    assert find_running(joined).name == "lung"
+    assert answer(joined, "--accept", other).exit_code == 0
+    assert find_running(joined).outline.rounds == 50
+    assert list_members(joined, "south") == {"north", "south", "west"}
+    assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
+
+
+def test_a_late_site_gets_the_proposal_from_one_that_has_gone_on_with_new_keys(
+    joined: Path,
+) -> None:
+    card = renew(joined, "north")
+    replace_card(joined, "north")
+    confirm = "site", "confirm", "north", "--site=south/site", "--federation=lung.federation"
+    assert p2pftl(joined, *confirm, "--accept", card).exit_code == 0
+    for _ in range(2):
+        fingerprint = propose(joined)
+        assert answer(joined, "--accept", fingerprint, site="north").exit_code == 0
+    exchange(joined)
+    assert answer(joined, "--accept", fingerprint).exit_code == 0
+    assert find_running(joined).organiser == get_site(joined, "north").make_card().key
+
+
+def test_a_site_that_only_dials_out_brings_the_proposal(joined: Path) -> None:
+    propose(joined)
+    carry(joined)
+    get_store(joined, "north").file.unlink()
+    exchange(joined)
+    assert get_store(joined, "north").is_pending()
+
+
+def test_proposed_code_runs_only_after_limits_and_approval(joined: Path) -> None:
+    mark, code = joined / "imported", joined / "proposed_rule.py"
+    code.write_text(CODE.format(mark=str(mark)))
+    fingerprint = propose(joined, aggregator="proposed_rule:Rule")
+    mark.unlink()  # by the organiser
+    exchange(joined)
+    assert read_error(answer(joined, "--accept", fingerprint)).startswith(codes.SITE_LIMIT)
+    approve(joined / "south/site", hashlib.sha256(code.read_bytes()).hexdigest())
+    shown = answer(joined)
+    assert read_error(shown).startswith(codes.NO_CONSENT)
+    assert "proposed_rule.py" in shown.stderr
+    assert find_running(joined).name == "lung"
+    assert not [*joined.glob("south/site/**/*.py"), *joined.glob("south/site/next-*")]
+    assert not mark.exists()
+    assert answer(joined, "--accept", fingerprint).exit_code == 0
+    assert find_running(joined).name == "next"
+
+
+def test_a_proposal_lifts_no_limit_on_privacy(joined: Path) -> None:
+    fingerprint, file = propose(joined), joined / "south/site/site.yaml"
+    carry(joined)
+    file.write_text(file.read_text().replace("non_private: true", "non_private: false"))
+    assert read_error(answer(joined, "--accept", fingerprint)).startswith(codes.SITE_LIMIT)
+    assert find_running(joined).name == "lung"
+
+
+def test_an_approval_confirms_no_new_card(joined: Path) -> None:
+    add_site(joined, "west", "ct-03", "false-west")
+    fingerprint = propose(joined)
+    carry(joined)
+    result = answer(joined, "--accept", fingerprint)
+    assert "site confirm west" in result.stdout
+    assert agree(joined).exit_code == 0  # nor does the start of the node
+    assert list_members(joined, "south") == {"north", "south"}
+
+
+def test_an_approval_brings_no_removed_member_back(joined: Path) -> None:
+    fingerprint = propose(joined)
+    carry(joined)
+    update(joined, "--remove=west")
+    assert agree(joined).exit_code == 0
+    assert answer(joined, "--accept", fingerprint).exit_code == 0
+    assert list_members(joined, "south") == {"north", "south"}
+
+
+def test_a_member_can_neither_forge_alter_nor_replay_a_proposal(joined: Path) -> None:
+    north, south = get_store(joined, "north"), get_store(joined, "south")
+    propose(joined)
+    old = north.file.read_bytes()
+    fingerprint = propose(joined)
+    held, content = north.file.read_bytes(), (joined / "next.federation").read_bytes()
+    north.publish(3, content, [get_site(joined, "north").keys.signing])
+    newer = north.file.read_bytes()
+    north.file.write_bytes(held)
+    elsewhere = ProposalStore(joined, north.terms.model_copy(update={"salt": bytes(32)}))
+    elsewhere.publish(9, content, [get_site(joined, "north").keys.signing])
+    south.publish(9, content, [get_site(joined, "south").keys.signing])
+    attacks = [
+        south.file.read_bytes(), elsewhere.file.read_bytes(), old, newer[:-1] + b"x", newer[:-1],
+        newer + b"x", held.replace(b'number\\":2', b'number\\":4'), b"", b"x" * 100_000,
+    ]  # fmt: skip
+
+    async def attack() -> None:
+        async with connect(joined) as remote:
+            for body in attacks:
+                with pytest.raises(RequestFailed, match="400"):
+                    await remote.call("PUT", "/proposal/file", 10, 0, data=io.BytesIO(body))
+
+    asyncio.run(attack())
+    assert [file.read_bytes() for file in north.file.parent.iterdir()] == [held]
+    assert read_error(answer(joined, "--accept", fingerprint)).startswith(codes.NO_PROPOSAL)
+    south.file.write_bytes(newer)  # signed, but the file of proposal 2
+    assert read_error(answer(joined, "--accept", fingerprint)).startswith(codes.INVALID_FEDERATION)
+    by_member = "federate", "next.yaml", "--after=lung.federation", "--site=south/site", "--force"
+    assert read_error(p2pftl(joined, *by_member)).startswith(codes.NOT_A_MEMBER)
+
+
+def test_a_replaced_key_of_the_organiser_proposes_nothing(joined: Path) -> None:
+    thief = open_site(shutil.copytree(joined / "north/site", joined / "thief"))
+    stolen = read_federation(joined / "lung.federation")
+    card = renew(joined, "north")
+    replace_card(joined, "north")
+    confirm = "site", "confirm", "north", "--site=south/site", "--federation=lung.federation"
+    assert p2pftl(joined, *confirm, "--accept", card).exit_code == 0
+    path, out = joined / "lung.yaml", joined / "false.federation"
+    file, _ = propose_experiment(load_without_data(path, ()), path, stolen, thief, out, 1)
+    shutil.copytree(thief.folder / "proposals", joined / "south/site/proposals")
+    error = read_error(answer(joined, "--accept", format_fingerprint(file.terms.fingerprint)))
+    assert error.startswith(codes.INVALID_FEDERATION)
+    assert find_running(joined) == stolen.terms

@@ -1,0 +1,110 @@
+"""Sites in processes of their own run one experiment after another."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from p2pftl.core import codes
+from tests.live.consortium.test_proposals import CODE, answer, get_store, propose
+from tests.live.consortium.test_renewal import renew, replace_card
+from tests.live.nodes import SCENARIO, federate, init_sites, p2pftl, read_error, read_fingerprint
+from tests.live.privacy.test_limits import ALONE, PRIVATE, init
+
+SITES = "north", "south", "west"
+PATIENCE = 300.0
+
+
+@contextmanager
+def stay(desk: Path, site: str, fingerprint: str) -> Iterator[subprocess.Popen[bytes]]:
+    options = "--stay", "--executor=local", "--accept", fingerprint
+    command = [sys.executable, "-m", "p2pftl", "run", "../lung.federation", *options]
+    with (
+        (desk / f"{site}.log").open("a") as log,
+        subprocess.Popen(command, cwd=desk / site, stdout=log, stderr=log) as node,
+    ):
+        try:
+            yield node
+        finally:
+            node.kill()
+
+
+def wait_for(desk: Path, holds: Callable[[], object]) -> None:
+    until = time.monotonic() + PATIENCE
+    while not holds():
+        assert time.monotonic() < until, [log.read_text()[-1500:] for log in desk.glob("*.log")]
+        time.sleep(0.2)
+
+
+def wait_for_status(desk: Path, site: str, *parts: str) -> None:
+    def is_shown() -> bool:
+        output = p2pftl(desk / site, "site", "status").output
+        return all(part in output for part in parts)
+
+    wait_for(desk, is_shown)
+
+
+@pytest.mark.slow
+def test_three_sites_run_two_experiments_and_renew_a_key_between_them(tmp_path: Path) -> None:
+    desk = tmp_path
+    init_sites(desk, "--share-scores")
+    first = read_fingerprint(federate(desk))
+    with ExitStack() as stack:
+        nodes = {site: stack.enter_context(stay(desk, site, first)) for site in SITES}
+        for site in SITES:
+            wait_for_status(desk, site, "standing by")
+        split = (desk / "south/site/split.json").read_text()
+
+        assert read_error(p2pftl(desk / "south", "site", "renew")).startswith(codes.FOLDER_LOCKED)
+        nodes["south"].terminate()
+        assert nodes["south"].wait(PATIENCE) == 143
+        card = renew(desk, "south")
+        replace_card(desk, "south")
+        nodes["south"] = stack.enter_context(stay(desk, "south", first))
+        wait_for_status(desk, "west", "site confirm south")
+        assert p2pftl(desk / "west", "site", "confirm", "south", "--accept", card).exit_code == 0
+
+        mark = desk / "imported"
+        (desk / "unwanted_rule.py").write_text(CODE.format(mark=str(mark)))
+        propose(desk, aggregator="unwanted_rule:Rule")
+        mark.unlink()
+        for site in SITES:
+            wait_for_status(desk, site, "site approve")
+        second = propose(desk, rounds=3, method="gossip_exact", secure_aggregation={})
+        for site in SITES:  # the relay goes on before the others have the proposal
+            wait_for(desk, lambda site=site: get_store(desk, site).read_number() == 2)
+            assert answer(desk, "--accept", second, site=site).exit_code == 0
+        for site in SITES:
+            wait_for_status(desk, site, second, "standing by")
+        assert [node.poll() for node in nodes.values()] == [None] * 3
+    assert not mark.exists()
+    assert (desk / "south/site/split.json").read_text() == split
+    for name, rounds in (("lung", 2), ("next", 3)):
+        summaries = [json.loads(f.read_text()) for f in desk.glob(f"*/site/{name}-*/summary.json")]
+        assert [summary["status"] for summary in summaries] == ["done"] * 3
+        assert {twin["rounds"] for s in summaries for twin in s["twins"].values()} == {rounds}
+
+
+@pytest.mark.slow
+def test_an_approval_ends_a_running_experiment_and_one_beyond_the_budget_strands_no_site(
+    tmp_path: Path,
+) -> None:
+    desk = tmp_path
+    init(desk, "--files-per-patient=1")
+    slow = {"rounds": 50, "live": {"round_seconds": 60}}
+    first = read_fingerprint(federate(desk, sites="north", topology=ALONE, **PRIVATE, **slow))
+    with stay(desk, "north", first):
+        wait_for_status(desk, "north", "1/50")
+        greedy = propose(desk, topology=ALONE, transfer="head", privacy={"epsilon": 8})
+        assert answer(desk, "--accept", greedy, site="north").exit_code == 0
+        wait_for_status(desk, "north", greedy, codes.SITE_LIMIT, "standing by")
+        modest = propose(desk, topology=ALONE, transfer="head", privacy={"epsilon": 1})
+        assert answer(desk, "--accept", modest, site="north").exit_code == 0
+        wait_for_status(desk, "north", modest, f"{SCENARIO['rounds']}/2", "standing by")
