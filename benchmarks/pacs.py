@@ -3,7 +3,7 @@
 answer    from the last of 300 slices of 512 x 512 to the answer in the PACS, less the quiet time,
           against `p2pftl predict` and against a prediction in a process that has the model loaded
 memory    private memory of the node while it receives, learns and answers 1,000 small studies
-long      the same for 25, 50, 75 and 100 studies of 300 small slices
+long      the same for 25, and then for 100 studies of 300 small slices
 pull      `p2pftl site pull` of 12 large series from Orthanc, with no node running, against DCMTK's
           movescu into storescp plus reading the files once, by p2pftl and by bare pydicom
 
@@ -48,6 +48,7 @@ from p2pftl.scanner.synthetic.dicom_write import make_uid
 STATION, SLICES, SIDE, REPEATS = "CT01", 300, 512, 3
 STUDIES, STEP, PULLED_STUDIES = 1000, 100, 12
 LONG_STUDIES, LONG_STEP = 100, 25
+PATIENCE_S = 1800.0  # a cycle of rounds over 30,000 slices takes minutes
 Row = dict[str, Any]
 
 
@@ -83,7 +84,7 @@ class RunningSite:
             self.site.check_node()
             return holds(self.site.read_overview())
 
-        wait_until(has_happened, what)
+        wait_until(has_happened, what, PATIENCE_S)
 
 
 def make_large_series(number: int) -> list[Dataset]:
@@ -157,7 +158,8 @@ def measure_memory(running: RunningSite, studies: int, *, are_long: bool) -> Ite
     assert running.site.process is not None
     node, first = psutil.Process(running.site.process.pid), 0.0
     while len(running.labels) < studies:
-        count = min(LONG_STEP if are_long else STEP, studies - len(running.labels))
+        step = STEP if not are_long else studies if running.labels else LONG_STEP
+        count = min(step, studies - len(running.labels))
         seconds = time_call(partial(running.add_studies, count, are_long=are_long))
         megabytes: dict[str, float] = {}
         for process in (node, *node.children(recursive=True)):
