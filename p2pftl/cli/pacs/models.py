@@ -22,7 +22,7 @@ Twin = Annotated[str | None, option(metavar="NAME", help="The twin, if several h
 
 def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     """Show the kept models with their validation scores, and which one answers the PACS."""
-    from p2pftl.live.pacs.models import get_serving, is_kept
+    from p2pftl.live.pacs.models import explain_obstacle, get_serving, is_at_chance, is_kept
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Table
 
@@ -30,13 +30,21 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
         ["twin", "model", "time", "round", "score", "to match", "patients", "state"],
         [],
     )
+    obstacles = {}  # of each twin's newest model
     with _open_store(folder) as store:
         for row in store.query("SELECT * FROM models ORDER BY twin, rowid"):
             twin, hash = row["twin"], row["hash"]
             if not is_kept(store, twin, hash):
                 continue
             serving, is_pinned = get_serving(store, twin)
-            state = "answers" + ", pinned" * is_pinned if hash == serving else ""
+            why = explain_obstacle(store, twin, hash)
+            obstacles[twin] = why and f"{twin}: model {hash} {why}"
+            states = {
+                "answers": hash == serving,
+                "pinned": hash == serving and is_pinned,
+                "at chance" if is_at_chance(store, twin, hash) else "unproven": why,
+            }
+            state = ", ".join(name for name, holds in states.items() if holds)
             score = "none" if row["score"] is None else f"{row['metric']} {row['score']:.4g}"
             rival = "" if row["present_score"] is None else f"{row['present_score']:.4g}"
             when = time.strftime("%F %H:%M", time.localtime(row["created"]))
@@ -45,6 +53,8 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     if rows:
         console = TerminalConsole()
         console.file.write(format_table(Table(headings, rows), console))
+        for line in filter(None, obstacles.values()):
+            print_text(line)
     else:
         print_text("no models yet; the node offers one after each cycle of rounds")
     return 0
@@ -57,7 +67,7 @@ def pin(
     twin: Twin = None,
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
-    """Let one model answer, whatever new ones score; a running node follows at once."""
+    """Let one model answer unless it is at chance; a running node follows at once."""
     from p2pftl.live.pacs.models import pin_model
 
     with _open_store(folder) as store:

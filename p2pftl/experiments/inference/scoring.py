@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from p2pftl.data.bags import number_keys
 from p2pftl.data.cohort import Sample, attach_bags
+from p2pftl.experiments.inference import chance
+from p2pftl.experiments.inference.chance import Evidence
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.tasks.multilabel.policy import Multilabel
+from p2pftl.learning.tasks.regression.policy import Regression
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -16,14 +24,16 @@ if TYPE_CHECKING:
 _TINY = 1e-30  # keeps the odds of the thresholds 0 and 1 finite
 
 
-def score_model(model: TrainedModel, cohort: Any, samples: Sequence[Sample]) -> float | None:
-    """Return the leading metric of the model's task; a classifier decides by its threshold.
+def score_model(
+    model: TrainedModel, cohort: Any, samples: Sequence[Sample]
+) -> tuple[float | None, Evidence]:
+    """Return the leading metric of the model's task, and whether the model beats chance.
+
+    A classifier decides by its threshold. The metric is None if it is undefined, or if an output
+    of the network is not finite.
 
     Args:
         cohort: what a data source has read for `samples`, not empty
-
-    Returns:
-        None if the metric is undefined, or if an output of the network is not finite.
     """
     import torch
 
@@ -43,6 +53,53 @@ def score_model(model: TrainedModel, cohort: Any, samples: Sequence[Sample]) -> 
             outputs[:, threshold["positive"]] -= math.log((limit + _TINY) / (1 - limit + _TINY))
         return outputs
 
+    is_asked_twice = task.is_classifier or isinstance(task, Multilabel | Regression)
+    network = _remember(answer) if is_asked_twice else answer
     with torch.no_grad():
-        score = task.score(answer, cohort).get(task.metrics.leading.key)
-    return float(score) if is_finite and score is not None and math.isfinite(score) else None
+        scores = task.score(network, cohort)
+        if not is_finite:
+            return None, Evidence("chance", "its outputs are not numbers")
+        evidence = _test_against_chance(task, network, cohort, samples, scores)
+    score = scores.get(task.metrics.leading.key)
+    return float(score) if score is not None and math.isfinite(score) else None, evidence
+
+
+def _remember(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
+    """Return a network that computes each batch once."""
+    import torch
+
+    known: dict[bytes, tuple[Any, torch.dtype]] = {}
+
+    def answer(inputs: Tensor) -> Tensor:
+        key = hashlib.sha256(inputs.cpu().contiguous().numpy()).digest()
+        if key not in known:  # as lists, for the reason given in `join_batches`
+            outputs = network(inputs)
+            known[key] = outputs.tolist(), outputs.dtype
+        return torch.tensor(known[key][0], dtype=known[key][1])
+
+    return answer
+
+
+def _test_against_chance(
+    task: Any,
+    network: Callable[[Tensor], Tensor],
+    cohort: Any,
+    samples: Sequence[Sample],
+    scores: Mapping[str, Any],
+) -> Evidence:
+    patients = number_keys(sample.patient for sample in samples)
+    if "dice_by_patient" in scores:
+        return chance.judge_masks(scores["dice_by_patient"], cohort, patients)
+    if task.is_classifier:
+        truth, shares = task.list_answers(network, cohort)
+        return chance.judge_classes(truth, shares.argmax(1), patients[cohort.case_rows])
+    if isinstance(task, Multilabel):
+        return chance.judge_labels(*task.list_answers(network, cohort), patients[cohort.case_rows])
+    if isinstance(task, Regression):
+        rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
+        return chance.judge_estimates(*task.list_answers(network, cohort), patients[rows])
+    metric = task.metrics.leading
+    score = scores.get(metric.key)
+    if None not in (score, metric.chance) and metric.improvement(metric.chance, score) <= 0:
+        return Evidence("chance", f"{metric.title} {score:.3g} against {metric.chance:g} by chance")
+    return Evidence("unproven", "its task has no test against chance")

@@ -1,7 +1,11 @@
-"""Choose the model that answers for a twin: by its validation score, or by the operator's word."""
+"""Choose the model that answers for a twin: by its validation score, or by the operator's word.
+
+A model that was measured at chance never answers.
+"""
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +20,8 @@ from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
+from p2pftl.experiments.inference.chance import Evidence
+from p2pftl.live.pacs.answers.records import void_unsent_answers
 from p2pftl.live.pacs.model_files import (
     MAX_DEATHS,
     copy_model,
@@ -33,6 +39,9 @@ from p2pftl.simulation.interfaces import RunWithTorch
 KEPT_MODELS = 3
 """Of each twin, so many of the newest are kept, and so many of those that answered before."""
 _INPUT_KEYS = ("unit", "window", "size", "slices", "spacing")
+_MEASURED = """
+SELECT 1 FROM models JOIN verdicts USING (twin, hash) WHERE twin = ? AND hash = ?
+AND (score IS NOT NULL OR verdict = 'chance') AND verdicts.patients >= ?"""
 
 _offer_lock = threading.Lock()  # twins share the files of frozen layers
 
@@ -42,19 +51,20 @@ class Scores:
     """A new model and the one that answers, on the same validation samples.
 
     Attributes:
-        obstacle: why the new one has no score
+        evidence, present_evidence: whether they beat chance; None if that one was not scored
         mismatch: why the one that answers has none
     """
 
     metric: Metric
-    new: float | None = None
+    new: float | None
+    evidence: Evidence
     present: float | None = None
-    obstacle: str = ""
+    present_evidence: Evidence | None = None
     mismatch: str = ""
 
     @property
     def is_no_worse(self) -> bool:
-        """Whether the new model may answer."""
+        """Whether the new model has a score, and the other one no better."""
         if self.new is None or self.present is None:
             return self.new is not None
         return self.metric.improvement(self.present, self.new) >= 0
@@ -70,9 +80,10 @@ def offer_model(
     run_with_torch: RunWithTorch,
     say: NoticeCallback,
 ) -> bool:
-    """Keep a copy of a model, and let it answer if it is no worse than the one that does.
+    """Keep a copy of a model, and let it answer if it beats chance and is no worse than its rival.
 
-    A model that has a score is not judged again. One that cannot be copied or scored gets a line
+    The rival, which answers so far, is tested anew, and stops if it is at chance. A model that was
+    measured is judged again only on more patients. One that cannot be copied or scored gets a line
     in the log, and changes nothing.
 
     Args:
@@ -90,8 +101,7 @@ def offer_model(
     with _offer_lock, closing(open_store()) as store:
         try:
             hash = hash_model(require_card(file))
-            sql = "SELECT 1 FROM models WHERE twin = ? AND hash = ? AND score IS NOT NULL"
-            if store.query(sql, twin, hash):
+            if store.query(_MEASURED, twin, hash, patients):
                 return False
             copy, present = locate_model(store.models, twin, hash), get_serving(store, twin)[0]
             if not copy.exists():
@@ -116,6 +126,25 @@ def get_serving(store: StudyStore, twin: str) -> tuple[str, bool]:
     return (rows[0][0], bool(rows[0][1])) if rows else ("", False)
 
 
+def explain_obstacle(store: StudyStore, twin: str, hash: str) -> str:
+    """Return why a model may not answer by itself and what would help; "" if it beats chance."""
+    row = _get_verdict(store, twin, hash)
+    if row is None or row["verdict"] == "better":
+        return ""
+    patients = format_count(row["patients"], "validation patient")
+    if row["verdict"] == "chance":
+        fix = "check the labels, label more studies, or choose a stronger model"
+        return f"is not better than chance on {patients} ({row['reason']}); {fix}"
+    fix = f"label more studies of each kind, or overrule this with p2pftl site pin {hash}"
+    return f"is not yet shown to beat chance on {patients} ({row['reason']}); {fix}"
+
+
+def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
+    """Return whether a model was measured at or below chance."""
+    row = _get_verdict(store, twin, hash)
+    return row is not None and row["verdict"] == "chance"
+
+
 def is_kept(store: StudyStore, twin: str, hash: str) -> bool:
     """Return whether the files of a model are still there."""
     return locate_model(store.models, twin, hash).exists()
@@ -128,7 +157,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
         prefix: the start of its hash; "" for the one that answers now
 
     Raises:
-        UsageError: E613 unless exactly one kept model fits
+        UsageError: E613 unless exactly one kept model fits, or if that is at chance
     """
     with store.transaction():
         wanted = prefix.lower() or get_serving(store, twin)[0]
@@ -138,20 +167,24 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
             problem = f"{twin} keeps {format_count(len(found), 'model')} with the hash {wanted}"
             problem = problem if wanted else f"no model answers for {twin}"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="name one of p2pftl site models")
+        if is_at_chance(store, twin, found[0]):
+            problem, _, fix = explain_obstacle(store, twin, found[0]).rpartition("; ")
+            raise UsageError(codes.INVALID_OPTIONS, f"model {found[0]} {problem}", fix=fix)
         _serve(store, twin, found[0], is_pinned=True)
         return str(found[0])
 
 
 def roll_back_model(store: StudyStore, twin: str) -> str:
-    """Pin the model that answered before the present one, and return its hash.
+    """Pin the last model that answered before and is not at chance, and return its hash.
 
     Raises:
         UsageError: E613 if there is none, or its files are deleted
     """
     with store.transaction():
-        rows = store.query("SELECT * FROM served WHERE twin = ? ORDER BY place DESC LIMIT 1", twin)
+        rows = store.query("SELECT * FROM served WHERE twin = ? ORDER BY place DESC", twin)
+        rows = [row for row in rows if not is_at_chance(store, twin, row["hash"])]
         if not rows or not is_kept(store, twin, rows[0]["hash"]):
-            problem = f"{twin} keeps no model that answered before"
+            problem = f"{twin} keeps no model that answered before and is not at chance"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="see p2pftl site models")
         store.query("DELETE FROM served WHERE place = ?", rows[0]["place"])
         store.query("REPLACE INTO serving VALUES (?, ?, 1)", twin, rows[0]["hash"])
@@ -161,6 +194,24 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
 def unpin_model(store: StudyStore, twin: str) -> None:
     """Let the next model that is no worse replace the one that answers."""
     store.query("UPDATE serving SET is_pinned = 0 WHERE twin = ?", twin)
+
+
+def _get_verdict(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
+    rows = store.query("SELECT * FROM verdicts WHERE twin = ? AND hash = ?", twin, hash)
+    return rows[0] if rows else None
+
+
+def _record_verdict(
+    store: StudyStore, twin: str, hash: str, evidence: Evidence, patients: int
+) -> bool:
+    """Keep the verdict on a model; return whether it has stopped the model from answering."""
+    row = twin, hash, evidence.verdict, evidence.reason, patients
+    store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?)", *row)
+    if evidence.verdict != "chance":
+        return False
+    void_unsent_answers(store, "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)", hash, twin)
+    sql = "DELETE FROM serving WHERE twin = ? AND hash = ? RETURNING hash"
+    return bool(store.query(sql, twin, hash))
 
 
 def _serve(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
@@ -192,28 +243,42 @@ def _decide(
 ) -> bool:
     """Record the scores of a model against `rival`, promote it if it may be, and say so."""
     with store.transaction():
+        sql = "SELECT reason, patients FROM verdicts WHERE twin = ? ORDER BY rowid DESC LIMIT 1"
+        is_repeated = [*map(tuple, store.query(sql, twin))] == [(scores.evidence.reason, patients)]
+        tested = {rival: scores.present_evidence, hash: scores.evidence}
+        stopped = [
+            one
+            for one, evidence in tested.items()
+            if evidence and _record_verdict(store, twin, one, evidence, patients)
+        ]
         present, is_pinned = get_serving(store, twin)
-        sql = "SELECT score, patients > 0 FROM models WHERE twin = ? ORDER BY rowid DESC LIMIT 1"
-        is_repeated = [*map(tuple, store.query(sql, twin))] == [(None, patients > 0)]
         # The operator may have chosen another model meanwhile.
-        is_held = is_pinned or present != rival
-        is_promoted = scores.is_no_worse and not is_held
-        store.query(
-            "REPLACE INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            *(twin, hash, time.time(), round, scores.metric.title),
-            *(scores.new, scores.present, patients, is_promoted),
-        )
+        is_held = is_pinned or present not in (rival, "")
+        is_fit = scores.evidence.verdict == "better" and scores.new is not None
+        is_promoted = is_fit and not is_held and present != hash
+        is_promoted &= scores.is_no_worse or not present
+        if hash != rival:
+            store.query(
+                "REPLACE INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                *(twin, hash, time.time(), round, scores.metric.title),
+                *(scores.new, scores.present, patients, is_promoted),
+            )
         if is_promoted:
             _serve(store, twin, hash, is_pinned=False)
+    for one in stopped:
+        why = explain_obstacle(store, twin, one)
+        say(f"{twin}: model {one} stops answering, as it {why}; check its answers in the PACS", "bad")
     model = f"{twin}: model {hash} of round {round}"
-    if scores.new is not None:
+    if hash == rival:
+        return False
+    if is_fit:
         verdict = "answers from now on" if is_promoted else "is worse and does not answer"
         verdict = f"does not answer, as {present} is pinned" if is_held else verdict
         tone: Tone = "good" if is_promoted else "info"
         say(f"{model} {verdict}: {_describe_scores(scores, rival, patients)}", tone)
     elif not is_repeated:
-        fix = f"p2pftl site pin {hash} lets it answer all the same"
-        say(f"{model} is not promoted, as {scores.obstacle}; {fix}", "warn")
+        why = explain_obstacle(store, twin, hash) or f"has no defined {scores.metric.title}"
+        say(f"{model} does not answer, as it {why}", "warn")
     return is_promoted
 
 
@@ -243,24 +308,23 @@ def _score_models(
     model = load_copy(file)
     metric = model.task.metrics.leading
     if not samples:
-        return Scores(metric, obstacle="the twin has no validation patients")
+        return Scores(metric, None, Evidence("unproven", "the twin has none"))
     if model.is_classifier and len({sample.label for sample in samples}) < 2:
         # A model that always names this class would be perfect.
-        return Scores(metric, obstacle="all validation patients are of one class")
+        return Scores(metric, None, Evidence("unproven", "all of them are of one class"))
     with hide_error_text("scoring"):
         cohort = source.read(samples)
-        if (new := score_model(model, cohort, samples)) is None:
-            return Scores(metric, obstacle=f"its {metric.title} is undefined on validation data")
-        if present is None:
-            return Scores(metric, new)
+        new = score_model(model, cohort, samples)
+        if present is None or present == file:
+            return Scores(metric, *new)
         try:
             rival = load_serving(twin, present)
         except P2pftlError as error:
-            return Scores(metric, new, mismatch=f"cannot be loaded ({error.code})")
+            return Scores(metric, *new, mismatch=f"cannot be loaded ({error.code})")
         if _describe_job(rival.card) != _describe_job(model.card):
-            return Scores(metric, new, mismatch="is for other classes, inputs or another task")
-        present_score = score_model(rival, cohort, samples)
-        return Scores(metric, new, present_score, mismatch="has no defined score")
+            return Scores(metric, *new, mismatch="is for other classes, inputs or another task")
+        old = score_model(rival, cohort, samples)
+        return Scores(metric, *new, *old, mismatch="has no defined score")
 
 
 def _describe_job(card: Mapping[str, Any]) -> list[object]:

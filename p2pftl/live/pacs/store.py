@@ -142,6 +142,14 @@ CREATE TABLE IF NOT EXISTS models (
     is_promoted INTEGER NOT NULL,
     PRIMARY KEY (twin, hash)
 );
+CREATE TABLE IF NOT EXISTS verdicts (  -- the latest test of each model against chance
+    twin TEXT NOT NULL,
+    hash TEXT NOT NULL,
+    verdict TEXT NOT NULL,           -- with the reason, an `Evidence`
+    reason TEXT NOT NULL,
+    patients INTEGER NOT NULL,
+    PRIMARY KEY (twin, hash)
+);
 CREATE TABLE IF NOT EXISTS serving (
     twin TEXT PRIMARY KEY, hash TEXT NOT NULL, is_pinned INTEGER NOT NULL
 );

@@ -6,7 +6,7 @@ import operator
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +17,10 @@ from safetensors.numpy import load_file, save_file
 
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.experiments.inference.chance import Evidence
 from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.live.pacs.model_files import hash_model, require_card
-from p2pftl.live.pacs.models import offer_model
+from p2pftl.live.pacs.models import Scores, offer_model
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scenario.load import load_scenario
 from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
@@ -121,6 +122,11 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Trained
     return get
 
 
+def take_for_proven(job: Callable[[], Scores]) -> Scores:
+    """Score models as if each had beaten chance."""
+    return replace(job(), evidence=Evidence("better", ""), present_evidence=None)
+
+
 @dataclass
 class Desk:
     """A site's store, and the lines of its log."""
@@ -139,7 +145,8 @@ class Desk:
         return offer_model(self.open_store, twin, model.file, 3, *validation, run, self.say)
 
     def serve(self, model: Trained) -> None:
-        assert self.offer(model), self.lines
+        """Let a model answer; those of the tests are too small to beat chance."""
+        assert self.offer(model, take_for_proven), self.lines
         self.lines.clear()
 
     def receive(self, key: str, files: Sequence[Path], state: str = "complete") -> Path:

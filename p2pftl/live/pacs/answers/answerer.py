@@ -14,7 +14,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.live.pacs.answers.compose import Answer, Order, compose_answer, prepare_model
 from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
-from p2pftl.live.pacs.models import get_serving
+from p2pftl.live.pacs.models import get_serving, is_at_chance
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.simulation.interfaces import RunWithTorch
 
@@ -168,6 +168,8 @@ class Answerer:
             if self._stopped.is_set() or not store.query(sql, key, images, series["arrived"]):
                 return False
             if answer and self._lacks_originals(series):  # deleted while they were read
+                return False
+            if is_at_chance(store, series["twin"], hash):  # found out meanwhile
                 return False
             if answer:
                 file = store.outgoing / f"{uid}.dcm"

@@ -147,7 +147,7 @@ def test_model_file_gives_the_loss_of_its_run_with_its_offsets(run: p2pftl.Run) 
     names = [("normal", "finding")[int(uid.split(".")[-1]) % 2] for uid in table["study"]]
     loss = -np.mean([np.log(table[f"p({name})"][k]) for k, name in enumerate(names)])
     assert loss == pytest.approx(read_summary(run)["twins"]["ct-01"]["test"]["loss"], abs=1e-5)
-    assert score_model(model, source.read(samples), samples) == 1
+    assert score_model(model, source.read(samples), samples)[0] == 1
 
 
 SECURE = {"topology": {"use": "complete", "twins": 3}, "secure_aggregation": {"k": 3}}

@@ -1,0 +1,155 @@
+"""Test, one-sided and patient by patient, whether a model's answers are better than chance."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+if TYPE_CHECKING:
+    from p2pftl.data.volumes.cohort import VolumeCohort
+
+LEVEL = 0.05
+ENOUGH_PATIENTS = 20
+"""With so many on each side of a comparison, a model that shows nothing counts as at chance."""
+DICE_MARGIN = 0.01  # the trivial masks are scored on the training grid, and the model is not
+BODY_HU = -500
+_MAX_BOSCHLOO = 100  # patients; beyond, it is slow and gains nothing over Fisher's test
+
+Verdict = Literal["better", "unproven", "chance"]
+Floats = npt.NDArray[np.float64]
+Numbers = npt.NDArray[np.int64]
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """What some patients show of a model.
+
+    Attributes:
+        verdict: better than chance; unproven, as they are too few; or at or below chance
+        reason: what was measured, or why nothing was
+    """
+
+    verdict: Verdict
+    reason: str
+
+
+def judge_classes(truth: Numbers, named: Numbers, patients: Numbers) -> Evidence:
+    """Test whether a class is named more often where it is true than elsewhere; all are [cases]."""
+    from scipy.stats import boschloo_exact, fisher_exact
+
+    rows = _pick_cases(truth, patients)
+    truth, named = truth[rows], named[rows]
+    classes, sizes = np.unique(truth, return_counts=True)
+    if len(classes) < 2:
+        return Evidence("unproven", "all validation patients are of one class")
+    if len(set(named.tolist())) == 1:
+        return Evidence("chance", "it names the same class for all validation patients")
+    test = boschloo_exact if len(rows) <= _MAX_BOSCHLOO else fisher_exact
+    # With two classes, both tests would be the same one.
+    tested = classes[1:] if len({*classes, *named}) == 2 else classes
+    values = []
+    for own in tested:
+        sides = (named == own, named != own)
+        table = [[(side & (truth == own)).sum(), (side & (truth != own)).sum()] for side in sides]
+        values.append(test(table, alternative="greater").pvalue if sides[0].any() else 1.0)
+    recall = np.mean([np.mean(named[truth == own] == own) for own in classes])
+    measured = f"balanced accuracy {recall:.2f} against {1 / len(classes):.2f} by chance"
+    return _conclude(measured, recall - 1 / len(classes), values, np.sort(sizes)[-2])
+
+
+def judge_labels(truth: Floats, shares: Floats, patients: Numbers) -> Evidence:
+    """Test whether a label is more probable where it is true; [cases, labels], NaN if unknown."""
+    from scipy.stats import mannwhitneyu
+
+    values, areas, sizes = [], [], []
+    for own, answers in zip(truth.T, shares.T, strict=True):
+        known = np.flatnonzero(np.isfinite(own))
+        rows = known[_pick_cases(own[known].astype(np.int64), patients[known])]
+        positive, negative = (answers[rows][own[rows] == value] for value in (1, 0))
+        if len(positive) and len(negative):
+            result = mannwhitneyu(positive, negative, alternative="greater")
+            values.append(result.pvalue)
+            areas.append(result.statistic / (len(positive) * len(negative)))
+            sizes.append(min(len(positive), len(negative)))
+    if not values:
+        return Evidence("unproven", "no label has both positive and negative validation patients")
+    measured = f"AUROC {np.mean(areas):.2f} against 0.50 by chance"
+    return _conclude(measured, float(np.mean(areas)) - 0.5, values, max(sizes))
+
+
+def judge_estimates(truth: Floats, estimates: Floats, patients: Numbers) -> Evidence:
+    """Test whether the errors are smaller than those of the best constant; all are [cases]."""
+    if len(set(truth.tolist())) < 2:
+        return Evidence("unproven", "all validation patients have the same value")
+    errors = _average_by_patient(np.abs(estimates - truth), patients)
+    weights = 1 / np.bincount(patients)[patients]
+    median = np.quantile(truth, 0.5, weights=weights, method="inverted_cdf")
+    trivial = _average_by_patient(np.abs(median - truth), patients)
+    measured = f"absolute error {errors.mean():.3g} against {trivial.mean():.3g} of a constant"
+    return _compare_pairs(measured, trivial - errors)
+
+
+def judge_masks(
+    dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort, patients: Numbers
+) -> Evidence:
+    """Test whether the Dice is above that of marking the whole volume, or the whole body.
+
+    Args:
+        dice: structure -> value for each volume, None where it is undefined
+    """
+    own = np.array([dice[name] for name in cohort.structures], np.float64).T
+    trivial = np.array([_score_trivial_masks(cohort, row) for row in range(len(cohort))])
+    known = np.isfinite(own)
+    if not trivial[known].any():
+        return Evidence("unproven", "no validation patient has any of the structures")
+    owners = patients[known.nonzero()[0]]
+    model, chance = (_average_by_patient(values[known], owners) for values in (own, trivial))
+    measured = f"Dice {model.mean():.2f} against {chance.mean():.2f} of marking everything"
+    return _compare_pairs(measured, model - chance - DICE_MARGIN)
+
+
+def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
+    """Return for each structure the better Dice of the whole volume and the whole body."""
+    from p2pftl.data.volumes.cohort import list_labels
+
+    mask, body, scores = cohort.masks[row], cohort.volumes[row] > BODY_HU, []
+    for labels in list_labels(cohort.nested, cohort.structures):
+        true = np.isin(mask, [*labels])
+        size, inside, room = map(np.count_nonzero, (true, true & body, body))
+        # To mark the body is no trivial answer where the structure is the body.
+        of_body = 2 * inside / (size + room) if 2 * inside < room else 0.0
+        scores.append(float(max(2 * size / (size + true.size), of_body)))
+    return scores
+
+
+def _pick_cases(truth: Numbers, patients: Numbers) -> Numbers:
+    """Return one case of each patient, as theirs are not independent: one of the rarest class."""
+    order = np.argsort(np.bincount(truth)[truth], kind="stable")
+    return order[np.unique(patients[order], return_index=True)[1]]
+
+
+def _average_by_patient(values: Floats, patients: Numbers) -> Floats:
+    numbers = np.unique(patients, return_inverse=True)[1]
+    return np.asarray(np.bincount(numbers, values) / np.bincount(numbers), np.float64)
+
+
+def _compare_pairs(measured: str, gains: Floats) -> Evidence:
+    from scipy.stats import wilcoxon
+
+    value = wilcoxon(gains[gains != 0], alternative="greater").pvalue if gains.any() else 1.0
+    return _conclude(measured, float(gains.mean()), [value], len(gains))
+
+
+def _conclude(measured: str, gain: float, values: Sequence[float], patients: int) -> Evidence:
+    """Return the verdict for a gain over chance and the p-values of its tests (Bonferroni)."""
+    if gain <= 1e-9:
+        return Evidence("chance", measured)
+    value = min(1.0, min(values) * len(values))
+    reason = f"{measured}, p = {value:.2g}"
+    if value <= LEVEL:
+        return Evidence("better", reason)
+    return Evidence("chance" if patients >= ENOUGH_PATIENTS else "unproven", reason)
