@@ -36,6 +36,7 @@ from p2pftl.cli.options import (
 from p2pftl.cli.outcomes import report_outcome
 from p2pftl.cli.pacs import models as pacs_models
 from p2pftl.cli.pacs.pull import pull
+from p2pftl.cli.pacs.study import study
 from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.cli.verbosity import Verbose
@@ -345,7 +346,7 @@ for panel, commands in {
 }.items():
     for command in commands:
         app.command(rich_help_panel=panel)(command)
-for site_command in (pull, withdraw, *pacs_models.COMMANDS):
+for site_command in (pull, study, withdraw, *pacs_models.COMMANDS):
     site.app.command()(site_command)
 app.add_typer(cache.app, name="cache", rich_help_panel="Privacy and security")
 app.add_typer(site.app, name="site", rich_help_panel=site.PANEL)

@@ -35,9 +35,9 @@ STUDY_TITLES = {
     "unselected": "not selected",
 }
 _LOST_ANSWERS = {
-    "refused": "Let the PACS accept SR and SEG objects from this node's AE title.",
+    "refused": "Let the PACS accept SR and SEG objects from this node's AE title. They are kept.",
     "failed": "They could not be made; the log says why.",
-    "expired": "The PACS did not take them within pacs.retention_days.",
+    "expired": "They were not delivered within pacs.retention_days. Send the studies again.",
 }
 _QA_LABELS = {"pass": "passed", "warn": "warning", "fail": "failed", "stale": "overdue"}
 _QA_TONES = {"pass": "good", "warn": "warn", "fail": "bad", "stale": "warn"}
@@ -93,6 +93,13 @@ def list_answer_concerns(answers: AnswerCounts, now: float) -> Iterator[Concern]
         if count := answers.recent[state]:
             title = f"{format_count(count, 'answer')} of the last 24 hours {state}"
             yield Concern("warn", title, advice)
+
+
+def list_model_concerns(overview: SiteOverview) -> Iterator[Concern]:
+    """Yield the twins whose models may not answer."""
+    for name, twin in overview.twins.items():
+        if twin.obstacle and not twin.serving:
+            yield Concern("warn", f"No model answers for {name}", f"The newest {twin.obstacle}.")
 
 
 def list_network_concerns(view: NetworkView, own: str) -> Iterator[Concern]:

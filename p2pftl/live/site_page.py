@@ -127,6 +127,7 @@ class SitePage:
             yield Concern("bad", "The node has stopped", advice)
         yield from content.list_scanner_concerns(overview, shlex.quote(str(self._store.scanners)))
         yield from content.list_answer_concerns(overview.answers, now)
+        yield from content.list_model_concerns(overview)
         yield from content.list_network_concerns(view, self._site.config.name)
         if problem := self._scanner_pages.summary[1]:
             yield Concern("warn", "The scanners' pages are not current", problem)
@@ -178,7 +179,13 @@ def format_overview(site: Site) -> list[str]:
         studies = ", ".join([f"{twin.studies.received:,} received", *parts])
         state = content.format_lifecycle(twin.scanner.lifecycle)
         lines.append(f"{name}: scanner {state}; studies: {studies}")
+        if twin.obstacle and not twin.serving:
+            lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())
+    lines.append(f"labels without a study: {overview.unmatched_labels:,}")
+    lines.append(f"unreadable files: {overview.unreadable:,}")
+    if site.config.pacs.answers:
+        lines.append(f"series that await an answer: {overview.answers.awaited:,}")
     answers = ", ".join(f"{n:,} {state}" for state, n in overview.answers.states.items())
     lines.append(f"answers: {(answers or 'none yet') if site.config.pacs.answers else 'off'}")
     page = site.folder / PAGE_FILE

@@ -141,6 +141,28 @@ def test_studies_are_kept_out_exactly_when_the_twin_keeps_them_out(desk: Desk) -
         assert read_twin(desk.store).studies.kept_out == expected
 
 
+def test_labels_without_a_study_and_series_without_an_answer_are_counted(desk: Desk) -> None:
+    store, patients = (
+        desk.store,
+        [desk.store.pseudonymize_patient("p", one) for one in ("", "A", "B")],
+    )
+    for key, state in zip(
+        "abcde", ("complete", "doubtful", "monitoring", "complete", "complete"), strict=True
+    ):
+        add_series(store, key, state=state, patient=patients[1])
+    add_answer(store, "d", "sent", age=0)
+    store.query("INSERT INTO pulls VALUES ('e', 'study-e', '', 'fetched')")
+    store.query("INSERT INTO accessions VALUES ('study-a', 'here'), ('study-x', 'asked for')")
+    for key in ("a", "study-b", "here", *patients, "study-y", "asked for"):
+        store.query("INSERT INTO labels VALUES (?, '{}')", key)
+    for outcome in ("broken", "unreadable", "no_decoder", "scout"):
+        store.count_outcome(outcome, 1000)
+    figures = dict(re.findall(r"<dt>(.*?)</dt>\s*<dd[^>]*>([\d,]+)", desk.show()))
+    assert figures["Labels without a study"] == "3"
+    assert figures["Series that await an answer"] == "2"
+    assert figures["Unreadable files"] == "3,000"
+
+
 def test_the_chart_follows_the_model_that_answers(desk: Desk) -> None:
     for t, score, present in ((1, 0.7, None), (2, 0.6, 0.75), (3, 0.9, 0.8)):
         add_model(desk.store, t, score, present)
@@ -229,8 +251,9 @@ def test_the_status_has_the_main_counts(desk: Desk, tmp_path: Path) -> None:
     add_series(desk.store, "a")
     add_answer(desk.store, "a", "sent", age=0)
     desk.store.count_outcome("broken", 3)
-    studies, refused, answers = format_overview(desk.site)
-    assert refused.startswith("3 refused (0xC000)")
+    studies, refused, *counts, answers = format_overview(desk.site)
+    assert [line.split()[-1] for line in counts] == ["0", "3", "0"]
+    assert refused.startswith("3 not kept: damaged")
     assert studies.endswith("1 received, 1 waiting for a label")
     assert answers == "answers: 1 sent"
     assert format_overview(make_site(tmp_path / "mute", answers=False))[-1] == "answers: off"

@@ -174,6 +174,7 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
         assert p2pftl(north, *reader.find("north", "site pin")[:-1], hash).exit_code == 0
     assert hashes[0] in reader.run("north", "site rollback")
     patient = studies[0].objects[0].PatientID
+    assert "answer: sent" in reader.run("north", "site study", studies[-1].uid)
     assert "deleted 1 series" in reader.run("north", "site withdraw", patient)
     assert not reader.unused
 

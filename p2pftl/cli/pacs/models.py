@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,6 +14,7 @@ from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.utils.terminal_text import print_text
 
 if TYPE_CHECKING:
+    from p2pftl.live.membership.site import Site
     from p2pftl.live.pacs.store import StudyStore
 
 Twin = Annotated[str | None, option(metavar="NAME", help="The twin, if several have models.")]
@@ -100,16 +100,19 @@ def unpin(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
 COMMANDS = (models, pin, rollback, unpin)
 
 
-@contextmanager
-def _open_store(folder: Path) -> Iterator[StudyStore]:
+def open_receiving_site(folder: Path) -> Site:
+    """Return the site in a folder; raise E640 unless it receives studies."""
     from p2pftl.live.membership.site import open_site
 
     site = open_site(folder)
     if site.config.pacs is None:
         problem, fix = "this site receives no studies", "add the section pacs to site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
-    with closing(site.open_store()) as store:
-        yield store
+    return site
+
+
+def _open_store(folder: Path) -> closing[StudyStore]:
+    return closing(open_receiving_site(folder).open_store())
 
 
 def _choose_twin(store: StudyStore, named: str | None) -> str:

@@ -62,7 +62,7 @@ def withdraw(
     if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():
         problem, fix = "this site receives no studies", "delete the patient in the twins' folders"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
-    patient = (_ask_for_id() if patient is None else patient).strip()
+    patient = (ask_for_id("PatientID") if patient is None else patient).strip()
     if names_nobody(patient):
         problem, fix = "the PatientID is empty or a placeholder", "give it as the PACS shows it"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
@@ -91,9 +91,10 @@ def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: b
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
 
 
-def _ask_for_id() -> str:
+def ask_for_id(name: str) -> str:
+    """Read one line, so that an id stays out of the shell's history."""
     if sys.stdin.isatty():
-        print("PatientID: ", end="", file=sys.stderr, flush=True)
+        print(f"{name}: ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline()
 
 

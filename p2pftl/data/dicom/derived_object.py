@@ -49,6 +49,7 @@ class ObjectLabel:
         description: name of its series, at most 64 characters
         model: hash of the model that made it, "" if unknown
         remarks: sentences for those who read it
+        number: of its series
     """
 
     instance: str = field(default_factory=generate_uid)
@@ -56,6 +57,7 @@ class ObjectLabel:
     description: str = "p2pftl, for research only"
     model: str = ""
     remarks: tuple[str, ...] = ()
+    number: int = 900
 
     def to_arguments(self) -> dict[str, Any]:
         """Return the arguments that all SOP classes of highdicom take."""
@@ -63,7 +65,7 @@ class ObjectLabel:
             "sop_instance_uid": self.instance,
             "series_instance_uid": self.series,
             "series_description": self.description,
-            "series_number": 900,
+            "series_number": self.number,
             "instance_number": 1,
             "manufacturer": MANUFACTURER,
             "manufacturer_model_name": MANUFACTURER,

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 LEVEL = 0.05
 ENOUGH_PATIENTS = 20
 """With so many on each side of a comparison, a model that shows nothing counts as at chance."""
-DICE_MARGIN = 0.01  # the trivial masks are scored on the training grid, and the model is not
+MARGIN = 0.01  # of Dice or error, within which a model only repeats the trivial answer
 BODY_HU = -500
 _MAX_BOSCHLOO = 100  # patients; beyond, it is slow and gains nothing over Fisher's test
 
@@ -90,7 +90,7 @@ def judge_estimates(truth: Floats, estimates: Floats, patients: Numbers) -> Evid
     median = np.quantile(truth, 0.5, weights=weights, method="inverted_cdf")
     trivial = _average_by_patient(np.abs(median - truth), patients)
     measured = f"absolute error {errors.mean():.3g} against {trivial.mean():.3g} of a constant"
-    return _compare_pairs(measured, trivial - errors)
+    return _compare_pairs(measured, (1 - MARGIN) * trivial - errors)
 
 
 def judge_masks(
@@ -109,7 +109,7 @@ def judge_masks(
     owners = patients[known.nonzero()[0]]
     model, chance = (_average_by_patient(values[known], owners) for values in (own, trivial))
     measured = f"Dice {model.mean():.2f} against {chance.mean():.2f} of marking everything"
-    return _compare_pairs(measured, model - chance - DICE_MARGIN)
+    return _compare_pairs(measured, model - chance - MARGIN)
 
 
 def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:

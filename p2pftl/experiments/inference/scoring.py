@@ -15,8 +15,6 @@ from p2pftl.data.cohort import Sample, attach_bags
 from p2pftl.experiments.inference import chance
 from p2pftl.experiments.inference.chance import Evidence
 from p2pftl.experiments.inference.trained_model import TrainedModel
-from p2pftl.learning.tasks.multilabel.policy import Multilabel
-from p2pftl.learning.tasks.regression.policy import Regression
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -53,7 +51,7 @@ def score_model(
             outputs[:, threshold["positive"]] -= math.log((limit + _TINY) / (1 - limit + _TINY))
         return outputs
 
-    is_asked_twice = task.is_classifier or isinstance(task, Multilabel | Regression)
+    is_asked_twice = task.is_classifier or task.answer_kind is not None
     network = _remember(answer) if is_asked_twice else answer
     with torch.no_grad():
         scores = task.score(network, cohort)
@@ -71,7 +69,7 @@ def _remember(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]
     known: dict[bytes, tuple[Any, torch.dtype]] = {}
 
     def answer(inputs: Tensor) -> Tensor:
-        key = hashlib.sha256(inputs.cpu().contiguous().numpy()).digest()
+        key = hashlib.sha256(inputs.cpu().contiguous().numpy().data).digest()
         if key not in known:  # as lists, for the reason given in `join_batches`
             outputs = network(inputs)
             known[key] = outputs.tolist(), outputs.dtype
@@ -93,11 +91,13 @@ def _test_against_chance(
     if task.is_classifier:
         truth, shares = task.list_answers(network, cohort)
         return chance.judge_classes(truth, shares.argmax(1), patients[cohort.case_rows])
-    if isinstance(task, Multilabel):
-        return chance.judge_labels(*task.list_answers(network, cohort), patients[cohort.case_rows])
-    if isinstance(task, Regression):
+    if task.answer_kind == "labels":
+        truth, shares = task.list_answers(network, cohort)
+        return chance.judge_labels(truth, shares, patients[cohort.case_rows])
+    if task.answer_kind == "values":
         rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
-        return chance.judge_estimates(*task.list_answers(network, cohort), patients[rows])
+        truth, estimates = task.list_answers(network, cohort)
+        return chance.judge_estimates(truth, estimates, patients[rows])
     metric = task.metrics.leading
     score = scores.get(metric.key)
     if None not in (score, metric.chance) and metric.improvement(metric.chance, score) <= 0:

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
 
 RowIndices = npt.NDArray[np.int64]
+AnswerKind = Literal["labels", "values"]
 DataKind = Literal[
     "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets"
 ]
@@ -128,6 +129,8 @@ class TaskPolicy(Component, ABC):
             for all; runs that differ in other keys start from the same parameters
         has_class_logits: whether the network's output is the logits of classes, [B, classes, ...],
             so that a knowledge policy can compare the predictions of twins
+        answer_kind: whether `list_answers` gives probabilities of labels, or estimates of values;
+            a node then tests them against chance
         is_classifier: whether it answers with one class for each image; its learner then has
             `compute_logits`, and the policy `tabulate_probabilities`
         checks_inputs: whether a saved model flags inputs that are unlike its training data
@@ -160,6 +163,7 @@ class TaskPolicy(Component, ABC):
     initial_settings: ClassVar[tuple[str, ...] | None] = None
     has_class_logits: ClassVar[bool] = False
     is_classifier: ClassVar[bool] = False
+    answer_kind: ClassVar[AnswerKind | None] = None
     checks_inputs: ClassVar[bool] = False
     output_names: ClassVar[tuple[str, ...]] = ("outputs",)
     has_own_weights: ClassVar[bool] = False

@@ -21,7 +21,7 @@ from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.experiments.inference.chance import Evidence
-from p2pftl.live.pacs.answers.records import void_unsent_answers
+from p2pftl.live.pacs.answer_records import void_unsent_answers
 from p2pftl.live.pacs.model_files import (
     MAX_DEATHS,
     copy_model,
@@ -209,7 +209,9 @@ def _record_verdict(
     store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?)", *row)
     if evidence.verdict != "chance":
         return False
-    void_unsent_answers(store, "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)", hash, twin)
+    void_unsent_answers(
+        store, "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)", hash, twin
+    )
     sql = "DELETE FROM serving WHERE twin = ? AND hash = ? RETURNING hash"
     return bool(store.query(sql, twin, hash))
 
@@ -267,7 +269,10 @@ def _decide(
             _serve(store, twin, hash, is_pinned=False)
     for one in stopped:
         why = explain_obstacle(store, twin, one)
-        say(f"{twin}: model {one} stops answering, as it {why}; check its answers in the PACS", "bad")
+        say(
+            f"{twin}: model {one} stops answering, as it {why}; check its answers in the PACS",
+            "bad",
+        )
     model = f"{twin}: model {hash} of round {round}"
     if hash == rival:
         return False

@@ -7,11 +7,22 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from p2pftl.live.pacs.answer_records import UNANSWERED
 from p2pftl.live.pacs.intake.outcomes import OUTCOMES
+from p2pftl.live.pacs.models import explain_obstacle
+from p2pftl.live.pacs.patient_keys import ID_LENGTH
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 
 MAX_MODELS = 200  # of a twin, the newest
 RECENT_S = 86_400.0
+_UNREADABLE = ("broken", "unreadable", "no_decoder")  # of `OUTCOMES`
+_UNMATCHED_LABELS = f"""
+SELECT count(*) FROM (SELECT key FROM labels UNION SELECT study FROM cohort_labels)
+WHERE key NOT IN (SELECT key FROM series) AND key NOT IN (SELECT study FROM series)
+AND key NOT IN (SELECT accession FROM accessions JOIN series USING (study))
+AND key NOT IN (SELECT patient FROM series)  -- either side may lack the issuer
+AND key NOT IN (SELECT substr(patient, 1, {ID_LENGTH}) FROM series)
+AND substr(key, 1, {ID_LENGTH}) NOT IN (SELECT patient FROM series)"""
 
 
 class StudyCounts(NamedTuple):
@@ -23,8 +34,8 @@ class StudyCounts(NamedTuple):
         waiting: complete, without a label or mask
         kept_out: complete, but acquired in a quarantine of its scanner
         arriving: the quiet time has not passed
-        incomplete: slices are missing
-        unselected: not a series that the federation learns from
+        incomplete: slices are missing, or may be
+        unselected: not a series that the federation learns from, or bolus monitoring
     """
 
     learnt: int = 0
@@ -63,6 +74,7 @@ class TwinOverview:
     Attributes:
         models: its newest models and the one that answers, oldest first
         serving: hash of the model that answers, "" if none does
+        obstacle: why its newest model may not answer, and what would help; "" if nothing is known
     """
 
     scanner: ScannerStatus
@@ -70,6 +82,7 @@ class TwinOverview:
     models: tuple[ModelTrial, ...]
     serving: str
     is_pinned: bool
+    obstacle: str
 
 
 @dataclass(frozen=True)
@@ -82,6 +95,7 @@ class AnswerCounts:
         unusual: flagged for unusual input
         in_quarantine: flagged for a quarantine of the scanner
         queued_since: when the oldest queued one was made, POSIX seconds; None if there is none
+        awaited: series whose answer is not made yet, also while answers are off
     """
 
     states: Counter[str]
@@ -89,6 +103,7 @@ class AnswerCounts:
     unusual: int
     in_quarantine: int
     queued_since: float | None
+    awaited: int
 
 
 @dataclass(frozen=True)
@@ -97,11 +112,15 @@ class SiteOverview:
 
     Attributes:
         outcomes: why objects were refused or set aside -> their number, the largest first
+        unreadable: those of them that are damaged or cannot be decoded
+        unmatched_labels: labels that name no study, series or patient of this site
     """
 
     twins: dict[str, TwinOverview]
     answers: AnswerCounts
     outcomes: dict[str, int]
+    unreadable: int
+    unmatched_labels: int
 
     @property
     def studies(self) -> StudyCounts:
@@ -122,6 +141,8 @@ def read_overview(store: StudyStore, twins: Iterable[str], now: float) -> SiteOv
         {twin: _read_twin(store, twin) for twin in twins},
         _count_answers(store, now),
         {OUTCOMES[outcome]: objects for outcome, objects in outcomes},
+        sum(objects for outcome, objects in outcomes if outcome in _UNREADABLE),
+        store.query(_UNMATCHED_LABELS)[0][0],
     )
 
 
@@ -136,7 +157,8 @@ def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
     )
     models = sorted(map(ModelTrial._make, rows), key=lambda model: model.created)
     studies = _count_studies(store, twin, scanner)
-    return TwinOverview(scanner, studies, tuple(models), serving, bool(is_pinned))
+    obstacle = explain_obstacle(store, twin, models[-1].hash) if models else ""
+    return TwinOverview(scanner, studies, tuple(models), serving, bool(is_pinned), obstacle)
 
 
 def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> StudyCounts:
@@ -151,7 +173,7 @@ def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> Stud
                 WHEN part = 'validation' THEN {validation}
                 WHEN part = 'test' THEN {test}
                 WHEN state = 'open' THEN {arriving}
-                WHEN state = 'incomplete' THEN {incomplete}
+                WHEN state IN ('incomplete', 'doubtful') THEN {incomplete}
                 WHEN state != 'complete' THEN {unselected}
                 WHEN {was_quarantined} THEN {kept_out}
                 WHEN label IS NOT NULL OR key IN (SELECT series FROM masks) THEN {unused}
@@ -180,4 +202,5 @@ def _count_answers(store: StudyStore, now: float) -> AnswerCounts:
         unusual=sum(row["unusual"] for row in rows),
         in_quarantine=sum(row["marked"] for row in rows),
         queued_since=next((row["oldest"] for row in rows if row["state"] == "queued"), None),
+        awaited=store.query(f"SELECT count(*) FROM series WHERE {UNANSWERED}")[0][0],
     )

@@ -6,6 +6,7 @@
         answers/             answers that are not delivered yet
     pacs/studies/TWIN/SERIES/    de-identified images
     pacs/masks/              de-identified SEG and RTSTRUCT objects
+    pacs/transfers/          notes of the series that are arriving
     pacs/scanners/           device logs, as `p2pftl twin watch` writes them
     pacs/models/             the models that answer, and earlier ones
     pacs/index.sqlite        pseudonyms, states and counts
@@ -48,7 +49,7 @@ CREATE TABLE IF NOT EXISTS series (
     acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log; -inf for a
                                      -- pulled series that no quarantine concerns
     arrived REAL NOT NULL,           -- of its last image, POSIX seconds
-    state TEXT NOT NULL,             -- open, incomplete, unselected or complete
+    state TEXT NOT NULL,             -- open, incomplete, doubtful, unselected, monitoring, complete
     part TEXT NOT NULL DEFAULT ''    -- train, validation or test while its twin uses it
 );
 CREATE INDEX IF NOT EXISTS series_by_state ON series (state);
@@ -57,6 +58,12 @@ CREATE TABLE IF NOT EXISTS transfers (
     series TEXT PRIMARY KEY,
     association TEXT NOT NULL,       -- random name of the one that brought its last image
     is_cut INTEGER NOT NULL          -- whether that broke off, or an image was refused
+);
+CREATE TABLE IF NOT EXISTS interruptions (  -- transfers that were open when the node ended
+    series TEXT NOT NULL,
+    association TEXT NOT NULL,
+    found REAL NOT NULL,             -- at the next start, POSIX seconds
+    PRIMARY KEY (series, association)
 );
 CREATE TABLE IF NOT EXISTS instances (
     key TEXT PRIMARY KEY,            -- pseudonymous SOPInstanceUID; the files are KEY.dcm
@@ -124,12 +131,19 @@ CREATE TABLE IF NOT EXISTS answers (
     images INTEGER NOT NULL,         -- of the series when it was answered
     model TEXT NOT NULL,
     created REAL NOT NULL,
-    state TEXT NOT NULL,             -- queued, sent, refused, failed, expired; void if corrected
+    state TEXT NOT NULL,             -- queued, sent, refused, failed, expired; void if superseded
     is_unusual INTEGER NOT NULL DEFAULT 0,
     in_quarantine INTEGER NOT NULL DEFAULT 0
 );
 CREATE INDEX IF NOT EXISTS answers_by_series ON answers (series);
 CREATE INDEX IF NOT EXISTS answers_by_state ON answers (state, created);
+CREATE TABLE IF NOT EXISTS answer_series (  -- what a viewer lists of each answer that was made
+    uid TEXT PRIMARY KEY,
+    series TEXT NOT NULL,
+    number INTEGER NOT NULL,         -- its own SeriesNumber
+    is_doubtful INTEGER NOT NULL     -- whether it is marked INCOMPLETE
+);
+CREATE INDEX IF NOT EXISTS answer_series_by_series ON answer_series (series);
 CREATE TABLE IF NOT EXISTS models (
     twin TEXT NOT NULL,
     hash TEXT NOT NULL,
@@ -211,11 +225,12 @@ class StudyStore:
         self.outgoing = self.identified / "answers"
         self.studies, self.masks = self.folder / "studies", self.folder / "masks"
         self.scanners, self.models = self.folder / "scanners", self.folder / "models"
+        self.transfers = self.folder / "transfers"
         self._key = hmac.digest(secret, b"pseudonyms", "sha256")
         with self._translate_errors():
             for folder in (
                 self.folder, self.identified, self.incoming, self.originals, self.outgoing,
-                self.studies, self.masks, self.models,
+                self.studies, self.masks, self.models, self.transfers,
             ):  # fmt: skip
                 make_private_folder(folder)
             self._db = sqlite3.connect(

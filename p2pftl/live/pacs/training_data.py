@@ -30,7 +30,9 @@ from p2pftl.live.pacs.store import StudyStore
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 # A series in use stays so while late slices arrive, or each of them would count as a withdrawal.
-_USABLE = "twin = ? AND (state = 'complete' OR (part != '' AND state != 'unselected'))"
+_USABLE = """twin = ? AND (
+    state = 'complete' OR (part != '' AND state NOT IN ('unselected', 'monitoring'))
+)"""
 _BY_TABLE = f"""
 SELECT * FROM labelled WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """

@@ -80,6 +80,7 @@ class Association:
         pending: bytes received since the last request
         heard: when its last bytes came, monotonic seconds
         is_discarding: whether bytes of the object that is arriving were thrown away
+        is_interrupted: whether the receiver has stopped while it was open
     """
 
     address: str
@@ -89,6 +90,7 @@ class Association:
     pending: int = 0
     heard: float = 0.0
     is_discarding: bool = False
+    is_interrupted: bool = False
 
 
 class Recipient(Protocol):
@@ -265,6 +267,7 @@ class DicomReceiver:
         was_idle = not peer.pending and time.monotonic() - peer.heard > 0.9 * IDLE_TIMEOUT_S
         is_closing = self._server is None
         is_cut = not (event.assoc.is_released or was_idle or is_closing)
+        peer.is_interrupted = is_closing and not event.assoc.is_released
         self._recipient.end_association(peer, is_cut)
 
     def on_close(self, event: Any) -> None:

@@ -133,6 +133,7 @@ class Desk:
 
     open_store: Callable[[], StudyStore]
     lines: list[str] = field(default_factory=list)
+    run: Any = operator.call
 
     def __post_init__(self) -> None:
         self.store = self.open_store()
@@ -140,9 +141,11 @@ class Desk:
     def say(self, line: str, tone: str) -> None:
         self.lines.append(line)
 
-    def offer(self, model: Trained, run: Any = operator.call, twin: str = TWIN) -> bool:
+    def offer(self, model: Trained, run: Any = None, twin: str = TWIN) -> bool:
         validation = model.source, model.samples
-        return offer_model(self.open_store, twin, model.file, 3, *validation, run, self.say)
+        return offer_model(
+            self.open_store, twin, model.file, 3, *validation, run or self.run, self.say
+        )
 
     def serve(self, model: Trained) -> None:
         """Let a model answer; those of the tests are too small to beat chance."""

@@ -72,7 +72,7 @@ def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
     def run(call: Any) -> Any:
         if not (folder := getattr(call.args[0], "folder", None)):
             return None  # the model is loaded
-        made = Answer(min(folder.iterdir()).read_bytes(), None)
+        made = Answer(min(folder.iterdir()).read_bytes(), None, 9001)
         meanwhile()
         return made
 

@@ -200,7 +200,9 @@ def test_originals_expire_and_a_part_of_them_is_never_offered(bench: Bench) -> N
     assert (bench.work(), list_files(bench.store.identified)) == (WHOLE, [])
 
 
-@pytest.mark.parametrize(("state", "kept"), [("expired", 6), ("sent", 0)])
+@pytest.mark.parametrize(
+    ("state", "kept"), [("expired", 6), ("refused", 6), ("failed", 6), ("void", 6), ("sent", 0)]
+)
 def test_a_series_that_is_sent_again_can_get_the_answer_that_it_lacks(
     tmp_path: Path, state: str, kept: int
 ) -> None:
@@ -213,7 +215,7 @@ def test_a_series_that_is_sent_again_can_get_the_answer_that_it_lacks(
         bench.receive(make_series())
         assert bench.work() == WHOLE
         assert len(list_files(bench.store.originals)) == kept
-        assert len(bench.store.query("SELECT * FROM answers")) == (state == "sent")
+        assert len(bench.store.query("SELECT * FROM answers")) == (state in ("sent", "void"))
 
 
 def test_unsent_answers_expire_also_after_answers_were_turned_off(tmp_path: Path) -> None:

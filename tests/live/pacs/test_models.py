@@ -17,14 +17,14 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.experiments.inference.prediction import answer_images
+from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_backbone_file
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.models import KEPT_MODELS, get_serving, is_kept, pin_model, roll_back_model
 from tests.experiments.inference.conftest import train
-from tests.live.pacs.answering import TWIN, Desk, Trained, desk, make_slow, trained
+from tests.live.pacs.answering import TWIN, Desk, Trained, desk, make_slow, take_for_proven, trained
 
 __all__ = ["desk", "trained"]
 
@@ -47,6 +47,7 @@ def get_scores(desk: Desk, model: Trained) -> tuple[Any, ...]:
 def test_a_model_answers_only_if_it_is_no_worse(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
+    desk.run = take_for_proven
     always, never, hardly, nearly = (
         with_threshold(trained("classifier"), tmp_path, value) for value in (0, 1, 0.9999, 1e-4)
     )
@@ -64,20 +65,23 @@ def test_a_model_answers_only_if_it_is_no_worse(
 
 def test_the_score_is_that_of_the_answers(desk: Desk, trained: Models, tmp_path: Path) -> None:
     model = trained("classifier")
-    cohort = model.source.read(model.samples)
-    shares = [row["p(clear)"] for row in answer_images(load_model(model.file), cohort)]
-    threshold = {"value": float(np.median(shares)), "positive": 0, "rule": "fixed"}
-    model = model.change(tmp_path, threshold=threshold)
-    answers = [
-        row["prediction"] == "lesion" for row in answer_images(load_model(model.file), cohort)
-    ]
+    folders = sorted((model.file.parents[2] / "d").iterdir())
+
+    def predict(column: str) -> list[Any]:
+        loaded = load_model(model.file)
+        return [predict_files(loaded, [one], tmp_path, "series").rows[0][column] for one in folders]
+
+    value = float(np.quantile(predict("p(clear)"), 0.3))
+    model = model.change(tmp_path, threshold={"value": value, "positive": 0, "rule": "fixed"})
+    right = [named == ("clear", "lesion")[k % 2] for k, named in enumerate(predict("prediction"))]
     desk.serve(model)
-    assert get_scores(desk, model)[0] == pytest.approx(np.mean(answers == cohort.labels))
+    assert get_scores(desk, model)[0] == pytest.approx(np.mean(right))
     assert get_scores(desk, model)[0] != 0.5
 
 
 @pytest.mark.slow
 def test_a_smaller_error_is_better(desk: Desk, trained: Models, tmp_path: Path) -> None:
+    desk.run = take_for_proven
     far, near, farther = (
         trained("regression").change(tmp_path / str(mean), outputs={"mean": mean, "deviation": 0.0})
         for mean in (90.0, 100.0, 80.0)
@@ -98,13 +102,15 @@ def test_nothing_is_promoted_without_evidence(
         last = model.change(tmp_path, scale)
         assert not desk.offer(replace(last, samples=samples))
     assert (get_serving(desk.store, TWIN), len(desk.lines)) == (("", False), 1)
-    assert desk.offer(last) == (case != "not a number")  # the same model, with more patients
+    desk.offer(last)  # the same model, with more patients
+    assert (get_scores(desk, last)[0] is None) == (case == "not a number")
 
 
 @pytest.mark.parametrize("case", ["classes", "window", "damage"])
 def test_a_model_that_cannot_be_compared_is_replaced(
     desk: Desk, trained: Models, tmp_path: Path, case: str
 ) -> None:
+    desk.run = take_for_proven
     old = with_threshold(trained("classifier"), tmp_path, 1)
     entries: dict[str, Any] = {
         "classes": {"classes": ["cat", "dog"]},
@@ -118,6 +124,7 @@ def test_a_model_that_cannot_be_compared_is_replaced(
 
 
 def test_a_model_that_fails_changes_nothing(desk: Desk, trained: Models, tmp_path: Path) -> None:
+    desk.run = take_for_proven
     model, calls = trained("classifier"), []
 
     def die(job: Callable[[], Any]) -> None:
@@ -137,6 +144,7 @@ def test_a_model_that_fails_changes_nothing(desk: Desk, trained: Models, tmp_pat
 def test_a_copy_needs_nothing_of_its_federation(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
+    desk.run = take_for_proven
     code = (
         "from torch import nn\n"
         "def build(classes):\n"
@@ -170,6 +178,7 @@ def test_a_copy_needs_nothing_of_its_federation(
 def test_old_models_are_deleted_but_not_a_pinned_one(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
+    desk.run = take_for_proven
     models = [with_threshold(trained("classifier"), tmp_path, 1 - k / 1e6) for k in range(7)]
     assert [*map(desk.offer, models[:2])] == [True, True]
     pin_model(desk.store, TWIN)
@@ -186,7 +195,7 @@ def test_old_models_are_deleted_but_not_a_pinned_one(
 def test_the_operator_chooses_with_commands(trained: Models, tmp_path: Path) -> None:
     twins = {TWIN: {"scanner": {"station": "CT"}}}
     settings = {"name": "a", "via": ["b"], "twins": twins, "pacs": {"callers": ["PACS"]}}
-    desk = Desk(create_site(tmp_path / "site", settings).open_store)
+    desk = Desk(create_site(tmp_path / "site", settings).open_store, run=take_for_proven)
 
     def command(*words: str) -> tuple[int, str, bool]:
         result = CliRunner().invoke(app, ["site", *words, "--site", str(tmp_path / "site")])

@@ -18,6 +18,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import KEY_SHARE, Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
+from p2pftl.learning.tasks.interfaces import AnswerKind
 from p2pftl.learning.tasks.target_task import TargetTask
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class Multilabel(TargetTask):
     """
 
     key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
+    answer_kind: ClassVar[AnswerKind | None] = "labels"
     needs_logits: ClassVar[bool] = True
     metrics: ClassVar[MetricSet] = MetricSet(
         (

@@ -18,7 +18,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
-from p2pftl.learning.tasks.interfaces import RowIndices, TwinSetup
+from p2pftl.learning.tasks.interfaces import AnswerKind, RowIndices, TwinSetup
 from p2pftl.learning.tasks.target_task import TargetTask
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ class Regression(TargetTask):
     mean: float | None = None
     deviation: Annotated[float, Gt(0)] | None = None
     huber: Annotated[float, Gt(0)] | None = None
+    answer_kind: ClassVar[AnswerKind | None] = "values"
     metrics: ClassVar[MetricSet] = MetricSet(
         (
             Metric("mae", "absolute error", higher_is_better=False, is_share=False),

@@ -12,6 +12,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import ObjectLabel
+from p2pftl.live.pacs.answer_records import UNANSWERED, UNSENT, has_originals
 from p2pftl.live.pacs.answers.compose import Answer, Order, compose_answer, prepare_model
 from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
 from p2pftl.live.pacs.models import get_serving, is_at_chance
@@ -20,11 +21,7 @@ from p2pftl.simulation.interfaces import RunWithTorch
 
 RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 
-_WAITING = """
-SELECT series.* FROM series JOIN serving USING (twin) WHERE state = 'complete' AND NOT EXISTS (
-    SELECT 1 FROM answers WHERE answers.series = series.key AND answers.images = series.images
-    AND answers.state != 'void'
-) AND key NOT IN (SELECT series FROM pulls)"""
+_WAITING = f"SELECT series.* FROM series JOIN serving USING (twin) WHERE {UNANSWERED}"
 
 
 class Answerer:
@@ -67,7 +64,7 @@ class Answerer:
                 hash = get_serving(self._store, series["twin"])[0]
                 if self._stopped.is_set() or self._loaded.get(series["twin"]) != hash:
                     continue
-                if self._lacks_originals(series):
+                if not has_originals(self._store, series):
                     expired += self._record(series, hash, now, "expired")
                 elif self._answer(series, hash, now):
                     return True
@@ -98,10 +95,6 @@ class Answerer:
                 self._loaded[twin] = hash
                 self._unloadable.pop(twin, None)
 
-    def _lacks_originals(self, series: sqlite3.Row) -> bool:
-        files = sum(1 for _ in (self._store.originals / series["key"]).glob("*.dcm"))
-        return bool(files < series["images"])
-
     def _answer(self, series: sqlite3.Row, hash: str, now: float) -> bool:
         key, order = series["key"], self._make_order(series, hash)
         try:
@@ -113,7 +106,7 @@ class Answerer:
                 if self._deaths[key] < MAX_DEATHS:
                     return False
             del self._deaths[key]
-            if not self._lacks_originals(series) and self._record(series, hash, now, "failed"):
+            if has_originals(self._store, series) and self._record(series, hash, now, "failed"):
                 reason = f"{error.code} {error.problem}"  # `where` may name a file
                 self._say(f"{series['twin']}: a series gets no answer: {reason}", "warn")
             return False
@@ -123,10 +116,13 @@ class Answerer:
     def _make_order(self, series: sqlite3.Row, hash: str) -> Order:
         store, key, twin = self._store, series["key"], series["twin"]
         earlier = store.query(
-            "SELECT images, model FROM answers WHERE series = ? AND state IN ('queued', 'sent')"
-            " ORDER BY images DESC LIMIT 1",
+            "SELECT uid, images, model FROM answers WHERE series = ?"
+            f" AND (state = 'sent' OR state IN {UNSENT}) ORDER BY images DESC LIMIT 1",
             key,
         )
+        label = self._label_answer(key, series["images"], hash)
+        sql = "SELECT number FROM answer_series JOIN series ON series = key WHERE study = ?"
+        taken = store.query(f"{sql} AND uid != ?", series["study"], label.instance)
         scanner, quarantine = store.get_scanner(twin), ""
         if scanner.was_quarantined(series["acquired"]):
             quarantine = "The scanner was in quarantine when it acquired this series."
@@ -136,15 +132,29 @@ class Answerer:
             twin,
             locate_model(store.models, twin, hash),
             store.originals / key,
-            self._label_answer(key, series["images"], hash),
-            self._label_answer(key, *earlier[0]) if earlier else None,
+            label,
+            self._recall_label(key, *earlier[0]) if earlier else None,
             quarantine,
+            series["state"] == "doubtful",
+            frozenset(row[0] for row in taken),
         )
 
     def _label_answer(self, key: str, images: int, hash: str) -> ObjectLabel:
         """Return UIDs that are the same after a crash, and others for a changed series."""
+        return self._derive_label(key, images, hash, self._count_void(key))
+
+    def _recall_label(self, key: str, uid: str, images: int, hash: str) -> ObjectLabel | None:
+        """Return the label of an earlier answer; others may have become void since."""
+        labels = (
+            self._derive_label(key, images, hash, k) for k in range(self._count_void(key) + 1)
+        )
+        return next((label for label in labels if label.instance == uid), None)
+
+    def _count_void(self, key: str) -> int:
         sql = "SELECT count(*) FROM answers WHERE series = ? AND state = 'void'"
-        void = self._store.query(sql, key)[0][0]
+        return int(self._store.query(sql, key)[0][0])
+
+    def _derive_label(self, key: str, images: int, hash: str, void: int) -> ObjectLabel:
         derive, version = self._store.pseudonymize_uid, f"{images}{f' {void}' * bool(void)}"
         instance, series = (
             derive(f"answer {part} {key} {version}") for part in ("object", "series")
@@ -167,13 +177,15 @@ class Answerer:
             sql = f"{_WAITING} AND key = ? AND images = ? AND arrived = ?"
             if self._stopped.is_set() or not store.query(sql, key, images, series["arrived"]):
                 return False
-            if answer and self._lacks_originals(series):  # deleted while they were read
+            if answer and not has_originals(self._store, series):  # deleted while they were read
                 return False
             if is_at_chance(store, series["twin"], hash):  # found out meanwhile
                 return False
             if answer:
                 file = store.outgoing / f"{uid}.dcm"
                 write_atomically(file, answer.content, mode=0o600, durable=True)
+                row = uid, key, answer.number, series["state"] == "doubtful"
+                store.query("REPLACE INTO answer_series VALUES (?, ?, ?, ?)", *row)
             store.query(
                 "INSERT INTO answers VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
                 *(uid, key, images, hash, now, state),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.dicom.derived_object import ObjectLabel
+from p2pftl.live.pacs.answers.series_list import name_answer, read_series_name
 from p2pftl.live.pacs.model_files import hide_error_text, load_serving
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ class Order:
         label: UIDs of the answer and hash of the model
         replaces: the same of the last answer, if the series has grown since
         quarantine: a sentence on the scanner if it is not to be trusted, else ""
+        is_doubtful: whether the series may be incomplete
+        taken: series numbers of the other answers in its study
     """
 
     twin: str
@@ -40,14 +43,22 @@ class Order:
     label: ObjectLabel
     replaces: ObjectLabel | None = None
     quarantine: str = ""
+    is_doubtful: bool = False
+    taken: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
 class Answer:
-    """A DICOM file, and whether its series is unlike the training images; None if not checked."""
+    """A DICOM file.
+
+    Attributes:
+        is_unusual: whether its source is unlike the training images; None if not checked
+        number: its SeriesNumber
+    """
 
     content: bytes
     is_unusual: bool | None
+    number: int
 
 
 def prepare_model(twin: str, file: Path) -> None:
@@ -102,7 +113,7 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
     ]
     findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images, keys)
     label = _complete_label(model, order, is_unusual, predictions.notes)
-    return Answer(encode_report(findings, files, label, order.replaces), is_unusual)
+    return Answer(encode_report(findings, files, label, order.replaces), is_unusual, label.number)
 
 
 def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:
@@ -117,7 +128,7 @@ def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:
     volume, mask, geometry, is_unusual = _take_only(volumes)
     label = _complete_label(model, order, is_unusual, notes)
     if content := encode_segmentation(mask, geometry, volume, list_structures(model), label):
-        return Answer(content, is_unusual)
+        return Answer(content, is_unusual, label.number)
     raise DataError(codes.MALFORMED_HEADER, "the series lacks elements that a SEG needs")
 
 
@@ -133,14 +144,15 @@ def _complete_label(
 ) -> ObjectLabel:
     """Return the label with all warnings; the series list of a viewer shows the short ones."""
     marks = {
-        "RESEARCH, not for clinical use": True,
         "QUARANTINE": order.quarantine,
         "UNUSUAL": is_unusual,
+        "INCOMPLETE": order.is_doubtful,
         "REVISED": order.replaces,
     }
     remarks = (
         "For research only, not for clinical use. No person has verified this result.",
         order.quarantine,
+        "The series may be incomplete: its transfer was interrupted." * order.is_doubtful,
         f"Model: {order.label.model}.",
         "The model was trained on synthetic images." * model.card["synthetic"],
         f"Unusual input: {_UNUSUAL[is_unusual]}.",
@@ -148,5 +160,7 @@ def _complete_label(
         f"The series has grown: this replaces {order.replaces.instance}." if order.replaces else "",
         *(f"Note: {note}." for note in notes),
     )
-    description = "; ".join(mark for mark, applies in marks.items() if applies)
-    return replace(order.label, description=description, remarks=tuple(filter(None, remarks)))
+    source = read_series_name(order.folder)
+    number, description = name_answer(source, [*filter(marks.get, marks)], order.taken)
+    texts = tuple(filter(None, remarks))
+    return replace(order.label, description=description, remarks=texts, number=number)

@@ -13,6 +13,7 @@ from pydicom.errors import InvalidDicomError
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.live.pacs.answer_records import UNSENT
 from p2pftl.live.pacs.answers.link import PacsLink, list_accepted_classes
 from p2pftl.live.pacs.intake.inbox import Inbox
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
@@ -23,15 +24,16 @@ if TYPE_CHECKING:
 BATCH = 50  # answers in one association
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 30.0
 SWEEP_S = 600.0
+REFUSED_PAUSE_S = 3600.0  # before a refused answer is tried again, unless the node starts anew
 
 # PS3.4 B.2.3 and PS3.7 annex C. Success, warnings, and an object that the PACS has already:
 _STORED = frozenset((0x0000, 0x0001, 0x0107, 0x0111, 0x0116, *range(0xB000, 0xC000)))
-# Faults of the object or its class, which a repetition would not change:
+# Faults of the object or its class, which last until someone changes the PACS:
 _REFUSED = frozenset((0x0117, 0x0122, *range(0xA900, 0xAA00), *range(0xC000, 0xD000)))
 
 
 class Outbox:
-    """The queue of answers: rows that are `queued`, each with a file in `store.outgoing`.
+    """The queue of answers: rows that are `UNSENT`, each with a file in `store.outgoing`.
 
     Args:
         retention_s: age at which an unsent answer is deleted
@@ -51,6 +53,7 @@ class Outbox:
         self._pause = self._retry_at = self._swept_at = 0.0
         self._failures = Counter[str]()  # by answer
         self._is_down = False
+        self._refused: dict[str, float] = {}  # answer -> when it was last refused
 
     def work(self, now: float) -> bool:
         """Send the oldest answers, and return whether more may be sent at once.
@@ -68,7 +71,7 @@ class Outbox:
         if 0 < self._retry_at - now <= LONGEST_PAUSE_S:  # the clock may have been set back
             return False
         # One on which the PACS fails again and again must not hold up the others.
-        queue = sorted(self._list_ready(), key=self._failures.__getitem__)
+        queue = sorted(self._list_ready(now), key=self._failures.__getitem__)
         if not queue:
             self._failures.clear()
             return False
@@ -77,23 +80,25 @@ class Outbox:
             with self._link.associate() as association:
                 for uid in queue[:BATCH]:
                     if not self._stopped.is_set():
-                        self._send(association, uid)
+                        self._send(association, uid, now)
         except UsageError as error:
             self._back_off(now, error, uid)
             return False
         return True
 
-    def _list_ready(self) -> list[str]:
-        """Return the queued answers, but not of a study whose waiting objects may correct it."""
+    def _list_ready(self, now: float) -> list[str]:
+        """Return the due answers, but not of a study whose waiting objects may correct it."""
         rows = self._store.query(
-            "SELECT uid, study FROM answers LEFT JOIN series ON series = key"
-            " WHERE answers.state = 'queued' ORDER BY created"
+            "SELECT uid, study, answers.state FROM answers LEFT JOIN series ON series = key"
+            f" WHERE answers.state IN {UNSENT} ORDER BY answers.state = 'refused', created"
         )
+        self._refused = {u: t for u, t in self._refused.items() if abs(now - t) < REFUSED_PAUSE_S}
+        rows = [row for row in rows if row["state"] == "queued" or row["uid"] not in self._refused]
         waiting = Inbox(self._store.incoming).list_entries() if rows else []
         busy = {entry.keys.study for entry in waiting}
-        return [uid for uid, study in rows if study not in busy]
+        return [uid for uid, study, _ in rows if study not in busy]
 
-    def _send(self, association: Association, uid: str) -> None:
+    def _send(self, association: Association, uid: str, now: float) -> None:
         try:
             answer = dcmread(self._store.outgoing / f"{uid}.dcm")
             sop_class = answer.SOPClassUID
@@ -102,7 +107,7 @@ class Outbox:
                 self._say(f"{codes.DAMAGED_STATE} the file of an answer cannot be read", "warn")
             return
         if sop_class not in list_accepted_classes(association):
-            self._refuse(uid, f"it does not accept {sop_class.name}")
+            self._refuse(uid, f"it does not accept {sop_class.name}", now)
             return
         status = None
         with suppress(RuntimeError):  # the association has ended
@@ -110,7 +115,7 @@ class Outbox:
         if status is None:
             raise self._link.make_error("does not reply")
         if status in _REFUSED:
-            self._refuse(uid, f"status 0x{status:04X}")
+            self._refuse(uid, f"status 0x{status:04X}", now)
         elif status in _STORED:
             self._finish(uid, "sent")
         else:
@@ -119,9 +124,15 @@ class Outbox:
             self._say(f"{self._link.name} takes answers again", "good")
         self._is_down, self._pause = False, 0.0
 
-    def _refuse(self, uid: str, reason: str) -> None:
-        self._finish(uid, "refused")
-        self._say(f"{self._link.name} refuses an answer for good: {reason}", "warn")
+    def _refuse(self, uid: str, reason: str, now: float) -> None:
+        self._refused[uid] = now
+        del self._failures[uid]
+        sql = (
+            "UPDATE answers SET state = 'refused' WHERE uid = ? AND state = 'queued' RETURNING uid"
+        )
+        if self._store.query(sql, uid):
+            kept = "it is kept, and tried again every hour"
+            self._say(f"{self._link.name} refuses an answer: {reason}; {kept}", "warn")
 
     def _back_off(self, now: float, error: P2pftlError, uid: str) -> None:
         """Pause after a failure to send the answer `uid`, or to connect ("")."""
@@ -137,7 +148,7 @@ class Outbox:
     def _finish(self, uid: str, state: str) -> bool:
         """Take an answer out of the queue, and return whether it was in it."""
         with self._store.transaction():
-            sql = "UPDATE answers SET state = ? WHERE uid = ? AND state = 'queued' RETURNING uid"
+            sql = f"UPDATE answers SET state = ? WHERE uid = ? AND state IN {UNSENT} RETURNING uid"
             was_queued = bool(self._store.query(sql, state, uid))
         del self._failures[uid]
         with suppress(OSError):  # the next sweep tries again, as after a crash at this line
@@ -145,14 +156,14 @@ class Outbox:
         return was_queued
 
     def _expire(self, now: float) -> None:
-        sql = "SELECT uid FROM answers WHERE state = 'queued' AND created <= ?"
+        sql = f"SELECT uid FROM answers WHERE state IN {UNSENT} AND created <= ?"
         old = self._store.query(sql, now - self._retention_s)
         if count := sum(self._finish(row[0], "expired") for row in old):
             self._say(f"{format_count(count, 'unsent answer')} deleted after retention_days", "bad")
 
     def _delete_stray_files(self) -> None:
         with self._store.transaction():  # in which a file gets its row
-            rows = self._store.query("SELECT uid FROM answers WHERE state = 'queued'")
+            rows = self._store.query(f"SELECT uid FROM answers WHERE state IN {UNSENT}")
             queued = {f"{row[0]}.dcm" for row in rows}
             for file in self._store.outgoing.iterdir():
                 if file.name not in queued:

@@ -1,11 +1,11 @@
-"""Judge the series of a quiet study: complete, incomplete or unselected."""
+"""Judge the series of a quiet study: complete, incomplete, doubtful, monitoring or unselected."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -18,8 +18,22 @@ from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
 from p2pftl.data.volumes.odd_slices import select_stack
+from p2pftl.live.pacs.answer_records import UNSENT, void_answers
 from p2pftl.live.pacs.intake.corrections import correct_copies, is_corrected
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
+
+FINAL_STATES = ("complete", "unselected", "monitoring")
+"""Of a series that waits for no more images."""
+SAME_PLACE_MM = 0.2  # above the rounding of a table that stands still, below the thinnest slices
+
+_SERIES = """
+SELECT series.*, is_cut OR coalesce(progress != 'fetched', 0) AS is_cut,
+    progress IS NULL AND found IS NOT NULL AS is_interrupted  -- a pull counts its objects
+FROM series LEFT JOIN transfers ON transfers.series = key LEFT JOIN pulls ON pulls.series = key
+LEFT JOIN interruptions
+    ON interruptions.series = key AND interruptions.association = transfers.association
+WHERE series.study = ?"""
+_MARKED = "uid IN (SELECT uid FROM answer_series WHERE series = ? AND is_doubtful) AND images = ?"
 
 
 def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None]) -> bool:
@@ -41,19 +55,15 @@ def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None
 def finish_study(
     store: StudyStore, study: str, choice: SeriesChoice | None, say: NoticeCallback
 ) -> bool:
-    """Give each series of a study its state; return whether one has become complete.
+    """Give each series of a study its state; return whether one can now be answered.
 
     A series that comes late can take the place of an earlier one as the `pick` of its study.
     """
-    rows = store.query(
-        "SELECT series.*, is_cut OR coalesce(progress != 'fetched', 0) AS is_cut FROM series"
-        " LEFT JOIN transfers ON transfers.series = key LEFT JOIN pulls ON pulls.series = key"
-        " WHERE series.study = ?",
-        study,
-    )
+    rows = store.query(_SERIES, study)
     for row in rows if is_corrected(store, study) else ():
         correct_copies(store.studies / row["twin"] / row["key"], row["patient"])
     states = {row["key"]: _judge_series(store, row) for row in rows}
+    states |= dict.fromkeys(_find_monitoring(store, rows, states), "monitoring")
     whole = [row for row in rows if states[row["key"]] == "complete"]
     if choice and choice.pick != "all" and len(whole) > 1:
         found = {
@@ -67,12 +77,23 @@ def finish_study(
         for row in changed:
             _drop_partial_originals(store.originals / row["key"], row["images"])
             store.query("UPDATE series SET state = ? WHERE key = ?", states[row["key"]], row["key"])
+            if states[row["key"]] == "complete":  # the doubt is gone, and so must its mark be
+                void_answers(store, _MARKED, row["key"], row["images"])
     for row in changed:
-        if states[row["key"]] == "incomplete":
-            why = "its transfer broke off" if row["is_cut"] else "slices are missing"
-            images = format_count(row["images"], "image")
-            say(f"{row['twin']}: a series of {images} waits for the rest: {why}", "warn")
-    return any(states[row["key"]] == "complete" for row in changed)
+        _report_state(row, states[row["key"]], say)
+    return any(states[row["key"]] in ("complete", "doubtful") for row in changed)
+
+
+def _report_state(row: sqlite3.Row, state: str, say: NoticeCallback) -> None:
+    series = f"{row['twin']}: a series of {format_count(row['images'], 'image')}"
+    if state == "incomplete":
+        why = "its transfer broke off" if row["is_cut"] else "slices are missing"
+        say(f"{series} waits for the rest: {why}", "warn")
+    elif state == "doubtful":
+        effect = "until it is sent again, it is marked INCOMPLETE and not learnt from"
+        say(f"{series} was arriving when the node ended; {effect}", "warn")
+    elif state == "monitoring":
+        say(f"{series} at one position is taken for bolus monitoring, and left out", "info")
 
 
 def delete_expired_originals(store: StudyStore, oldest: float) -> None:
@@ -87,7 +108,7 @@ def delete_expired_originals(store: StudyStore, oldest: float) -> None:
 def delete_expired_answers(store: StudyStore, oldest: float) -> None:
     """Delete the unsent answers that were made before `oldest`, POSIX seconds."""
     for file in store.outgoing.iterdir():
-        sql = "UPDATE answers SET state = 'expired' WHERE uid = ? AND state = 'queued'"
+        sql = f"UPDATE answers SET state = 'expired' WHERE uid = ? AND state IN {UNSENT}"
         if not store.query(
             "SELECT 1 FROM answers WHERE uid = ? AND created >= ?", file.stem, oldest
         ):
@@ -104,7 +125,32 @@ def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
     numbers, positions, _ = zip(*images, strict=True)
     folder = store.studies / row["twin"] / row["key"]
     is_cut = row["is_cut"] or (lacks_slices(numbers, positions) and _stack_lacks_slices(folder))
-    return "incomplete" if is_cut else "complete"
+    return "incomplete" if is_cut else "doubtful" if row["is_interrupted"] else "complete"
+
+
+def _find_monitoring(
+    store: StudyStore, rows: Sequence[sqlite3.Row], states: Mapping[str, str]
+) -> list[str]:
+    """Return the series that watch one place over time, and single slices that plan them.
+
+    A perfusion series or one of two phases repeats its positions too, but has several.
+    """
+    judged = [row for row in rows if states[row["key"]] != "unselected" and not row["is_cut"]]
+    found = {row["key"]: _list_positions(store, row) for row in judged}
+    still = {key: own for key, own in found.items() if own and max(own) - min(own) < SAME_PLACE_MM}
+    watched = [own[0] for own in still.values() if len(own) > 1]
+    return [
+        key for key, own in still.items() if any(abs(own[0] - at) < SAME_PLACE_MM for at in watched)
+    ]
+
+
+def _list_positions(store: StudyStore, row: sqlite3.Row) -> list[float]:
+    """Return the position of each slice of a series in mm; none if one is unknown."""
+    sql = "SELECT position FROM instances WHERE series = ?"
+    positions = [image[0] for image in store.query(sql, row["key"])]
+    if None in positions:  # the index has none for an object with several frames
+        positions = [h.position for h in _read_headers(store.studies / row["twin"] / row["key"])]
+    return [] if None in positions else positions
 
 
 def _stack_lacks_slices(folder: Path) -> bool:

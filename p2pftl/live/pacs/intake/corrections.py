@@ -15,6 +15,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.dicom.issuers import simplify_issuer
+from p2pftl.live.pacs.answer_records import void_unsent_answers
 from p2pftl.live.pacs.intake.deidentify import replace_patient
 from p2pftl.live.pacs.intake.inbox import Entry
 from p2pftl.live.pacs.intake.withdrawal import delete_paths
@@ -72,9 +73,8 @@ def add_alias(store: StudyStore, patient: str, study: str) -> None:
 def withhold_answers(store: StudyStore, series: Iterable[str]) -> None:
     """Delete the originals and the unsent answers of series whose identity is in doubt."""
     for key in series:
-        sql = "UPDATE answers SET state = 'void' WHERE series = ? AND state = 'queued'"
-        unsent = store.query(f"{sql} RETURNING uid", key)
-        delete_paths([store.originals / key, *(store.outgoing / f"{u}.dcm" for (u,) in unsent)])
+        void_unsent_answers(store, "series = ?", key)
+        delete_paths([store.originals / key])
 
 
 def correct_copies(folder: Path, patient: str) -> None:

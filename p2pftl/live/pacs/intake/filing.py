@@ -19,7 +19,9 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.mask_choice import read_creation_time
+from p2pftl.live.pacs import answer_records as records
 from p2pftl.live.pacs.intake import corrections
+from p2pftl.live.pacs.intake.completion import FINAL_STATES
 from p2pftl.live.pacs.intake.deidentify import deidentify, list_drawings
 from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, Keys
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
@@ -177,8 +179,8 @@ class Filing:
         if pull := store.query("SELECT twin FROM pulls WHERE series = ?", keys.series):
             item = self._place_pulled(item, pull[0]["twin"])
             entry = item.entry
-        is_done = known and series and series["state"] in ("complete", "unselected")
-        if is_done and not (self._forget_expired_answer(keys.series) or self._lacks_original(keys)):
+        is_done = known and series and series["state"] in FINAL_STATES
+        if is_done and not (self._needs_answer(keys.series) or self._lacks_original(keys)):
             return "repeated"
         twin, name = series["twin"] if series else entry.twin, f"{keys.instance}.dcm"
         if not known:
@@ -193,6 +195,10 @@ class Filing:
             *(keys.series, keys.study, keys.patient, twin, not known, item.acquired, entry.arrived),
         )
         store.query("REPLACE INTO transfers VALUES (?, ?, 0)", keys.series, entry.association)
+        sql = "DELETE FROM interruptions WHERE series = ? AND found < ?"
+        store.query(sql, keys.series, entry.arrived)
+        if series and series["state"] == "doubtful":
+            records.forget_lost_answers(store, keys.series)
         is_answered = self.keeps_originals and not pull
         if is_answered and not corrections.was_replaced(store, keys.study, item.identity):
             self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
@@ -223,10 +229,16 @@ class Filing:
             return item
         return replace(item, entry=entry, acquired=-math.inf)
 
-    def _forget_expired_answer(self, series: str) -> bool:
-        """Let a series that is sent again be answered if its answer has expired; say if it has."""
-        sql = "DELETE FROM answers WHERE series = ? AND state = 'expired' RETURNING uid"
-        return self.keeps_originals and bool(self.store.query(sql, series))
+    def _needs_answer(self, series: str) -> bool:
+        """Return whether a series that is sent again must be taken again to get its answer."""
+        if not self.keeps_originals:
+            return False
+        if records.forget_lost_answers(self.store, series):
+            return True
+        rows = self.store.query(
+            f"SELECT * FROM series WHERE key = ? AND {records.UNANSWERED}", series
+        )
+        return bool(rows) and not records.has_originals(self.store, rows[0])
 
     def _file_mask(self, entry: Entry, copy: bytes, made: str) -> str:
         keys = entry.keys

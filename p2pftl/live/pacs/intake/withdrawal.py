@@ -135,7 +135,7 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
     """Delete the images and rows of series, and bar them and their studies."""
     for key in series:
         delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
-        for table in ("instances", "transfers", "answers"):
+        for table in ("instances", "transfers", "interruptions", "answers", "answer_series"):
             store.query(f"DELETE FROM {table} WHERE series = ?", key)
         store.query("DELETE FROM series WHERE key = ?", key)
     for key in series | studies:

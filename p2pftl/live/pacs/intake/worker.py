@@ -15,6 +15,7 @@ from p2pftl.live.pacs.intake.completion import (
 from p2pftl.live.pacs.intake.filing import Filing
 from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, Inbox
 from p2pftl.live.pacs.intake.labels import LabelWatcher
+from p2pftl.live.pacs.intake.open_transfers import list_arriving_studies, record_interruptions
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
 from p2pftl.live.pacs.settings import PacsSettings
@@ -24,7 +25,8 @@ from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 POLL_S, RETENTION_POLL_S = 1.0, 60.0
 BATCH_OBJECTS, BATCH_BYTES = 100, 16 * 2**20
 # A study that was open when the node stopped may have been cut off, or its last image may have
-# been acknowledged just before. Its sender gets this many quiet times to come back.
+# been acknowledged just before. Its sender gets this many quiet times to come back, and so does
+# one that pauses within a series and keeps its association.
 RESTART_QUIET_TIMES = 10
 
 _PUSHED = """
@@ -70,6 +72,7 @@ class Worker:
         copies = [folder for key in waiting for folder in store.studies.glob(f"*/{key}")]
         for folder in (store.incoming, store.masks, *copies):
             remove_unfinished_files(folder)
+        record_interruptions(store, started)
 
     def work(self, now: float) -> float:
         """Do what is due at `now`, POSIX seconds; return the seconds until more is.
@@ -79,13 +82,15 @@ class Worker:
         """
         self.inbox.write_cuts()
         pulled = self._store.query(_PULLED)  # first: then all their objects are in the list
+        arriving = list_arriving_studies(self._store)  # first: the news of its end is then listed
         entries = self.inbox.list_entries()
         waiting = entries[self._file_batch(entries) :]
+        arriving |= list_arriving_studies(self._store)
         # what has been quiet is known only up to the oldest object that is not read yet
         horizon = min(now, waiting[0].arrived) if waiting else now
         busy = {entry.keys.study for entry in waiting}
         left = {
-            study: self._measure_wait(arrived, horizon)
+            study: self._measure_wait(arrived, horizon, study in arriving)
             for study, arrived in self._store.query(_PUSHED)
             if study not in busy
         }
@@ -118,11 +123,12 @@ class Worker:
             self._filing.file(batch)
         return len(batch)
 
-    def _measure_wait(self, arrived: float, now: float) -> float:
+    def _measure_wait(self, arrived: float, now: float, is_arriving: bool) -> float:
         """Return the seconds for which a study must still be quiet."""
         quiet = self._settings.quiet_seconds
         if arrived < self._started:
             return RESTART_QUIET_TIMES * quiet - max(now - self._started, 0.0)
+        quiet *= RESTART_QUIET_TIMES if is_arriving else 1
         # an image can be a little newer than `now`; much newer only if the clock was set back
         return 0.0 if arrived - now > quiet + POLL_S else quiet - (now - arrived)
 

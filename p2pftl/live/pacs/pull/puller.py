@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import names_nobody
 from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.live.pacs.intake.completion import FINAL_STATES
 from p2pftl.live.pacs.pull.archive import (
     Archive,
     FoundSeries,
@@ -184,7 +185,7 @@ class Puller:
             return False
         if filed := store.query("SELECT state, images FROM series WHERE key = ?", key):
             state, images = filed[0]
-            return state in ("complete", "unselected") and bool(pull or images >= series.objects)
+            return state in FINAL_STATES and bool(pull or images >= series.objects)
         # A scout or a mask leaves no row, but nor does a series that went astray or had no twin.
         has_others = store.query("SELECT 1 FROM series WHERE study = ?", study)
         return bool(pull and has_others and pull[0]["twin"] == self.twin)
@@ -235,7 +236,7 @@ class Puller:
         """Return the problem of the filed studies of a line, "" if they have none."""
         sql = "SELECT state FROM series WHERE study = ?"
         states = {row[0] for study in studies for row in self._store.query(sql, study)}
-        if "incomplete" in states:
+        if states & {"incomplete", "doubtful"}:
             return "gaps"
         if states & {"complete", "open"}:
             return ""

@@ -25,9 +25,11 @@ from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.answers.answerer import RELOAD_S, Answerer
+from p2pftl.live.pacs.answers.series_list import RESEARCH, SeriesName, name_answer
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.store import ScannerStatus
 from tests.data.ct_volume import SECRET, make_volume
+from tests.data.hospital import make_enhanced, save
 from tests.live.pacs.answering import (
     SEGMENTATION,
     TWIN,
@@ -132,7 +134,8 @@ def test_an_answer_is_marked_and_filed_in_the_study(
         assert answer[keyword] == source[keyword]
     assert answer.SeriesInstanceUID != source.SeriesInstanceUID
     assert (answer.Manufacturer, answer.ContentQualification) == ("p2pftl", "RESEARCH")
-    assert answer.SeriesDescription == "RESEARCH, not for clinical use"
+    assert answer.SeriesDescription == "RESEARCH, not for clinical use; #1 B40f 1.5 mm"
+    assert answer.SeriesNumber == 9001
     assert model.hash in read_remarks(answer)
     assert "Unusual input: not checked" in read_remarks(answer)
     assert (len(answer_all(desk)), desk.lines) == (1, [])
@@ -316,6 +319,43 @@ def test_a_series_that_has_grown_gets_another_answer(
         assert series.SeriesInstanceUID == first.SeriesInstanceUID
 
 
+def test_key_slices_of_an_enhanced_image_are_frames(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    desk.serve(trained("classifier"))
+    enhanced = make_enhanced([*map(dcmread, write_images(tmp_path / "s"))])
+    desk.receive("1", [save(enhanced, tmp_path / "enhanced.dcm")])
+    report = dcmread(answer_all(desk)[0])
+    (image,) = (one.ReferencedSOPSequence[0] for one in walk(report) if one.ValueType == "IMAGE")
+    assert image.ReferencedSOPInstanceUID == enhanced.SOPInstanceUID
+    assert 1 <= image.ReferencedFrameNumber <= 6
+
+
+def test_answers_of_one_study_differ_in_a_series_list(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
+    desk.serve(trained("classifier"))
+    sources = [(2, "Lunge dünn"), (2, "Lunge dünn"), (None, None), (301, "x" * 64)]
+    for key, (number, text) in enumerate(sources):
+        tags = {"SeriesNumber": number, "SeriesDescription": text}
+        files = write_images(tmp_path / str(key), SpecificCharacterSet="ISO_IR 100", **tags)
+        desk.receive(str(key), files, "doubtful" if number == 301 else "complete")
+    found = [(one.SeriesNumber, one.SeriesDescription) for one in map(dcmread, answer_all(desk))]
+    assert found == [
+        (9002, f"{RESEARCH}; #2 Lunge dunn"),
+        (19002, f"{RESEARCH}; #2 Lunge dunn"),
+        (9000, RESEARCH),
+        (9301, f"{RESEARCH}; INCOMPLETE; #301 ".ljust(64, "x")),
+    ]
+
+
+def test_all_warnings_and_the_number_of_the_source_fit_a_description() -> None:
+    marks = ["QUARANTINE", "UNUSUAL", "INCOMPLETE", "REVISED"]
+    _, description = name_answer(SeriesName(999_999_999, "x" * 64), marks, ())
+    assert len(description) <= 64
+    assert all(word in description for word in ("RESEARCH", *marks, "#999999999"))
+
+
 def test_after_a_crash_the_answer_has_the_same_uid(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
@@ -443,6 +483,8 @@ def test_answers_pass_dciodvfy(
     for key, files in enumerate(list_real_series() if origin == "real" else synthetic):
         desk.receive(str(key), files)
     if origin == "synthetic":
+        enhanced = make_enhanced([*map(dcmread, write_images(tmp_path / "frames"))])
+        desk.receive("enhanced", [save(enhanced, tmp_path / "enhanced.dcm")])
         answer_all(desk)
         desk.receive("0", plain)
     answers = answer_all(desk)

@@ -31,7 +31,7 @@ from pynetdicom.acse import ACSE
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.live.pacs.answers.link import VERIFICATION, PacsLink
-from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
+from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, REFUSED_PAUSE_S, Outbox
 from p2pftl.live.pacs.answers.service import AnswerService, check_destination
 from p2pftl.live.pacs.settings import AnswerSettings, DicomTls, PacsSettings
 from tests.data.ct_volume import SECRET, make_volume, write_series
@@ -51,7 +51,9 @@ site, settings, offer = pickle.load(sys.stdin.buffer)
 open_store = lambda: StudyStore(site, b"secret")
 with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
     run, store = lambda job: pool.submit(job).result(), open_store()
-    assert offer_model(open_store, *offer, run, print)
+    offer_model(open_store, *offer, run, print)
+    store.query("REPLACE INTO serving SELECT twin, hash, 0 FROM models")
+    store.query("DELETE FROM verdicts")  # it is too small to beat chance
     with AnswerService(settings, open_store, run, print) as service:
         while not store.query("SELECT 1 FROM answers WHERE state != 'queued'"):
             service.check()
@@ -193,7 +195,22 @@ def test_one_answer_does_not_hold_up_the_others(
     for now in (100, 200, 300):
         outbox.work(now)
     assert (desk.list_states(), len(desk.lines)) == ([state, "sent"], lines)
-    assert (desk.store.outgoing / "1.1.dcm").exists() == (state == "queued")
+    assert (desk.store.outgoing / "1.1.dcm").exists() == (state != "sent")
+
+
+def test_a_refused_answer_is_tried_again_until_it_expires(desk: Desk, pacs: Pacs) -> None:
+    pacs.start()
+    pacs.statuses |= {"1.1": 0xA900, "1.2": 0xA900}
+    queue(desk, "1.1")
+    queue(desk, "1.2")
+    outbox = make_outbox(desk, pacs.describe())
+    outbox.work(1)
+    del pacs.statuses["1.1"]
+    assert not outbox.work(REFUSED_PAUSE_S)
+    outbox.work(REFUSED_PAUSE_S + 1)
+    assert (desk.list_states(), pacs.stored, len(desk.lines)) == (["sent", "refused"], ["1.1"], 2)
+    outbox.work(DAY_S)
+    assert (desk.list_states(), [*desk.store.outgoing.iterdir()]) == (["sent", "expired"], [])
 
 
 @pytest.mark.parametrize("accepted", [ComprehensiveSRStorage, "1.2.840.10008.5.1.4.1.1.2"])

@@ -56,7 +56,10 @@ class CountingPacs(BuiltInPacs):
 
 
 def send_until_killed(site: WatchedSite, objects: list[Dataset]) -> list[Dataset]:
-    """Return the objects that were not acknowledged. No other one is ever repeated."""
+    """Return the objects that were not acknowledged, and the last one that was.
+
+    Without that one, a kill just after the last image of a series would leave it in doubt.
+    """
     left, process = [*objects], site.process
     assert process is not None
 
@@ -66,7 +69,7 @@ def send_until_killed(site: WatchedSite, objects: list[Dataset]) -> list[Dataset
 
     wait_until(has_ended, "the kill")
     assert process.returncode == -signal.SIGKILL
-    return left
+    return objects[max(len(objects) - len(left) - 1, 0) :] if left else objects[-1:]
 
 
 @pytest.mark.slow

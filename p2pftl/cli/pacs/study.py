@@ -1,0 +1,41 @@
+"""Define `p2pftl site study`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Annotated
+
+from p2pftl.cli.options import option
+from p2pftl.cli.pacs.models import open_receiving_site
+from p2pftl.cli.pacs.withdraw import ask_for_id
+from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import print_text
+
+
+def study(
+    folder: SiteFolder = DEFAULT_FOLDER,
+    resend: Annotated[bool, option("--resend", help="Send its answers again.")] = False,
+) -> int:
+    """Ask for an accession number or a study's UID, and say what became of that study."""
+    from p2pftl.live.pacs.study_history import describe_study, find_studies, resend_answers
+
+    site = open_receiving_site(folder)
+    are_answers_on = bool(site.config.pacs and site.config.pacs.answers)
+    if resend and not are_answers_on:
+        problem, fix = "this site sends no answers", "set pacs.answers.to in site.yaml"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
+    if not (name := ask_for_id("AccessionNumber or StudyInstanceUID").strip()):
+        problem, fix = "no study was named", "type its accession number or UID, or pipe it in"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    with closing(site.open_store()) as store:
+        studies = find_studies(store, name)
+        for number, key in enumerate(studies, 1):
+            lines = [f"study {number} of {len(studies)} with this number"] * (len(studies) > 1)
+            lines += describe_study(store, key, are_answers_on=are_answers_on)
+            if resend:
+                lines += resend_answers(store, key) or ["no series of it is to have an answer"]
+            for line in lines:
+                print_text(line)
+    return 0

@@ -1,0 +1,118 @@
+"""A model that is not better than chance never answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pftl.core.errors import UsageError
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.experiments.inference import chance
+from p2pftl.experiments.inference.prediction import predict_files
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.live.pacs.models import get_serving, pin_model, roll_back_model
+from tests.live.pacs.answering import TWIN, Desk, Trained, desk, trained, write_images
+from tests.live.pacs.answers.test_answerer import answer_all
+
+__all__ = ["desk", "trained"]
+
+
+@pytest.mark.parametrize(
+    ("truth", "named", "verdict"),
+    [
+        ("00011", "00011", "better"),
+        ("0011", "0011", "unproven"),
+        ("0000", "0000", "unproven"),
+        ("0" * 95 + "1" * 5, "0" * 100, "chance"),
+        ("000111", "111000", "chance"),
+        ("0" * 100 + "1" * 100, "0" * 52 + "1" * 100 + "0" * 48, "chance"),
+        ("0" * 100 + "1" * 100, "0" * 60 + "1" * 100 + "0" * 40, "better"),
+        ("000111222", "000111222", "better"),
+        ("000111222", "012012012", "chance"),
+    ],
+    ids=range(9),
+)
+def test_classes(truth: str, named: str, verdict: str) -> None:
+    columns = (np.array([*text], np.int64) for text in (truth, named))
+    assert chance.judge_classes(*columns, np.arange(len(truth))).verdict == verdict
+
+
+def test_many_studies_of_few_patients_prove_nothing() -> None:
+    patients = np.repeat(np.arange(4), 50)
+    values = (patients % 2).astype(np.float64)
+    for numbers, verdict in ((patients, "unproven"), (np.arange(200), "better")):
+        assert chance.judge_classes(patients % 2, patients % 2, numbers).verdict == verdict
+        assert chance.judge_labels(values[:, None], values[:, None], numbers).verdict == verdict
+        assert chance.judge_estimates(values, values, numbers).verdict == verdict
+
+
+def test_guesses_pass_in_at_most_one_of_twenty_trials() -> None:
+    rng, patients = np.random.default_rng(0), np.arange(120)
+    trials = rng.integers(3, size=(300, 2, 120))
+    assert sum(chance.judge_classes(*one, patients).verdict == "better" for one in trials) <= 15
+
+
+def test_constants_and_biased_estimates_are_at_chance() -> None:
+    values, patients = np.arange(12.0), np.arange(12)
+    for estimates in (np.full(12, 5.5), values + 10):
+        assert chance.judge_estimates(values, estimates, patients).verdict == "chance"
+    labels = np.column_stack([values % 2, np.full(12, np.nan)])
+    assert chance.judge_labels(labels, np.full((12, 2), 0.3), patients).verdict == "chance"
+
+
+@pytest.mark.parametrize(("dice", "verdict"), [(0.0, "chance"), (0.4, "chance"), (0.6, "better")])
+def test_marking_the_whole_body_is_at_chance(dice: float, verdict: str) -> None:
+    hu, mask = np.full((1, 1, 40), -1000, np.int16), np.zeros((1, 1, 40), np.uint8)
+    hu[..., :4], mask[..., 0] = 0, 1  # the body has a Dice of 0.4
+    cohort = VolumeCohort([hu] * 6, [mask] * 6, np.ones((6, 1), bool), (1, 1, 1), (0, 1), ("a",))
+    assert chance.judge_masks({"a": [dice] * 6}, cohort, np.arange(6)).verdict == verdict
+
+
+@pytest.fixture
+def perfect(trained: Callable[[str], Trained], tmp_path: Path) -> Trained:
+    """Return the classifier with a threshold that is right for all its eight patients."""
+    model = trained("classifier")
+    rows = predict_files(load_model(model.file), [model.file.parents[2] / "d"], tmp_path, "series")
+    value = float(np.median([row["p(lesion)"] for row in rows.rows]))
+    return model.change(tmp_path / "a", threshold={"value": value, "positive": 1, "rule": "fixed"})
+
+
+def test_pin_overrules_only_a_lack_of_patients(
+    desk: Desk, perfect: Trained, tmp_path: Path
+) -> None:
+    always = perfect.change(tmp_path, threshold={"value": 0, "positive": 1, "rule": "fixed"})
+    assert not desk.offer(always)
+    assert not desk.offer(replace(always, samples=()))  # which does not undo the measurement
+    with pytest.raises(UsageError, match="not better than chance"):
+        pin_model(desk.store, TWIN, always.hash)
+    assert not desk.offer(replace(perfect, samples=perfect.samples[:24]))
+    assert ["site pin" in line for line in desk.lines] == [False, True]
+    assert pin_model(desk.store, TWIN, perfect.hash) == perfect.hash
+
+
+def test_a_model_is_judged_again_on_more_patients(desk: Desk, perfect: Trained) -> None:
+    assert not desk.offer(replace(perfect, samples=perfect.samples[:24]))
+    assert desk.offer(perfect)
+
+
+@pytest.mark.parametrize("is_offered_again", [True, False])
+def test_a_pinned_model_stops_when_more_patients_show_it_at_chance(
+    desk: Desk, perfect: Trained, tmp_path: Path, is_offered_again: bool
+) -> None:
+    always = perfect.change(tmp_path, threshold={"value": 0, "positive": 1, "rule": "fixed"})
+    for model in (always, perfect, always):  # so that it has also answered before
+        desk.offer(replace(model, samples=()))
+        pin_model(desk.store, TWIN, model.hash)
+    desk.receive("1", write_images(tmp_path / "s"))
+    assert len(answer_all(desk)) == 1
+    desk.offer(always if is_offered_again else perfect)
+    assert any("stops answering" in line for line in desk.lines)
+    assert get_serving(desk.store, TWIN) == ("" if is_offered_again else perfect.hash, False)
+    assert (desk.list_states(), [*desk.store.outgoing.iterdir()]) == (["void"], [])
+    assert roll_back_model(desk.store, TWIN) == perfect.hash
+    with pytest.raises(UsageError, match="at chance"):
+        roll_back_model(desk.store, TWIN)
