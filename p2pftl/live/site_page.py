@@ -178,7 +178,8 @@ def format_overview(site: Site) -> list[str]:
         parts = [f"{n:,} {content.STUDY_TITLES[field]}" for field, n in counts.items() if n]
         studies = ", ".join([f"{twin.studies.received:,} received", *parts])
         state = content.format_lifecycle(twin.scanner.lifecycle)
-        lines.append(f"{name}: scanner {state}; studies: {studies}")
+        model = f"; model {twin.serving} answers" * bool(twin.serving)
+        lines.append(f"{name}: scanner {state}{model}; studies: {studies}")
         if twin.obstacle and not twin.serving:
             lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -61,7 +62,10 @@ def pull(
     assert isinstance(source, DicomSource)
     lines, report = read_cohort(cohort, source), cohort.with_name(f"{cohort.stem}.missing.csv")
     check_writable(cohort.absolute().parent)
-    feeder = Feeder(settings, site.config.scanners, site.open_store, source, _say)
+    # The node reads pacs.labels; here a missing table would look like a fault of the cohort.
+    feeder = Feeder(
+        replace(settings, labels=None), site.config.scanners, site.open_store, source, _say
+    )
     with feeder, closing(ProgressBar()) as bar:
         report.unlink(missing_ok=True)
         puller = Puller(settings, source, feeder, twin, rate, _say)

@@ -84,7 +84,7 @@ def read_view(folder: Path) -> NetworkView:
     except (OSError, ValueError):
         problem, fix = (
             "the node has not written a status yet",
-            "it does so once p2pftl run has read the data and started Ray",
+            "it does so once p2pftl run has read the data and started its twins",
         )
         raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
 

@@ -62,7 +62,8 @@ def find_studies(store: StudyStore, name: str) -> list[str]:
     if store.query("SELECT 1 FROM labels WHERE key IN (?, ?)", *keys):
         problem += ", only a label for it"
     fix = (
-        "check capitals and leading zeros; p2pftl site status counts the objects that were dropped"
+        "check capitals and leading zeros; after a pull see COHORT.missing.csv, else the dropped"
+        " objects in p2pftl site status"
     )
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
 
@@ -75,7 +76,7 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
         yield f"{_name_series(store, series)}: {images} for {series['twin']}, {way} {when}"
         yield f"  state: {_describe_state(series)}"
         yield f"  label: {_describe_label(series)}"
-        yield f"  part: {_PARTS.get(series['part'], 'not in use')}"
+        yield f"  part: {_PARTS.get(series['part'], 'not learnt from so far')}"
         if store.get_scanner(series["twin"]).was_quarantined(series["acquired"]):
             yield "  quarantine: acquired in one, and so never learnt from"
         for line in _describe_answers(store, series, are_answers_on):
@@ -95,7 +96,7 @@ def resend_answers(store: StudyStore, study: str) -> list[str]:
 
 
 def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
-    answer, later = records.get_answer(store, series), "the node sends it when it runs"
+    answer, later = records.get_answer(store, series), "a running node sends it within seconds"
     state, model = answer["state"] if answer else "", get_serving(store, series["twin"])[0]
     has_originals = records.has_originals(store, series)
     if answer and state in ("queued", "refused", "sent"):

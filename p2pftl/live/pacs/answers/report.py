@@ -113,10 +113,11 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
         source_images=[_refer_to_slice(source, *one) for one in findings.key_slices] or None,
     )
     series = concepts.DCM.SeriesInstanceUID
+    remarks = [*_name_key_slices(findings.key_slices), *label.remarks]
     group[0].ContentSequence.extend(
         [
             sr.UIDRefContentItem(series, source.SeriesInstanceUID, "HAS OBS CONTEXT"),
-            *(sr.TextContentItem(concepts.DCM.Comment, text, "CONTAINS") for text in label.remarks),
+            *(sr.TextContentItem(concepts.DCM.Comment, text, "CONTAINS") for text in remarks),
         ]
     )
     device = sr.DeviceObserverIdentifyingAttributes(
@@ -126,6 +127,16 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
         observer_device_context=sr.ObserverContext(concepts.DCM.Device, device)
     )
     return sr.MeasurementReport(context, concepts.LN.CTUnspecifiedBodyRegion, [group])
+
+
+def _name_key_slices(key_slices: Sequence[tuple[Path, int]]) -> list[str]:
+    """Return a comment for viewers that do not follow references; none without numbers."""
+    names = []
+    for file, frame in key_slices:
+        number = read_elements(file, _WHERE, "InstanceNumber").text("InstanceNumber").strip()
+        if frame or (number.isascii() and number.isdecimal()):
+            names.append(f"frame {frame}" if frame else f"image {number}")
+    return [f"Key slices, the most telling first: {', '.join(names)}."] * bool(names)
 
 
 def _refer_to_slice(source: Dataset, file: Path, frame: int) -> sr.SourceImageForMeasurementGroup:

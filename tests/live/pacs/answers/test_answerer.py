@@ -118,6 +118,8 @@ def test_a_report_says_what_predict_says(
     named = [dcmread(one).SOPInstanceUID for one in row.get("key slices", "").split("; ") if one]
     assert [image.ReferencedSOPInstanceUID for image in images] == named
     assert bool(named) == (kind in ("classifier", "multilabel"))
+    for file in filter(None, row.get("key slices", "").split("; ")):
+        assert f"image {dcmread(file).InstanceNumber}" in read_remarks(report)
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
