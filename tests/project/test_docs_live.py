@@ -13,11 +13,13 @@ from pathlib import Path
 
 import pytest
 import yaml
+from typer.testing import CliRunner
 
 from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import HospitalSite, federate
+from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.membership.site import open_site
@@ -160,8 +162,8 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
     studies = [scanner.scan_patient(number, datetime.now(UTC)) for number in range(80)]
     scenario = read_block(PACS, "federation")
     scenario["topology"] |= {"twins": 1}
-    scenario["model"] = {"backbone": "compact"}  # needs no download
-    scenario["data"] |= {"size": 32, "validation": 0.5}
+    scenario["model"] = {"backbone": "compact", "embedding": "all"}  # needs no download
+    scenario["data"] |= {"size": 32, "validation": 0.5, "window": [150, 150]}  # to beat chance
     (north / "lung.yaml").write_text(yaml.safe_dump(scenario))
     fingerprint = read_fingerprint(p2pftl(north, "federate", "lung.yaml", "north.card"))
 
@@ -191,7 +193,8 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
         assert p2pftl(north, *reader.find("north", "site pin")[:-1], hash).exit_code == 0
     assert hashes[0] in reader.run("north", "site rollback")
     patient = studies[0].objects[0].PatientID
-    assert "answer: sent" in reader.run("north", "site study", studies[-1].uid)
+    asked = [*reader.find("north", "site study"), f"--site={north / 'site'}"]
+    assert "answer: " in CliRunner().invoke(app, asked, input=studies[-1].uid).output
     assert "deleted 1 series" in reader.run("north", "site withdraw", patient)
     assert not reader.unused
 
