@@ -84,7 +84,7 @@ def test_a_run_that_aborts_nearly_all_sums_is_degraded() -> None:
     for _ in range(9):
         assert not check.reasons
         check(SecureSumAborted(t=0, round=0, reason="a member fell silent", silent=()))
-    assert "9 times, as a member fell silent" in check.reasons[0]
+    assert "9 sums because a member fell silent" in check.reasons[0]
 
 
 @pytest.mark.parametrize("method", ["gossip_exact", "fedavg", "gossip_lda"])

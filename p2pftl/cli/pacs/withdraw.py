@@ -94,7 +94,7 @@ def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: b
 def ask_for_id(name: str) -> str:
     """Read one line, so that an id stays out of the shell's history."""
     if sys.stdin.isatty():
-        print(f"{name}: ", end="", file=sys.stderr, flush=True)
+        print_text(f"type the {name}:", sys.stderr)
     return sys.stdin.readline()
 
 

@@ -117,7 +117,8 @@ class PacsLink:
             self._is_rejected |= isinstance(event.pdu, A_ASSOCIATE_RJ)
 
         self._is_rejected = False
-        logging.getLogger("pynetdicom").propagate = False  # its lines quote data
+        logger = logging.getLogger("pynetdicom")  # its lines quote data
+        logger.propagate, logger.handlers = False, [logging.NullHandler()]
         entity, (title, host, port) = AE(self._title), self._destination
         entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
         entity.dimse_timeout = entity.network_timeout = REPLY_TIMEOUT_S
