@@ -76,12 +76,13 @@ def test_studies_arrive_and_refusals_are_counted(tmp_path: Path) -> None:
     mr = make_series(SOPClassUID="1.2.840.10008.5.1.4.1.1.4")
     with run_intake(tmp_path) as node:
         port = node.intake.port
-        assert send(port, make_series(), caller="STRANGER") == send(port, mr) == []
+        assert send(port, make_series(), caller="STRANGER") == []
+        assert send(port, mr) == [0] * 6  # a refusal would end the sender's job
         assert send(port, make_series()[:3], abort=True) == [0] * 3
         node.wait_for("SELECT state, images FROM series", ("incomplete", 3))
         assert send(port, make_series()[3:]) == [0] * 3
         node.wait_for("SELECT state, images FROM series", ("complete", 6))
-        node.wait_for("SELECT * FROM outcomes", ("caller", 1), ("unsupported", 1), ("aborted", 1))
+        node.wait_for("SELECT * FROM outcomes", ("caller", 1), ("unneeded", 6), ("aborted", 1))
         assert sum(line.startswith("DICOM") for line in node.lines) == 3
         with pytest.raises(P2pftlError, match="E512"), run_intake(tmp_path):
             pass
