@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.intervals import Floats, Integers
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort, Sample
 from p2pftl.learning.interfaces import CurrentData, WrappingTask
 from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
 from p2pftl.policies.knowledge.lda import LdaTask
-from p2pftl.reporting.results.evaluation.intervals import Floats, Integers
 from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan

@@ -8,8 +8,8 @@ import pytest
 from scipy import stats
 
 from p2pftl.core import events
+from p2pftl.core.intervals import compute_confidence_interval
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from p2pftl.reporting.results.evaluation.intervals import compute_confidence_interval
 from p2pftl.reporting.results.summary import (
     RunSummary,
     average_metrics,

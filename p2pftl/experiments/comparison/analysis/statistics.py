@@ -11,8 +11,8 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.intervals import CONFIDENCE_LEVEL
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.reporting.results.evaluation.intervals import CONFIDENCE_LEVEL
 
 ALPHA = 1 - CONFIDENCE_LEVEL
 MIN_SEEDS = 3

@@ -11,7 +11,7 @@ from functools import cached_property
 
 import numpy as np
 
-from p2pftl.reporting.results.evaluation.intervals import (
+from p2pftl.core.intervals import (
     DIGITS,
     Bools,
     Estimate,

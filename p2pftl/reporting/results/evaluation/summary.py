@@ -11,8 +11,7 @@ from dataclasses import asdict, dataclass, field
 
 import numpy as np
 
-from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
-from p2pftl.reporting.results.evaluation.intervals import (
+from p2pftl.core.intervals import (
     DIGITS,
     Estimate,
     Floats,
@@ -20,6 +19,7 @@ from p2pftl.reporting.results.evaluation.intervals import (
     average_estimates,
     estimate_mean,
 )
+from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
 from p2pftl.reporting.results.evaluation.partial_scores import average_twins
 from p2pftl.reporting.results.evaluation.predictions import Estimates, ScoredPredictions
 from p2pftl.reporting.results.run_state import RunState
