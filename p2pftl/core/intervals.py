@@ -4,13 +4,16 @@ The images of one patient are not independent, so the variance of an estimate is
 each patient's influence on it. A share then gets Wilson's interval for its effective sample size
 (Korn and Graubard 1998), which is not empty at 0 % or 100 % as that of a bootstrap is. The variance
 of the AUROC is DeLong's, for clustered data (Obuchowski 1997). Nothing is drawn at random.
+
+Such an interval covers other test patients of the same sites, for the models as they were fitted.
+It does not cover other training patients, other hospitals or the choice of settings.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import NormalDist, fmean, stdev
 
 import numpy as np
@@ -19,6 +22,7 @@ import numpy.typing as npt
 CONFIDENCE_LEVEL = 0.95
 DIGITS = 6
 _PRIOR_ERRORS = 0.2  # chosen by simulation, for coverage with 10 to 100 patients
+_UNSEEN_PATIENTS = 0.5  # for whom only one of two models is right
 _Z = NormalDist().inv_cdf(0.5 + CONFIDENCE_LEVEL / 2)
 
 Floats = npt.NDArray[np.float64]
@@ -37,6 +41,8 @@ class Estimate:
         sizes: of a share, the effective sample size if the images of a patient always agree, and
             if they are independent; None for another quantity
         lowest: the quantity cannot be less
+        added_variance: of a difference of shares, for disagreements that few patients do not show
+            (after Agresti and Min 2005)
     """
 
     value: float
@@ -44,11 +50,24 @@ class Estimate:
     patients: int
     sizes: tuple[float, float] | None = None
     lowest: float = -math.inf
+    added_variance: float = 0.0
 
     def __sub__(self, other: Estimate) -> Estimate:
         """Return the paired difference of two estimates on the same patients."""
         patients = max(int(np.count_nonzero(one.influence)) for one in (self, other))
-        return Estimate(self.value - other.value, self.influence - other.influence, patients)
+        (first, second), added = stack_influences((self, other)), 0.0
+        if self.sizes and other.sizes:
+            added = _UNSEEN_PATIENTS / (min(self.sizes[0], other.sizes[0]) + 2) ** 2
+        return Estimate(self.value - other.value, first - second, patients, added_variance=added)
+
+    def __mul__(self, factor: float) -> Estimate:
+        return Estimate(factor * self.value, factor * self.influence, self.patients)
+
+    @property
+    def standard_error(self) -> float:
+        """Without `added_variance`; 0 with fewer than two patients."""
+        variance, count = float(self.influence @ self.influence), self.patients
+        return math.sqrt(variance * count / (count - 1)) if count > 1 else 0.0
 
     @property
     def interval(self) -> Interval:
@@ -58,9 +77,11 @@ class Estimate:
             return value, None, None  # patients that all agree say nothing about the scatter
         stretch = _compute_t_quantile(count - 1) * math.sqrt(count / (count - 1))
         if self.sizes is None:
-            half_width = stretch * math.sqrt(variance)
-            low = max(self.lowest, value - half_width)
-            return value, round(low, DIGITS), round(value + half_width, DIGITS)
+            half_width = stretch * math.sqrt(variance + self.added_variance)
+            low, high = max(self.lowest, value - half_width), value + half_width
+            if self.added_variance:
+                low, high = max(-1.0, low), min(1.0, high)
+            return value, round(low, DIGITS), round(high, DIGITS)
         least, most = self.sizes
         size = least
         if variance > 1e-20 and most > least:
@@ -69,6 +90,14 @@ class Estimate:
             errors = count * min(self.value, 1 - self.value)
             size = (errors + _PRIOR_ERRORS) / (errors / max(size, least) + _PRIOR_ERRORS / least)
         return value, *_compute_wilson_limits(self.value, size)
+
+
+def stack_influences(estimates: Sequence[Estimate]) -> Floats:
+    """Return the influences [estimates, patients]; 0 for patients that an estimate lacks."""
+    stacked = np.zeros((len(estimates), max(len(one.influence) for one in estimates)))
+    for row, one in zip(stacked, estimates, strict=True):
+        row[: len(one.influence)] = one.influence
+    return stacked
 
 
 def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimate | None:
@@ -91,19 +120,30 @@ def estimate_share(hits: Floats, trials: Floats, patients: Integers) -> Estimate
     return Estimate(share, influence, int(np.count_nonzero(own_trials)), sizes)
 
 
-def estimate_auroc(scores: Floats, is_positive: Bools, patients: Integers) -> Estimate | None:
-    """Return the mean AUROC of models with `scores` [models, images]; None if a class lacks."""
-    if is_positive.all() or not is_positive.any():
+def estimate_auroc(
+    scores: Floats, is_positive: Bools, patients: Integers, folds: Integers | None = None
+) -> Estimate | None:
+    """Return the mean AUROC of models with `scores` [models, images]; None if a class lacks.
+
+    Args:
+        folds: only images of one fold are ranked against each other, because the scores of
+            different models are not comparable; a negative fold leaves an image out. [images]
+    """
+    folds = np.zeros(len(patients), np.int64) if folds is None else folds
+    pairs = np.zeros(len(patients))  # images of the other class that an image is ranked against
+    placements = np.zeros(len(patients))  # share of these pairs that are in the right order
+    for fold in np.unique(folds[folds >= 0]):
+        ill, well = (folds == fold) & is_positive, (folds == fold) & ~is_positive
+        pairs[ill], pairs[well] = well.sum(), ill.sum()
+        for row in scores if ill.any() and well.any() else ():
+            placements[ill] += _find_share_below(row[ill], row[well]) / len(scores)
+            placements[well] += (1 - _find_share_below(row[well], row[ill])) / len(scores)
+    if not pairs.any():
         return None
-    placements = np.zeros(len(patients))  # share of the other class that an image is ranked against
-    for row in scores:
-        positives, negatives = row[is_positive], row[~is_positive]
-        placements[is_positive] += _find_share_below(positives, negatives) / len(scores)
-        placements[~is_positive] += (1 - _find_share_below(negatives, positives)) / len(scores)
-    area = min(1.0, float(placements[is_positive].mean()))
-    positive, negative = int(is_positive.sum()), int((~is_positive).sum())
-    influence = (placements - area) / np.where(is_positive, positive, negative)
-    classes = [np.bincount(patients[rows]) for rows in (is_positive, ~is_positive)]
+    area = min(1.0, float(np.average(placements[is_positive], weights=pairs[is_positive])))
+    influence = (placements - area) * pairs / pairs[is_positive].sum()
+    classes = [np.bincount(patients[rows & (pairs > 0)]) for rows in (is_positive, ~is_positive)]
+    positive, negative = (int(images.sum()) for images in classes)
     # The least is the bound of Birnbaum and Klose (1957). The most is about what Hanley and McNeil
     # (1982) expect near 1, where the measured variance is often too small.
     sizes = (
@@ -114,20 +154,52 @@ def estimate_auroc(scores: Floats, is_positive: Bools, patients: Integers) -> Es
     return Estimate(area, np.asarray(np.bincount(patients, influence), float), fewest, sizes)
 
 
-def average_estimates(estimates: Sequence[Estimate | None]) -> Estimate | None:
-    """Return the unweighted mean of those that are defined, such as one for each class."""
+def estimate_mean_auroc(
+    logits: Floats, labels: Integers, patients: Integers, folds: Integers | None = None
+) -> Estimate | None:
+    """Return the AUROC for `logits` [models, images, classes]; see `estimate_auroc`.
+
+    With more than two classes it is the mean over those that occur, each against the rest.
+    """
+    judged = [1] if logits.shape[2] == 2 else np.unique(labels).tolist()
+    return average_estimates(
+        [estimate_auroc(compute_log_odds(logits, k), labels == k, patients, folds) for k in judged]
+    )
+
+
+def compute_log_odds(logits: Floats, label: int) -> Floats:
+    """Return the log odds [...] of one class for logits [..., classes]; 0 where undefined."""
+    with np.errstate(all="ignore"):
+        odds = logits[..., label] - np.logaddexp.reduce(np.delete(logits, label, -1), -1)
+    return np.where(np.isnan(odds), 0.0, odds)
+
+
+def average_estimates(
+    estimates: Sequence[Estimate | None], weights: Sequence[float] | None = None
+) -> Estimate | None:
+    """Return the mean of those that are defined, such as one for each class or site."""
     parts = [part for part in estimates if part is not None]
     if not parts:
         return None
-    influence = np.mean([part.influence for part in parts], axis=0)
+    shares = np.array(weights or [1.0] * len(estimates))[[part is not None for part in estimates]]
+    value, shares = fmean([part.value for part in parts], shares.tolist()), shares / shares.sum()
+    influence = shares @ stack_influences(parts)
     patients = max(int(np.count_nonzero(influence)), *(part.patients for part in parts))
     sizes = None
     if all(part.sizes for part in parts):
-        least, most = len(parts) ** 2 / (1 / np.array([part.sizes for part in parts])).sum(0)
+        least, most = 1 / (shares**2 @ (1 / np.array([part.sizes for part in parts])))
         # A patient can count for several parts, and is still one patient.
         sizes = min(float(least), len(influence)), float(most)
-    lowest = min(part.lowest for part in parts)
-    return Estimate(fmean(part.value for part in parts), influence, patients, sizes, lowest)
+    return Estimate(value, influence, patients, sizes, min(part.lowest for part in parts))
+
+
+def average_models(estimates: Sequence[Estimate | None]) -> Estimate | None:
+    """Return the mean over models that answered the same images, which adds no patients."""
+    mean = average_estimates(estimates)
+    if mean is None or mean.sizes is None:
+        return mean
+    least, most = np.mean([part.sizes for part in estimates if part and part.sizes], axis=0)
+    return replace(mean, sizes=(float(least), float(most)))
 
 
 def compute_confidence_interval(values: Sequence[float]) -> tuple[float, float] | None:
