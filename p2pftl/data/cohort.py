@@ -166,7 +166,7 @@ class Cohort:
         pixel_mm: side of a pixel in mm, 0 if unknown
         targets: [N, T] float64, values of each image, NaN for an unknown one; T is 0 if the images
             have classes
-        patients: [N] int64, a number for each patient; only a twin's training images have them
+        patients: [N] int64, a number for each patient; test images have none
         identities: one for each image; only the training images of a live site's twin have them
         bags: None if each image has its own label
     """

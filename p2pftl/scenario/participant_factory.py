@@ -201,10 +201,10 @@ class ParticipantFactory:
             train = replace(train, patients=number_patients(shard.train))
         if self.identities and isinstance(train, Cohort):
             train = replace(train, identities=tuple(self.identities[s] for s in shard.train))
-        cohorts = {
-            "train": train,
-            "validation": self.read_samples(name, shard.validation),
-        }
+        validation = self.read_samples(name, shard.validation)
+        if isinstance(validation, Cohort):
+            validation = replace(validation, patients=number_patients(shard.validation))
+        cohorts = {"train": train, "validation": validation}
         shared_test = "permuted" if name in self.scenario.data.permuted_labels else "common"
         test_set = name if self.own_classes else shared_test
         cohorts["test"] = self._make_once(

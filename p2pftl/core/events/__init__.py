@@ -17,6 +17,7 @@ from p2pftl.core.events.base import Event as Event
 from p2pftl.core.events.base import SinkPolicy as SinkPolicy
 from p2pftl.core.events.exchange import CloudMerged as CloudMerged
 from p2pftl.core.events.exchange import CloudMissed as CloudMissed
+from p2pftl.core.events.exchange import HeadChosen as HeadChosen
 from p2pftl.core.events.exchange import Merged as Merged
 from p2pftl.core.events.exchange import MessageReceived as MessageReceived
 from p2pftl.core.events.exchange import MessageRefused as MessageRefused

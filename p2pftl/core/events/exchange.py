@@ -117,6 +117,26 @@ class RecordsMerged(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class HeadChosen(Event):
+    """A twin chose the head that it answers with. Nothing of this leaves a site.
+
+    Attributes:
+        head: "shared", "blend" or "own", as is the `default`
+        basis: "cross-validation" on its training patients, its "validation" patients, "too few"
+            patients to compare the heads, or "fixed" by the scenario
+        patients: on how many the heads were compared
+        aurocs: by head; empty if they were not compared
+    """
+
+    round: int
+    head: str
+    default: str
+    basis: str
+    patients: int
+    aurocs: Mapping[str, float]
+
+
+@dataclass(frozen=True, kw_only=True)
 class SecureSumCompleted(Event):
     """A twin has got the secure sum of the values of `members` twins."""
 

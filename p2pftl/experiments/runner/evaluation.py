@@ -31,8 +31,9 @@ def collect_answers(
     for name in twins if plan.has_common_classifier else ():
         if not is_evaluated(name, state):
             continue
-        # Twins with one model give the same answers, unless each pools with its own offsets.
-        model = (plan.label_unit == "image" and state.rows[name].model) or name
+        # Twins with one model give the same answers, unless each has its own offsets or head.
+        is_alike = plan.label_unit == "image" and not _compares_heads(plan)
+        model = (is_alike and state.rows[name].model) or name
         if model in known:
             query = ModelQuery(
                 partial(choose_threshold, plan.threshold_rule, plan.last_round), False
@@ -51,8 +52,21 @@ def is_evaluated(name: str, state: RunState) -> bool:
 
 def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers:
     """Return the answers of a twin's last model, which must be a classifier."""
-    query = ModelQuery(partial(_answer_test_images, plan.threshold_rule, plan.last_round), False)
-    return models.query_models(name, query)[0]
+    answer = partial(_answer_test_images, plan.threshold_rule, plan.last_round)
+    answers = models.query_models(name, ModelQuery(answer, False))[0]
+    if not _compares_heads(plan):
+        return answers
+    query = ModelQuery(partial(_compare_heads, plan.last_round), False)
+    return replace(answers, heads=models.query_models(name, query)[0])
+
+
+def _compares_heads(plan: Plan) -> bool:
+    knowledge = plan.scenario.knowledge
+    return bool(knowledge and knowledge.has_closed_form_head and plan.scenario.exchanges)
+
+
+def _compare_heads(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, Floats]:
+    return task.compare_heads(vector, "test", round, data) if isinstance(task, LdaTask) else {}
 
 
 def choose_threshold(
@@ -132,6 +146,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         plan.catalogue.group == "patient",
         plan.label_unit,
         plan.describe_pooling(),
+        sites=sites,
     )
 
 

@@ -16,6 +16,7 @@ from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.runner.run_pass import PassOutcome
 from p2pftl.reporting.report.narrative import describe_rates, describe_site_scores
+from p2pftl.reporting.report.pages.benefit import describe_benefit
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
@@ -132,6 +133,7 @@ def _format_closing_lines(
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
     if classifier := document.get("evaluation", {}).get("classifier"):
         yield describe_rates(classifier)
+    yield from describe_benefit(document)
     if (prior := document.get("own_prior")) and prior["with"]["rare_images"]:
         yield "own site without / with its prior: " + ", ".join(
             f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"

@@ -292,7 +292,7 @@ class RunFlaws:
             distils=scenario.knowledge is not None,
         )
         self._has_faults = bool(scenario.attacks or self._exchange.has_incidents)
-        self._gossips, self._has_bags = scenario.gossips, plan.label_unit != "image"
+        self._gossips = scenario.gossips
         self._skips = RoundCheck(list_attackers(scenario.attacks))
         self.state = state
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._attacks]
@@ -304,10 +304,11 @@ class RunFlaws:
         """Return one line for each flaw so far."""
         losses = self.scheduler.degraded if self.scheduler else ()
         doubts = [*self._attacks.reasons, *self._skips.reasons]
-        models = {row.model for row in self.state.rows.values() if row.model and self._gossips}
-        if self._has_bags:  # a twin's model also holds the layer that chose its own key slices
-            models = {event.head for event in self.state.records.last.values() if self._gossips}
-        doubts += self.state.records.list_flaws(models, has_faults=self._has_faults)
+        records, heads = self.state.records, set[str]()
+        for name, row in self.state.rows.items() if self._gossips else ():
+            if row.model and name not in self.state.attackers:  # other sites report their head
+                heads.add(records.last[name].head if name in records.last else row.model)
+        doubts += records.list_flaws(heads, has_faults=self._has_faults)
         problem, degrades = self.state.judge_validation()
         if degrades:
             doubts.append(f"{problem} (docs/reference/run-folder.md#runs-that-learn-nothing)")

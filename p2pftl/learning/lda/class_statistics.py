@@ -179,8 +179,7 @@ def set_head_from_statistics(
 ) -> Vector:
     """Return `model` [layout.size] with the classifier of the statistics as its last layer.
 
-    The model does not change if the statistics are empty, or give no classifier: those of real
-    images always do, those of an attacker need not.
+    The model does not change if `solve_statistics` finds none.
 
     Args:
         statistics: class statistics, see the module
@@ -189,21 +188,28 @@ def set_head_from_statistics(
         shrink: see `fit_linear_discriminant`
         towards: see `fit_linear_discriminant`
     """
-    classes = layout.shapes[-1][0]
-    if not get_class_counts(statistics, classes).any():
+    head = solve_statistics(statistics, layout.shapes[-1][0], shrink, towards)
+    if head is None:
         return model
+    return np.concatenate((model[: layout.spans[-2][0]], head[0].ravel(), head[1]))
+
+
+def solve_statistics(
+    statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget
+) -> tuple[Vector, Vector] | None:
+    """Return the result of `fit_linear_discriminant`, or None if there is no classifier.
+
+    Statistics give none without a positive count, and those of an attacker need not give one.
+    """
+    if not (get_class_counts(statistics, classes) > 0).any():
+        return None
     try:
         with np.errstate(all="ignore"):
             key = hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
-            weight, bias = remember(
-                key, fit_linear_discriminant, statistics, classes, shrink, towards
-            )
+            head = remember(key, fit_linear_discriminant, statistics, classes, shrink, towards)
     except np.linalg.LinAlgError:
-        return model
-    if not (np.isfinite(weight).all() and np.isfinite(bias).all()):
-        return model
-    start, _ = layout.spans[-2]
-    return np.concatenate((model[:start], weight.ravel(), bias))
+        return None
+    return head if all(np.isfinite(part).all() for part in head) else None
 
 
 def remember(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:

@@ -35,7 +35,7 @@ LinearHead = tuple[Floats, Floats]
 SUM_SHARE, PRODUCT_SHARE, COUNT_SHARE = 0.55, 0.4, 0.05
 RIDGE_PER_IMAGE = 0.1  # times the mean eigenvalue of the products
 RIDGE_PER_NOISE = 3.0  # times half the largest eigenvalue of the noise in the products
-OWN_SHRINK = 0.9  # a site has fewer images than features
+OWN_SHRINK, LEAST_OWN_SHRINK = 0.9, 0.3  # with fewer images than features, and with many more
 
 
 def get_release_shapes(classes: int, axes: int) -> tuple[tuple[int, ...], ...]:
@@ -113,29 +113,44 @@ def unproject_head(head: LinearHead, projection: Projection, embeddings: Floats)
     return weight, head[1] - weight @ projection.mean
 
 
-def fit_own_head(embeddings: Floats, labels: Labels, classes: int) -> LinearHead | None:
-    """Return the site's own LDA, with logit 0 for classes that it lacks; None for one class."""
-    is_present = np.bincount(labels, minlength=classes) > 0
-    if is_present.sum() < 2:
+def fit_own_head(
+    embeddings: Floats, labels: Labels, classes: int, selected: npt.NDArray[np.bool_] | None = None
+) -> LinearHead | None:
+    """Return the site's own LDA, with logit 0 for classes that it lacks; None for one class.
+
+    Args:
+        selected: which images count, [images]; by default all
+    """
+    counts = np.bincount(labels, selected, minlength=classes)
+    if (is_present := counts > 0).sum() < 2:
         return None
-    statistics = compute_class_statistics(embeddings, labels, classes)
-    weight, bias = fit_linear_discriminant(statistics, classes, OWN_SHRINK, "diagonal")
+    # The rarest class counts: the many negative slices of whole studies are much alike.
+    features_per_image = embeddings.shape[1] / (counts[is_present].min() * is_present.sum())
+    shrink = max(LEAST_OWN_SHRINK, OWN_SHRINK * min(1.0, features_per_image))
+    statistics = compute_class_statistics(embeddings, labels, classes, selected)
+    weight, bias = fit_linear_discriminant(statistics, classes, shrink, "diagonal")
     return weight.astype(np.float64) * is_present[:, None], bias.astype(np.float64) * is_present
 
 
-def blend_heads(heads: list[LinearHead], embeddings: Floats, labels: Labels) -> LinearHead:
+def blend_heads(
+    heads: list[LinearHead],
+    embeddings: Floats,
+    labels: Labels,
+    selected: npt.NDArray[np.bool_] | slice = slice(None),
+) -> LinearHead:
     """Return the sum of heads, each divided by the spread of its logits on the site's images.
 
     If the site has all classes, their means give the bias: strong noise can shift that of the
     shared head so far that one class is always predicted.
     """
-    weight, bias = np.zeros_like(heads[0][0]), np.zeros_like(heads[0][1])
+    weight, bias, labels = np.zeros_like(heads[0][0]), np.zeros_like(heads[0][1]), labels[selected]
     for one in heads:
-        spread = math.sqrt((embeddings @ one[0].T).var(0).mean()) if len(embeddings) else 0.0
+        spread = math.sqrt((embeddings @ one[0].T)[selected].var(0).mean()) if len(labels) else 0.0
         weight, bias = weight + one[0] / (spread or 1.0), bias + one[1] / (spread or 1.0)
     if len(np.unique(labels)) == len(weight):
-        means = np.stack([embeddings[labels == label].mean(0) for label in range(len(weight))])
-        bias = -0.5 * (weight * (means + means.mean(0))).sum(1)
+        logits = (embeddings @ weight.T)[selected]
+        means = np.stack([logits[labels == label].mean(0) for label in range(len(weight))])
+        bias = -0.5 * (means.diagonal() + means.mean(0))
     return weight, bias
 
 

@@ -34,6 +34,10 @@ class ReleaseLedger(ABC):
         """Return the images of patients who are in no batch yet, and have budget left."""
 
     @abstractmethod
+    def find_released(self, cohort: Cohort) -> RowMask:
+        """Return the images of patients who are in a batch of this federation."""
+
+    @abstractmethod
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         """Charge the patients of `rows` one batch and store `state`, in one transaction.
 
@@ -78,7 +82,10 @@ class SimulatedLedger(ReleaseLedger):
         self.content = LedgerContent()
 
     def find_unreleased(self, cohort: Cohort) -> RowMask:
-        return ~np.isin(cohort.get_patients(), self.content.released)
+        return ~self.find_released(cohort)
+
+    def find_released(self, cohort: Cohort) -> RowMask:
+        return np.isin(cohort.get_patients(), self.content.released)
 
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         if not self.find_unreleased(cohort)[rows].all():

@@ -25,6 +25,7 @@ class StatusAccumulator:
         self.scored_keys, self.is_private = scored_keys, is_private
         self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
         self._test_images = 0
+        self._head = ""  # stands for the model, which may hold what a site has not released
         self._heard: Counter[str] = Counter()
         self._last_heard: dict[str, int] = {}
         self._refused: Counter[str] = Counter()
@@ -47,8 +48,10 @@ class StatusAccumulator:
                 fields["round"] = event.round + 1
             case events.PrivacySpent():
                 fields["steps"], fields["epsilon"] = event.steps, min(float(event.epsilon), 1e15)
+            case events.RecordsMerged():
+                self._head = event.head
             case events.TwinDone():
-                fields["round"], fields["model"] = event.rounds, event.model
+                fields["round"], fields["model"] = event.rounds, self._head or event.model
             case events.Scored(split="test") if self.scored_keys:
                 fields["scores"] = (*fields["scores"], self._convert_scores(event))[-KEPT_SCORES:]
 

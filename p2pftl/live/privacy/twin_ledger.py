@@ -100,6 +100,11 @@ class TwinLedger(ReleaseLedger):
         self._waiting = len({*patients} - exhausted - released)
         return ~np.isin(patients, [*exhausted, *released])
 
+    def find_released(self, cohort: Cohort) -> RowMask:
+        with open_transaction(self._site) as ledger:
+            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
+            return np.isin(patients, [*self._list_charged(ledger)])
+
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         with open_transaction(self._site) as ledger:
             patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))

@@ -42,10 +42,12 @@ from p2pftl.policies.exchanges.lda_batches import (
     book_batch,
     compute_batch,
     find_batch,
+    find_released_part,
 )
+from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.exchanges.tree_parts import rank_twins
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
+from p2pftl.policies.knowledge.lda import Contribution, LdaHead, LdaTask, PrivateLdaTask
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
@@ -75,9 +77,12 @@ class Records(ExchangePolicy):
         suspects: what happens to sites without which the others predict each other much better:
             `name` them; or `drop` them, and cap every site at twice the median number of images.
             An honest site with an unlike scanner can be a suspect.
+        head: the head that a twin ends with: the `best` for its own patients of the shared one, its
+            own and their blend, by cross-validation; or always the `shared` one
     """
 
     suspects: Literal["name", "drop"] = "name"
+    head: HeadRule = "best"
 
     filters_updates: ClassVar[bool] = False
     has_secure_sum: ClassVar[bool] = True
@@ -134,10 +139,11 @@ class Records(ExchangePolicy):
 
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
         if twin.settings.secure_aggregation:
-            return TreeSum(twin, StatisticsSummand(twin), rank_twins(twin.topology.graph()))
+            summand = StatisticsSummand(twin, self.head)
+            return TreeSum(twin, summand, rank_twins(twin.topology.graph()))
         if isinstance(twin.task, PrivateLdaTask):
-            return PrivateRecordExchange(twin, round_trip, drops_suspects=False)
-        return RecordExchange(twin, round_trip, drops_suspects=self.suspects == "drop")
+            return PrivateRecordExchange(twin, round_trip, self)
+        return RecordExchange(twin, round_trip, self)
 
     def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
         import networkx as nx
@@ -180,11 +186,10 @@ class RecordExchange(Exchange[RecordExchangeState]):
     replies_at_once: ClassVar[bool] = True
     state_types = (RecordExchangeState, StatisticsRecord)
 
-    def __init__(
-        self, twin: Twin, round_trip: Callable[[str], float], *, drops_suspects: bool
-    ) -> None:
+    def __init__(self, twin: Twin, round_trip: Callable[[str], float], policy: Records) -> None:
         self.twin, self.task = twin, cast(LdaTask, twin.task)
-        self._round_trip, self._drops_suspects = round_trip, drops_suspects
+        self._round_trip, self._drops_suspects = round_trip, policy.suspects == "drop"
+        self._head = policy.head
         layout, self._classes = self.task.layout, self.task.task.classes
         size = count_elements(layout.ranges(layout.extra_names))
         sizes = size, BASIS_VALUES + self._classes * (1 + len(INVERSE_TEMPERATURES))
@@ -447,6 +452,18 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.twin.set_shared_model(replace(self.twin.shared_model, vector=merged))
         return hashlib.sha256(merged.tobytes()).hexdigest()[:16], temperature
 
+    def _find_contribution(self) -> Contribution | None:
+        twin, task, (verdict, total) = self.twin, self.task, self._pool_statistics()
+        if twin.get_round().withheld:  # its record is not that of its present images
+            return None
+        cohort = task.task.cohort("train", twin.get_data())
+        weight = 1.0 if twin.name in verdict.suspects else verdict.weights.get(twin.name)
+        if not weight:
+            return Contribution(total, np.zeros(len(cohort), np.bool_))
+        model, number = task.split_vector(twin.vector)[0], twin.get_round().number
+        rows = task.select_rows(task.mark_key_slices(model, cohort, number))
+        return Contribution(total, rows, weight)
+
     def _merge(self, now: float) -> None:
         twin, current = self.twin, self.twin.get_round()
         verdict, total = self._pool_statistics()
@@ -476,6 +493,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 is_adapted=self.task.epsilon is not None,
             )
         )
+        if verdict.weights:
+            adopt_best_head(twin, now, self._head, self._find_contribution)
         self.is_waiting = False
         twin.finish_round(now, len(shares))
 
@@ -496,6 +515,10 @@ class PrivateRecordExchange(RecordExchange):
             grown = (release + own if len(own) else release).astype("<f4")
             own = grown if book_batch(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)
+
+    def _find_contribution(self) -> Contribution | None:
+        verdict, total = self._pool_statistics()
+        return find_released_part(self.twin, total, is_member=self.twin.name in verdict.weights)
 
     def _measure_losses(self) -> None:
         return None

@@ -6,6 +6,7 @@ Gossip LDA works so under secure aggregation, and under differential privacy.
 from __future__ import annotations
 
 import hashlib
+from functools import partial
 from typing import ClassVar, cast
 
 import numpy as np
@@ -13,7 +14,8 @@ import numpy as np
 from p2pftl.core import events
 from p2pftl.core.params import Vector, count_elements, weighted_sum
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.policies.knowledge.lda import LdaTask
+from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
+from p2pftl.policies.knowledge.lda import Contribution, LdaTask
 from p2pftl.twin.secure_aggregation.contributor import Summand, Total
 from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
@@ -24,8 +26,8 @@ class StatisticsSummand(Summand):
 
     is_cumulative: ClassVar[bool] = True
 
-    def __init__(self, twin: Twin) -> None:
-        self.twin, self.task = twin, cast(LdaTask, twin.task)
+    def __init__(self, twin: Twin, head: HeadRule) -> None:
+        self.twin, self.task, self._head = twin, cast(LdaTask, twin.task), head
         self._rows: RowMask = np.zeros(0, np.bool_)  # from `compute_value` to `book`
 
     def count_values(self, round: int) -> int:
@@ -63,6 +65,9 @@ class StatisticsSummand(Summand):
                 suspects=(), dropped=False, is_adapted=True,
             )
         )  # fmt: skip
+        if total is not None:
+            find = partial(find_released_part, twin, total, is_member=twin.name in members)
+            adopt_best_head(twin, now, self._head, find)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
 
 
@@ -76,6 +81,15 @@ def find_batch(twin: Twin) -> RowMask:
         task.split_vector(twin.vector)[0], cohort, twin.get_round().number
     )
     return task.select_batch(marked, twin.ledger.find_unreleased(cohort))
+
+
+def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contribution | None:
+    """Return a twin's part of the sum of all releases; None if that is not known."""
+    task = cast(LdaTask, twin.task)
+    cohort = task.task.cohort("train", twin.get_data())
+    if is_member and cohort.bags and task.epsilon is None:  # it has chosen other key slices since
+        return None
+    return Contribution(total, twin.ledger.find_released(cohort) & is_member)
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:

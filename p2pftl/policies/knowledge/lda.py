@@ -39,8 +39,10 @@ from p2pftl.learning.lda.class_statistics import (
     get_last_weight_shape,
     get_statistics_shapes,
     set_head_from_statistics,
+    solve_statistics,
     sum_log_losses,
 )
+from p2pftl.learning.lda.head_choice import BLEND, OWN, SHARED, EmbeddedImages, assign_folds
 from p2pftl.learning.lda.key_slices import (
     PASSES,
     fit_key_slice_head,
@@ -63,6 +65,15 @@ if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationTask
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Contribution:
+    """A twin's part of the statistics `total`: its training images `rows`, times `weight`."""
+
+    total: Vector
+    rows: RowMask
+    weight: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -189,6 +200,9 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     scored with the head that follows from the statistics. Where labels belong to bags, the last
     layer of the model itself chooses the key slices that the twin's statistics hold.
 
+    A twin that ends with another head than the shared one has it in the last layer. It keeps the
+    merged statistics with a negative sign, so that they give no head until its next round.
+
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1
         exact_rounds: see `TwinSetup`
@@ -297,6 +311,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             model = self.split_vector(result.vector)[0]
             own = self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
+        vector = self._restore_shared_head(vector, data)
         earlier, state, chooses = optimizer_state or {}, dict[str, int](), False
         if bags := self.task.cohort("train", data).bags:
             passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
@@ -341,18 +356,13 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             rows = np.isin(cohort.bags.keys, cohort.bags.keys[is_sent])
         embeddings = self.task.embed_images(model, cohort, round)
         labels, patients = cohort.labels, cohort.get_patients()[rows]
-        # Ordered by class, so that each fold gets patients of each class.
-        _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
         folds = np.full(len(cohort), -1)
-        ranks = labels[rows][first].argsort(kind="stable").argsort()
-        folds[rows] = ranks[inverse] % CALIBRATION_FOLDS
+        folds[rows] = assign_folds(patients, labels[rows], CALIBRATION_FOLDS)
         logits = np.full((len(labels), classes), ABSENT_CLASS_BIAS)
         for fold in (folds == number for number in np.unique(folds[rows])):
             part = compute_class_statistics(embeddings, labels, classes, fold & is_sent)
-            rest = weighted_sum([total, part], [1.0, -weight])
-            counts = get_class_counts(rest, classes)
-            counts[counts < weight / 2] = 0  # rounding errors
-            if counts.any():
+            rest = self._subtract(total, part, weight)
+            if (counts := get_class_counts(rest, classes)).any():
                 policy = self.policy
                 head, bias = fit_linear_discriminant(rest, classes, policy.shrink, policy.towards)
                 logits[fold] = np.where(counts > 0, embeddings @ head.T + bias, logits)[fold]
@@ -361,6 +371,12 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             bags = cohort.bags.select(np.flatnonzero(rows))
             logits, labels = self._pool_held_out(logits, labels, bags), labels[bags.first_rows]
         return (weight * sum_log_losses(logits, labels)).astype(np.float32)
+
+    def _subtract(self, total: Vector, part: Vector, weight: float) -> Vector:
+        rest = weighted_sum([total, part], [1.0, -weight])
+        counts = get_class_counts(rest, self.task.classes)
+        counts[counts < weight / 2] = 0  # rounding errors
+        return rest
 
     def _pool_held_out(self, logits: Floats, labels: private.Labels, bags: Bags) -> Floats:
         """Return the logits of the bags for those of the images that `measure_losses` takes."""
@@ -424,6 +440,71 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         if not len(cohort):
             return np.empty((0, get_last_weight_shape(self.task.layout)[1])), cohort.labels
         return self.task.embed_images(model, cohort, round), cohort.labels
+
+    def embed_cohort(
+        self, vector: Vector, split: str, round: int, data: CurrentData
+    ) -> EmbeddedImages:
+        """Return the result of `embed_split` with patients and bags."""
+        cohort = self.task.cohort(split, data)
+        embeddings, labels = self.embed_split(vector, split, round, data)
+        patients = cohort.get_patients()
+        return EmbeddedImages(embeddings, labels, patients, cohort.bags, self.task.classes)
+
+    def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
+        """Return the shared head of merged statistics, or None if they give none."""
+        policy, total = self.policy, -total if self._is_set_aside(total) else total
+        head = solve_statistics(total, self.task.classes, policy.shrink, policy.towards)
+        return None if head is None else (head[0].astype(np.float64), head[1].astype(np.float64))
+
+    def solve_without(
+        self, own: Contribution, train: EmbeddedImages, held_out: RowMask
+    ) -> private.LinearHead | None:
+        """Return the shared head as it would be without some of the twin's training images."""
+        rows = own.rows & held_out
+        part = compute_class_statistics(train.embeddings, train.labels, train.classes, rows)
+        return self.solve(self._subtract(own.total, part, own.weight), train)
+
+    def install_head(
+        self, vector: Vector, head: private.LinearHead, round: int, data: CurrentData
+    ) -> tuple[Vector, float]:
+        """Return the vector that answers with `head`, calibrated, and its temperature."""
+        start, total = self.task.layout.spans[-2][0], self.split_vector(vector)[1]
+        kept = total if self.policy.privacy else -total
+
+        def assemble(temperature: float) -> Vector:
+            parts = vector[:start], np.append(*head) / temperature, kept
+            return np.concatenate(parts, dtype=np.float32)
+
+        temperature = self.calibrate(assemble(1.0), round, data)
+        return assemble(temperature), temperature
+
+    def _is_set_aside(self, total: Vector) -> bool:
+        counts = get_class_counts(total, self.task.classes)
+        return bool(counts.any() and (counts <= 0).all())
+
+    def _restore_shared_head(self, vector: Vector, data: CurrentData) -> Vector:
+        """Undo `install_head`: the site's own head must not choose the key slices that it sends."""
+        total, start = self.split_vector(vector)[1], self.task.layout.spans[-2][0]
+        if not self._is_set_aside(total):
+            return vector
+        vector = np.concatenate((vector[:start], self.task.initial_parameters()[start:], -total))
+        has_bags = self.task.cohort("train", data).bags
+        return np.concatenate((self._attach_head(vector), -total)) if has_bags else vector
+
+    def compare_heads(
+        self, vector: Vector, split: str, round: int, data: CurrentData
+    ) -> dict[str, Floats]:
+        """Return the logits [cases, classes] of the shared head and of the twin's own.
+
+        Empty without a shared head, or if the features have learnt from other sites too.
+        """
+        if not all(map(self._is_frozen, {0, round})):
+            return {}
+        train, test = (self.embed_cohort(vector, part, round, data) for part in ("train", split))
+        if (shared := self.solve(self.split_vector(vector)[1], train)) is None:
+            return {}
+        own = train.fit_heads(None).get(OWN)
+        return {SHARED: test.compute_logits(shared), OWN: test.compute_logits(own)}
 
     def make_checks(self, max_samples: Mapping[str, int]) -> Checks:
         """Return the checks of other twins' statistics, given the most images of each."""
@@ -493,59 +574,47 @@ class PrivateLdaTask(LdaTask):
     def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
-        assert self.projection is not None
         privacy, task = self.privacy, self.task
-        embeddings, labels = self.embed_split(vector, "train", round, data)
-        owners = task.cohort("train", data).get_patients()
-        if privacy.unit == "image":
-            owners = np.arange(len(labels))
-        units = private.project_to_sphere(embeddings[rows], self.projection)
-        clipped = private.sum_clipped(units, labels[rows], owners[rows], task.classes)
+        clipped = self._sum_clipped(self.embed_cohort(vector, "train", round, data), rows)
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
         return private.make_release(clipped, noise, generator)
 
-    def fit_shared_head(self, total: Vector, embeddings: Floats) -> private.LinearHead:
-        """Return the head of a sum of releases alone, scaled for the twin's `embeddings`."""
+    def _sum_clipped(self, train: EmbeddedImages, rows: RowMask) -> Floats:
         assert self.projection is not None
+        owners = np.arange(len(rows)) if self.privacy.unit == "image" else train.patients
+        units = private.project_to_sphere(train.embeddings[rows], self.projection)
+        return private.sum_clipped(units, train.labels[rows], owners[rows], train.classes)
+
+    def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
+        """Return the head of a sum of releases alone, scaled for the twin's images."""
+        assert self.projection is not None
+        if not total.any():
+            return None
         axes = self.projection.matrix.shape[1]
-        head = private.fit_shared_head(total.astype(np.float64), self.task.classes, axes)
-        return private.unproject_head(head, self.projection, embeddings)
+        with np.errstate(all="ignore"):
+            head = private.fit_shared_head(total.astype(np.float64), self.task.classes, axes)
+            head = private.unproject_head(head, self.projection, train.embeddings[train.is_fitted])
+        return head if np.isfinite(head[0]).all() else None
+
+    def solve_without(
+        self, own: Contribution, train: EmbeddedImages, held_out: RowMask
+    ) -> private.LinearHead | None:
+        part = np.append(self._sum_clipped(train, own.rows & held_out), 0.0)  # the noise stays
+        return self.solve((own.total - part).astype(np.float32), train)
 
     def apply_total(
         self, vector: Vector, round: int, data: CurrentData, total: Vector | None
     ) -> tuple[Vector, float]:
         """Return the vector with the blend of the shared head and the twin's own."""
-        embeddings, labels = self.embed_split(vector, "train", round, data)
-        rows = np.flatnonzero(np.isfinite(embeddings).all(1))
-        with np.errstate(all="ignore"):
-            if (bags := self.task.cohort("train", data).bags) and len(rows):
-                rows = rows[
-                    self._choose_own_slices(embeddings[rows], labels[rows], bags.select(rows))
-                ]
-            embeddings, labels = embeddings[rows], labels[rows]
-            own = private.fit_own_head(embeddings, labels, self.task.classes)
-            shared = None if total is None else self.fit_shared_head(total, embeddings)
-        heads = [head for head in (shared, own) if head and np.isfinite(head[0]).all()]
-        if not heads:
+        train = self.embed_cohort(vector, "train", round, data)
+        heads = train.fit_heads(None if total is None else self.solve(total, train))
+        if (head := heads.get(BLEND) or next(iter(heads.values()), None)) is None:
             return vector, 1.0
-        weight, bias = private.blend_heads(heads, embeddings, labels)
-        start, rest = self.task.layout.spans[-2][0], self.split_vector(vector)[1]
-
-        def assemble(temperature: float) -> Vector:
-            head = np.append(weight, bias) / temperature
-            parts = vector[:start], head, rest if total is None else total
-            return np.concatenate(parts, dtype=np.float32)
-
-        temperature = self.calibrate(assemble(1.0), round, data)
-        return assemble(temperature), temperature
-
-    def _choose_own_slices(self, embeddings: Floats, labels: private.Labels, bags: Bags) -> RowMask:
-        """Return the key slices for the twin's own head; neither leaves the site."""
-        classes, shrink = self.task.classes, private.OWN_SHRINK
-        weight, bias = fit_key_slice_head(embeddings, labels, bags, classes, shrink, "diagonal")
-        return select_key_slices(embeddings @ weight.T + bias, labels, bags)
+        if total is not None:
+            vector = np.concatenate((self.split_vector(vector)[0], total))
+        return self.install_head(vector, head, round, data)
 
 
 def _with_offsets(bags: Bags, offsets: tuple[float, ...]) -> Bags:

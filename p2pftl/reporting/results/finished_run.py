@@ -75,6 +75,12 @@ class RunRecord:
         entry: SummaryDict = self.summary.get("evaluation", {}).get("classifier", {})
         return entry
 
+    @property
+    def benefit(self) -> SummaryDict:
+        """The entry `evaluation.benefit` of the summary; empty if it has none."""
+        entry: SummaryDict = self.summary.get("evaluation", {}).get("benefit", {})
+        return entry
+
     @cached_property
     def listed_twins(self) -> list[str]:
         """All twins of the summary, or the weakest and the strongest if there are too many."""

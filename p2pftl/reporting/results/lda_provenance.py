@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Set
 
-from p2pftl.core.events import RecordsMerged
+from p2pftl.core.events import HeadChosen, RecordsMerged
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -14,10 +14,12 @@ class RecordTracker:
 
     Attributes:
         last: by twin; empty if the run exchanges no records
+        choices: the head that each twin ended with
     """
 
     def __init__(self) -> None:
         self.last: dict[str, RecordsMerged] = {}
+        self.choices: dict[str, HeadChosen] = {}
 
     def add(self, event: RecordsMerged) -> list[str]:
         """Take note of a merge, and return the findings that no twin had before."""
@@ -37,7 +39,8 @@ class RecordTracker:
         records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
         # The hash lets the sites of a live run compare their heads.
         head = f"one head ({next(iter(events)).head[:8]})" if heads == 1 else f"{heads} heads"
-        if any(event.is_adapted for event in events):
+        is_chosen = any(choice.head != "shared" for choice in self.choices.values())
+        if is_chosen or any(event.is_adapted for event in events):
             head = head.replace("head", "shared head")
         parts = [f"{who} with {head}, from {records}"]
         if silent := {name for event in events for name in event.silent}:
@@ -58,11 +61,11 @@ class RecordTracker:
         """The twins that some twin excludes or suspects."""
         return {name for e in self.last.values() for name in (*e.excluded, *e.suspects)}
 
-    def list_flaws(self, models: Set[str], *, has_faults: bool) -> list[str]:
+    def list_flaws(self, heads: Set[str], *, has_faults: bool) -> list[str]:
         """Return why the heads are not what was asked for; scripted faults excuse gaps.
 
         Args:
-            models: hashes of the final models of the twins that exchange records, at all sites
+            heads: hashes of the shared heads of the twins that exchange records, at all sites
         """
         if not self.last:
             return []
@@ -71,9 +74,7 @@ class RecordTracker:
                 return ["no statistics were added up, so each twin has only its own head"]
             return ["no record was published, so there is no head; lower min_patients"]
         problem = self.describe_gaps()
-        if any(event.is_adapted for event in self.last.values()):
-            models = {event.head for event in self.last.values()}
-        if not problem and len(models) > 1 and not any(e.dropped for e in self.last.values()):
+        if not problem and len(heads) > 1 and not any(e.dropped for e in self.last.values()):
             problem = "the twins ended with different heads, as a record came after a last round"
         fix = "try more rounds, live.round_seconds or a longer pace.deadline"
         return [f"{problem}; {fix}"] if problem and not has_faults else []

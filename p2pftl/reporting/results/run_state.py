@@ -482,6 +482,10 @@ class RunState:
         for finding in () if event.twin in self.attackers else self.records.add(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
+    def _on_head_chosen(self, event: events.HeadChosen) -> None:
+        if event.twin not in self.attackers:
+            self.records.choices[event.twin] = event
+
     def _on_secure_sum(self, event: events.SecureSumCompleted | events.SecureSumAborted) -> None:
         if note := self.secure_sums.add(event):
             self._add_note(event.t, "warn", note, kind=note)
@@ -659,6 +663,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.UpdateRefused: RunState._on_update_refused,
     events.Merged: RunState._on_merged,
     events.OwnPriorCompared: RunState._on_own_prior,
+    events.HeadChosen: RunState._on_head_chosen,
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,

@@ -53,7 +53,7 @@ def tabulate_performance(run: RunRecord) -> Table:
     rows: list[list[object]] = [["cases", *(one.get("images", "") for one in columns.values())]]
     for metric in METRICS:
         cells = [
-            _make_cell(scores[metric.key], metric, "+" * (title == "difference"))
+            make_cell(scores[metric.key], metric, "+" * (title == "difference"))
             for title, scores in columns.items()
         ]
         rows.append([metric.title, *cells])
@@ -67,7 +67,7 @@ def tabulate_classes(run: RunRecord) -> Table:
         [
             name,
             entry["images"],
-            *(_make_cell(entry[metric.key], metric) for metric in CLASS_METRICS),
+            *(make_cell(entry[metric.key], metric) for metric in CLASS_METRICS),
             entry.get("average_precision"),
         ]
         for name in run.classes
@@ -93,7 +93,7 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
                 name,
                 *[scores["patients"]] * len(counted),
                 " / ".join(map(str, scores["labels"])),
-                *(_make_cell(scores[metric.key], metric) for metric in _SUBGROUP_METRICS),
+                *(make_cell(scores[metric.key], metric) for metric in _SUBGROUP_METRICS),
             ]
             for name, scores in groups.items()
         ]
@@ -186,7 +186,8 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
     return Table(["twin", *(f">{part}" for part in parts)], rows[:MAX_TWINS], caption)
 
 
-def _make_cell(interval: Interval, metric: Metric, sign: str = "") -> Cell | None:
+def make_cell(interval: Interval, metric: Metric, sign: str = "") -> Cell | None:
+    """Return a value with its interval; None if it is undefined."""
     if not interval:
         return None
     return Cell(format_value(interval[0], metric, sign), format_limits(interval, metric, sign))

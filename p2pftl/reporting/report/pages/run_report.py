@@ -13,7 +13,7 @@ from p2pftl.reporting.report.figures.catalog import list_run_figures
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.report.pages import performance, protocol, twins
+from p2pftl.reporting.report.pages import benefit, performance, protocol, twins
 from p2pftl.reporting.report.pages.verdict import judge_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
@@ -88,6 +88,7 @@ def render_run_report(run: RunRecord) -> str:
         test_sets=format_test_sets(run.facts.data),
         max_subgroups=MAX_SUBGROUPS,
         rounds_for_suspicion=ROUNDS_FOR_SUSPICION,
+        benefit=benefit,
         narrative=narrative,
         performance=performance,
         privacy=privacy,

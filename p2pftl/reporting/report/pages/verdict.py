@@ -97,11 +97,16 @@ def _judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
         _make_figure(f"{mean}AUROC", scores["auroc"], AUROC),
     ]
     difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
+    comparison = _describe_margin(run, AUROC, difference)
+    # What counts for a hospital is its own patients, unless there are too few to tell.
+    within = run.benefit.get("mean", {})
+    if within.get("difference") and (not difference or within["patients"] >= FEW_TEST_PATIENTS):
+        difference, comparison = within["difference"], _describe_benefit(run, AUROC)
     if difference:
         figures.append(_make_figure("AUROC gain over local", difference, AUROC, "+"))
     else:
         figures.append(_make_figure("accuracy", scores["accuracy"], _SHARE))
-    return _describe_classifier(run), _describe_margin(run, AUROC, difference), figures
+    return _describe_classifier(run), comparison, figures
 
 
 def _describe_classifier(run: RunRecord) -> str:
@@ -166,8 +171,21 @@ def _describe_mean(run: RunRecord) -> str:
     return f"{text}."
 
 
+def _describe_benefit(run: RunRecord, metric: Metric) -> str:
+    """Say whether the shared model beat each site's own on that site's patients."""
+    value, low, high = run.benefit["mean"]["difference"]
+    change = f"{metric.title}\u00a0{format_value(value, metric, '+')}"
+    own = "this site's own" if run.site else "a site's own, on that site's patients"
+    if low is None or low <= 0 <= high:
+        return f"This test does not show that the shared model differs from {own} ({change})."
+    better = "better" if metric.is_better(value, 0.0) else "worse"
+    return f"The shared model is {'on average ' * (not run.site)}{better} than {own} ({change})."
+
+
 def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
     """Say whether learning together beat local training by `metric`."""
+    if run.benefit and not margin:
+        return "There are too few test patients to compare it with local training."
     if run.is_live or not run.facts.has_partners:
         return "This run has no comparison with local training."
     if not margin:
@@ -206,7 +224,9 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
             yield f"{metric.heading}: {format_value(value, metric)}."
     if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
-        yield "The test does not show that the model is better than guessing."
+        scores = run.classifier["by_image"]
+        if (scores["accuracy"][1] or 0) <= max(scores["labels"]) / scores["images"]:
+            yield "The test does not show that the model is better than guessing."
     if run.classifier.get("positive_assumed"):
         yield "Which class is the positive one is a guess: set evaluate.positive_class."
     counts = run.classifier.get("by_image", {}).get("labels", ())

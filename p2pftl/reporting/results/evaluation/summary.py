@@ -19,7 +19,14 @@ from p2pftl.core.intervals import (
     average_estimates,
     estimate_mean,
 )
+from p2pftl.learning.lda.head_choice import OWN, SHARED
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
+from p2pftl.reporting.results.evaluation.benefit import (
+    USED,
+    SiteEstimates,
+    estimate_site_aurocs,
+    summarize_benefit,
+)
 from p2pftl.reporting.results.evaluation.partial_scores import average_twins
 from p2pftl.reporting.results.evaluation.predictions import Estimates, ScoredPredictions
 from p2pftl.reporting.results.run_state import RunState
@@ -42,6 +49,7 @@ class HeldOutSet:
         has_patients: False if `patients` are only blocks of files, or single images
         unit: what stands in the place of an image where labels belong to bags, such as "study"
         pooling: what such a one is judged by, in words
+        sites: the twin whose site each image is from, "" for none
     """
 
     flow: Mapping[str, object]
@@ -53,6 +61,7 @@ class HeldOutSet:
     has_patients: bool = True
     unit: str = "image"
     pooling: str = ""
+    sites: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -62,11 +71,17 @@ class TwinAnswers:
     Attributes:
         probabilities: [images, classes], without the site's class prior
         labels: [images]
+        heads: logits of the shared closed-form head and of the twin's own, if it has such
     """
 
     probabilities: Floats
     labels: Integers
     threshold: Threshold | None
+    heads: Mapping[str, Floats] = field(default_factory=dict, kw_only=True)
+
+    @property
+    def logits(self) -> Floats:
+        return np.log(np.maximum(self.probabilities, np.finfo(np.float64).tiny))
 
 
 @dataclass
@@ -113,11 +128,29 @@ def summarize_evaluation(
         classifier = summary["classifier"] = _summarize_classifier(run, answers, classes)
         if local := baseline and baseline[0].join():
             classifier["local_baseline"] = _compare_classifiers(answers, local, classes)
+        if sites := _compare_within_sites(run, baseline[0].twins if baseline else {}):
+            summary["benefit"] = summarize_benefit("auroc", sites, state.records.choices)
     elif leading := _estimate_leading_metric(run.test, state):
         local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
         margin = (leading - local_value).interval if local_value else None
         summary["leading"] = {"value": leading.interval, "margin": margin}
     return summary
+
+
+def _compare_within_sites(
+    run: RunAnswers, local: Mapping[str, TwinAnswers]
+) -> dict[str, SiteEstimates]:
+    """Return the AUROCs of each twin that has a model of its own, and test images."""
+    sites, estimates = np.array(run.test.sites, str), {}
+    for name, twin in run.twins.items():
+        is_own = sites == name
+        if is_own.any() and (twin.heads or name in local):
+            models = twin.heads or {SHARED: twin.logits, OWN: local[name].logits}
+            rows = slice(None) if run.test.owners else is_own
+            logits = {key: one[rows] for key, one in {**models, USED: twin.logits}.items()}
+            patients = run.test.patients[is_own]
+            estimates[name] = estimate_site_aurocs(logits, twin.labels[rows], patients)
+    return estimates
 
 
 def _summarize_classifier(

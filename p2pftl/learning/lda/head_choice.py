@@ -1,0 +1,137 @@
+"""Choose among the shared head, a site's own head and their blend, on the site's patients.
+
+Nothing that is computed here leaves the site. This module imports no torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from p2pftl.core.intervals import Bools, Estimate, estimate_mean_auroc
+from p2pftl.data.bags import Bags
+from p2pftl.learning.lda.key_slices import fit_key_slice_head, select_key_slices
+from p2pftl.learning.lda.private_statistics import (
+    OWN_SHRINK,
+    Labels,
+    LinearHead,
+    blend_heads,
+    fit_own_head,
+)
+from p2pftl.learning.lda.projection import Floats
+
+SHARED, BLEND, OWN = "shared", "blend", "own"
+FOLDS = 5
+MIN_PATIENTS = 5
+"""Of each class; a site with fewer keeps the default head."""
+MIN_GAIN, MIN_STANDARD_ERRORS = 0.01, 1.5
+"""By how much another head must lead in AUROC to replace the default."""
+
+
+@dataclass(frozen=True, eq=False)
+class EmbeddedImages:
+    """Images of one site: embeddings [N, width], labels [N], and a number for each patient [N]."""
+
+    embeddings: Floats
+    labels: Labels
+    patients: Labels
+    bags: Bags | None
+    classes: int
+
+    @cached_property
+    def is_fitted(self) -> Bools:
+        """The images that the site's own head learns from: finite ones, of bags the key slices."""
+        selected = np.asarray(np.isfinite(self.embeddings).all(1))
+        if self.bags and len(rows := np.flatnonzero(selected)):
+            embeddings = self.embeddings if selected.all() else self.embeddings[rows]
+            labels, bags = self.labels[rows], self.bags.select(rows)
+            head = fit_key_slice_head(
+                embeddings, labels, bags, self.classes, OWN_SHRINK, "diagonal"
+            )
+            selected[rows] = select_key_slices(embeddings @ head[0].T + head[1], labels, bags)
+        return selected
+
+    @property
+    def can_choose(self) -> bool:
+        """Whether each class has MIN_PATIENTS patients."""
+        patients = (np.unique(self.patients[self.labels == k]) for k in range(self.classes))
+        return min(map(len, patients)) >= MIN_PATIENTS
+
+    def fit_heads(
+        self, shared: LinearHead | None, without: Bools | None = None
+    ) -> dict[str, LinearHead]:
+        """Return those of the three heads that exist, scaled as by `blend_heads`.
+
+        Args:
+            without: images that are held out, [N]
+        """
+        with np.errstate(all="ignore"):
+            rows = self.is_fitted if without is None else self.is_fitted & ~without
+            own = fit_own_head(self.embeddings, self.labels, self.classes, rows)
+            both = (SHARED, shared), (OWN, own)
+            parts = {name: [head] for name, head in both if head and np.isfinite(head[0]).all()}
+            if len(parts) == len(both):
+                parts[BLEND] = parts[SHARED] + parts[OWN]
+            return {
+                name: blend_heads(heads, self.embeddings, self.labels, rows)
+                for name, heads in parts.items()
+            }
+
+    def compute_logits(self, head: LinearHead | None) -> Floats:
+        """Return the logits of each image or bag, [cases, classes]; all 0 without a head."""
+        logits = np.zeros((len(self.labels), self.classes))
+        with np.errstate(all="ignore"):
+            logits = self.embeddings @ head[0].T + head[1] if head else logits
+        return self.bags.pool(logits) if self.bags else logits
+
+    def select_cases(self, values: Labels) -> Labels:
+        """Return one of `values` [N] for each image or bag."""
+        return values[self.bags.first_rows] if self.bags else values
+
+    def estimate_aurocs(
+        self, logits: Mapping[str, Floats], folds: Labels | None = None
+    ) -> dict[str, Estimate]:
+        """Return the AUROC of each head, given the results of `compute_logits`."""
+        labels, patients = self.select_cases(self.labels), self.select_cases(self.patients)
+        return {
+            name: estimate
+            for name, own in logits.items()
+            if (estimate := estimate_mean_auroc(own[None], labels, patients, folds))
+        }
+
+
+def cross_validate_heads(
+    train: EmbeddedImages, fit_shared_without: Callable[[Bools], LinearHead | None]
+) -> dict[str, Estimate]:
+    """Return the AUROC of the three heads on a site's training patients, in FOLDS folds.
+
+    Args:
+        fit_shared_without: returns the shared head as it would be without some images [N]
+    """
+    folds = assign_folds(train.patients, train.labels, FOLDS)
+    of_case = train.select_cases(folds)
+    logits = {name: train.compute_logits(None) for name in (SHARED, BLEND, OWN)}
+    for fold in range(FOLDS):
+        for name, head in train.fit_heads(fit_shared_without(folds == fold), folds == fold).items():
+            logits[name][of_case == fold] = train.compute_logits(head)[of_case == fold]
+    return train.estimate_aurocs(logits, of_case)
+
+
+def assign_folds(patients: Labels, labels: Labels, count: int) -> Labels:
+    """Return the fold of each image, [N]; the patients of each class go to the folds in turn."""
+    _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
+    return np.asarray(labels[first].argsort(kind="stable").argsort()[inverse] % count)
+
+
+def choose_head(aurocs: Mapping[str, Estimate], default: str) -> str:
+    """Return the best head if some head clearly leads the default, else the default.
+
+    A small site that always took the best would mostly follow noise.
+    """
+    gains = [auroc - aurocs[default] for auroc in aurocs.values()] if default in aurocs else []
+    if any(gain.value > max(MIN_GAIN, MIN_STANDARD_ERRORS * gain.standard_error) for gain in gains):
+        return max(aurocs, key=lambda name: aurocs[name].value)
+    return default

@@ -1,0 +1,53 @@
+"""End a twin's last round of gossip LDA with the head that serves its own patients best."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Literal, cast
+
+from p2pftl.core import events
+from p2pftl.core.intervals import Estimate
+from p2pftl.learning.lda.head_choice import BLEND, SHARED, choose_head, cross_validate_heads
+from p2pftl.policies.knowledge.lda import Contribution, LdaTask
+from p2pftl.twin.twin import Twin
+
+HeadRule = Literal["best", "shared"]
+
+
+def adopt_best_head(
+    twin: Twin, now: float, rule: HeadRule, find_contribution: Callable[[], Contribution | None]
+) -> None:
+    """Let a twin that has merged the statistics choose its head, if this round ends a cycle.
+
+    Args:
+        find_contribution: returns the twin's part of the merged statistics. None if that is not
+            known; then validation patients decide, because the shared head has seen the others
+    """
+    task, number, data = cast(LdaTask, twin.task), twin.get_round().number, twin.get_data()
+    if not twin.settings.ends_cycle(number) or twin.settings.partners.chooses_none:
+        return
+    train = task.embed_cohort(twin.vector, "train", number, data)
+    if (shared := task.solve(task.split_vector(twin.vector)[1], train)) is None:
+        return
+    default = BLEND if task.epsilon is not None and rule == "best" else SHARED
+    judged, aurocs, basis = train, dict[str, Estimate](), "fixed" if rule == "shared" else "too few"
+    if rule == "best" and train.can_choose:
+        if contribution := find_contribution():
+            fit = partial(task.solve_without, contribution, train)
+            aurocs, basis = cross_validate_heads(train, fit), "cross-validation"
+        elif (judged := task.embed_cohort(twin.vector, "validation", number, data)).can_choose:
+            logits = {name: judged.compute_logits(h) for name, h in train.fit_heads(shared).items()}
+            aurocs, basis = judged.estimate_aurocs(logits), "validation"
+    chosen = choose_head(aurocs, default)
+    if chosen != SHARED or task.epsilon is not None:
+        heads = train.fit_heads(shared)
+        chosen = chosen if chosen in heads else SHARED  # a site with one class has no own head
+        twin.set_vector(task.install_head(twin.vector, heads[chosen], number, data)[0])
+    twin.emit(
+        events.HeadChosen(
+            t=now, twin=twin.name, round=number, head=chosen, default=default, basis=basis,
+            patients=len(set(judged.patients.tolist())),
+            aurocs={name: auroc.interval[0] for name, auroc in aurocs.items()},
+        )
+    )  # fmt: skip

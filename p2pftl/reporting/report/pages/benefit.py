@@ -1,0 +1,96 @@
+"""Say whether joining helps each site, and which head it uses."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from p2pftl.core.metrics import Metric
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.learning.lda.head_choice import BLEND, MIN_PATIENTS, OWN, SHARED
+from p2pftl.reporting.report.pages.performance import make_cell
+from p2pftl.reporting.report.pages.verdict import AUROC, format_limits, format_value
+from p2pftl.reporting.results.evaluation.benefit import USED
+from p2pftl.reporting.results.finished_run import RunRecord
+from p2pftl.reporting.results.formatting import format_count
+from p2pftl.reporting.results.summary import SummaryDict, read_metrics
+from p2pftl.reporting.results.table import Table
+
+_HEADS = {SHARED: "the shared head", BLEND: "the blend", OWN: "the own head"}
+
+
+def get_metric(document: SummaryDict) -> Metric:
+    """Return the metric of the entry `evaluation.benefit`."""
+    key = document["evaluation"]["benefit"]["metric"]
+    return AUROC if key == AUROC.key else read_metrics(document)[key]
+
+
+def describe_benefit(document: SummaryDict) -> Iterator[str]:
+    """Yield the closing lines of a run on the shared model against the sites' own."""
+    if not (entry := document.get("evaluation", {}).get("benefit")):
+        return
+    metric, mean = get_metric(document), entry["mean"]
+    if difference := mean["difference"]:
+        shared, own = (format_value(mean[name][0], metric) for name in (SHARED, OWN))
+        limits = format_limits(difference, metric, "+")
+        yield (
+            f"{metric.title} {'at this site' if 'sites' in document else 'within sites'}: shared"
+            f" model {shared}, own model {own}, difference"
+            f" {format_value(difference[0], metric, '+')}{limits and f' ({limits})'}"
+        ).replace("−", "-")
+    if heads := Counter(choice["head"] for choice in entry["choices"].values()):
+        uses = (f"{_HEADS[name]} at {format_count(n, 'twin')}" for name, n in heads.most_common())
+        yield f"in use: {join_names(list(uses))}"
+
+
+def tabulate_benefit(run: RunRecord) -> Table:
+    """Return each site's test result with the shared model and with its own."""
+    entry, metric = run.benefit, get_metric(run.summary)
+    sites = {name: entry["sites"][name] for name in run.listed_twins if name in entry["sites"]}
+    if len(sites) > 1:
+        sites["weighted mean"] = entry["mean"]
+    titles = {SHARED: "shared model", OWN: "own model", "difference": "difference"}
+    if any(choice["head"] != SHARED for choice in entry["choices"].values()):
+        titles[USED] = "model in use"
+    rows = [
+        [
+            name,
+            site["patients"],
+            *(make_cell(site[key], metric, "+" * (key == "difference")) for key in titles),
+            _judge_difference(site, metric),
+        ]
+        for name, site in sites.items()
+    ]
+    headings = [f">{title}" for title in (f"test {run.facts.group}s", *titles.values())]
+    return Table(["site", *headings, "better model"], rows)
+
+
+def _judge_difference(site: SummaryDict, metric: Metric) -> str:
+    value, low, high = site["difference"] or (None, None, None)
+    if value is None:
+        return "a class is missing" if metric is AUROC else "not measured"
+    if low is None or low <= 0 <= high:
+        return "undecided"
+    return SHARED if metric.is_better(value, 0.0) else OWN
+
+
+def tabulate_choices(run: RunRecord) -> Table:
+    """Return the head that each twin uses, and the reason."""
+    rows = [
+        [name, one["head"], *map(one["aurocs"].get, _HEADS), _explain_choice(one, run.facts.group)]
+        for name in run.listed_twins
+        if (one := run.benefit["choices"].get(name))
+    ]
+    return Table(["site", "uses", *(f">{name}" for name in _HEADS), "why"], rows)
+
+
+def _explain_choice(choice: SummaryDict, group: str) -> str:
+    if choice["basis"] == "fixed":
+        return "the scenario has exchange.head: shared"
+    if not choice["aurocs"]:
+        return f"choosing needs {MIN_PATIENTS} {group}s of each class"
+    kind = "validation" if choice["basis"] == "validation" else "training"
+    patients = format_count(choice["patients"], f"{kind} {group}")
+    if choice["head"] == choice["default"]:
+        return f"no other head is clearly better on {patients}"
+    return f"the best on {patients}, where {_HEADS[choice['default']]} is clearly behind"

@@ -1,0 +1,69 @@
+"""Compare the shared model with each site's own, on that site's test patients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pftl.core.events import HeadChosen
+from p2pftl.core.intervals import Estimate, Floats, Integers, average_estimates, estimate_mean_auroc
+from p2pftl.learning.lda.head_choice import OWN, SHARED
+
+USED = "used"
+
+
+@dataclass(frozen=True)
+class SiteEstimates:
+    """One metric on the test cases of one site.
+
+    Attributes:
+        by_model: of SHARED, OWN and USED; None where undefined
+    """
+
+    cases: int
+    patients: int
+    by_model: Mapping[str, Estimate | None]
+
+
+def estimate_site_aurocs(
+    logits: Mapping[str, Floats], labels: Integers, patients: Integers
+) -> SiteEstimates:
+    """Return the AUROC of each model, given its logits [cases, classes] at one site."""
+    aurocs = {
+        name: estimate_mean_auroc(one[None], labels, patients) for name, one in logits.items()
+    }
+    return SiteEstimates(len(labels), len(np.unique(patients)), aurocs)
+
+
+def summarize_benefit(
+    metric: str, sites: Mapping[str, SiteEstimates], choices: Mapping[str, HeadChosen]
+) -> dict[str, object]:
+    """Return the entry `evaluation.benefit`; its mean weights the sites by their test cases."""
+    judged = [site for site in sites.values() if all(site.by_model.values())]
+    cases = [site.cases for site in judged]
+    means = {
+        name: average_estimates([site.by_model[name] for site in judged], cases)
+        for name in (SHARED, OWN, USED)
+    }
+    keys = "head", "default", "basis", "patients", "aurocs"
+    return {
+        "metric": metric,
+        "mean": _describe(SiteEstimates(sum(cases), sum(s.patients for s in judged), means)),
+        "sites": {name: _describe(site) for name, site in sites.items()},
+        "choices": {
+            name: {key: getattr(choice, key) for key in keys}
+            for name, choice in sorted(choices.items())
+        },
+    }
+
+
+def _describe(site: SiteEstimates) -> dict[str, object]:
+    shared, own = site.by_model[SHARED], site.by_model[OWN]
+    return {
+        "cases": site.cases,
+        "patients": site.patients,
+        **{name: one and one.interval for name, one in site.by_model.items()},
+        "difference": (shared - own).interval if shared and own else None,
+    }

@@ -1,0 +1,100 @@
+"""A twin of gossip LDA ends with the head that serves its own patients."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import p2pftl
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.learning.lda.head_choice import EmbeddedImages
+from p2pftl.reporting.results.summary import SUMMARY_FILE
+
+SITES = ("east", "north", "south", "west")
+
+
+def write_sites(folder: Path, *, signal: int = 30, flipped: str = "", patients: int = 50) -> Path:
+    """Write a table of four sites; ill patients have stripes, except at the `flipped` one."""
+    rng, lines = make_generator(1, "sites"), ["file,label,patient,scanner"]
+    for site in SITES:
+        for number in range(patients):
+            pixels = rng.normal(110, 25, (32, 32))
+            pixels[np.arange(32) % 8 < 4] += signal * (number % 2 != (site == flipped))
+            name = f"{site}-{number}"
+            Image.fromarray(pixels.clip(0, 255).astype(np.uint8)).save(folder / f"{name}.png")
+            lines.append(f"{name}.png,{('normal', 'ill')[number % 2]},{name},{site}")
+    (folder / "table.csv").write_text("\n".join(lines), "utf-8")
+    return folder / "table.csv"
+
+
+def describe_scenario(table: Path) -> dict[str, Any]:
+    return {
+        "name": "sites",
+        "seed": 1,
+        "rounds": 2,
+        "method": "gossip_lda",
+        "topology": {"use": "ring", "names": list(SITES)},
+        "data": {"use": "images", "manifest": str(table), "size": 32, "split": "site"},
+    }
+
+
+def run_sites(table: Path, **changes: Any) -> dict[str, Any]:
+    out = table.parent / "run"
+    p2pftl.run(describe_scenario(table) | changes, out=out, executor="local", quiet=True)
+    return json.loads((out / SUMMARY_FILE).read_text("utf-8"))
+
+
+MODES = {
+    "records": {},
+    "secure sum": {"secure_aggregation": {}},
+    "private": {"privacy": {"epsilon": 1000, "randomness": "seed"}},
+    "private secure sum": {
+        "privacy": {"epsilon": 1000, "randomness": "seed"},
+        "secure_aggregation": {},
+    },
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow_after_first
+def test_unlike_site_uses_and_saves_its_own_head(tmp_path: Path, mode: str) -> None:
+    summary = run_sites(write_sites(tmp_path, flipped="west"), **MODES[mode])
+    benefit = summary["evaluation"]["benefit"]
+    heads = {name: one["head"] for name, one in benefit["choices"].items()}
+    assert heads == dict.fromkeys(SITES, "blend" if "private" in mode else "shared") | {
+        "west": "own"
+    }
+    west = benefit["sites"]["west"]
+    assert west["shared"][0] < 0.2 < 0.9 < west["own"][0] == west["used"][0]
+    assert west["difference"][2] < 0
+    assert summary["status"] == "done"
+    for site, expected in (("west", "ill"), ("east", "normal")):
+        model = p2pftl.load_model(tmp_path / "run" / "models" / f"{site}.safetensors")
+        assert model.predict(tmp_path / "west-1.png")["class"].tolist() == [expected]
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow
+def test_shared_head_is_not_judged_on_patients_that_it_has_seen(tmp_path: Path, mode: str) -> None:
+    choices = run_sites(write_sites(tmp_path, signal=0), **MODES[mode])["evaluation"]["benefit"]
+    aurocs = [one["aurocs"]["shared"] for one in choices["choices"].values()]
+    assert np.mean(aurocs) == pytest.approx(0.5, abs=0.13)
+
+
+@pytest.mark.slow
+def test_head_shared_gives_all_twins_one_model(tmp_path: Path) -> None:
+    summary = run_sites(write_sites(tmp_path, flipped="west"), exchange={"head": "shared"})
+    assert len({twin["model"] for twin in summary["twins"].values()}) == 1
+    assert summary["evaluation"]["benefit"]["sites"]["west"]["used"][0] < 0.2
+
+
+@pytest.mark.parametrize(("patients", "expected"), [(8, False), (10, True)])
+def test_choice_counts_patients_of_each_class_and_not_images(patients: int, expected: bool) -> None:
+    owners = np.arange(patients).repeat(20)
+    images = EmbeddedImages(np.zeros((len(owners), 3)), owners % 2, owners, None, 2)
+    assert images.can_choose is expected
