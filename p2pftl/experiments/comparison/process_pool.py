@@ -5,13 +5,14 @@ If it is interrupted, finished runs are kept, and the others can be run later.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.simulation.reaper import start_reaper
 
+STATUSES = {0: "done", 3: "degraded"}  # by exit code
 POLL_SECONDS = 0.1  # time between two checks of the processes
 STOP_TIMEOUT = 30.0  # seconds that an interrupted run has to write its summary
 
@@ -45,7 +47,7 @@ class FinishedProcess:
 
 @dataclass
 class RunProcessPool:
-    """Pool that executes each run in a process of its own.
+    """Pool that executes runs in worker processes, which are used again where that is safe.
 
     Attributes:
         executor: executor of each run, "local" or "ray"
@@ -57,6 +59,7 @@ class RunProcessPool:
     jobs: int
     lock: int
     running: list[_RunProcess] = field(default_factory=list)
+    _idle: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     def run_cells(
         self,
@@ -82,9 +85,10 @@ class RunProcessPool:
                 while waiting or self.running:
                     while waiting and len(self.running) < self.jobs:
                         self.running.append(self._start_process(waiting.pop(0)))
-                    ended = [run for run in self.running if run.process.poll() is not None]
+                    ended = [run for run in self.running if run.poll() is not None]
                     for run in ended:
                         self.running.remove(run)
+                        self._release(run)
                         on_progress(self._running_cells, run.get_result())
                     on_progress(self._running_cells, None)
                     time.sleep(POLL_SECONDS)
@@ -106,31 +110,34 @@ class RunProcessPool:
             except subprocess.TimeoutExpired:
                 run.send_signal(signal.SIGKILL)
                 run.process.wait()
+        for process in (*self._idle, *(run.process for run in self.running)):
+            _end_worker(process)
         self.running.clear()
+        self._idle.clear()
+
+    def _release(self, run: _RunProcess) -> None:
+        # Ray and the user's own code leave state behind in a process.
+        if run.code in STATUSES and self.executor == "local" and not run.cell.scenario.files:
+            self._idle.append(run.process)
+        else:
+            _end_worker(run.process)
 
     @property
     def _running_cells(self) -> list[Cell]:
         return [run.cell for run in self.running]
 
     def _start_process(self, cell: Cell) -> _RunProcess:
-        command = [sys.executable, "-m", "p2pftl", "run", "--executor", self.executor, "--quiet"]
-        command.append("--no-report")
+        command = ["run", "--executor", self.executor, "--quiet", "--no-report"]
         if cell.can_resume:
             command += ["--resume", str(cell.scenario_file), "--out", str(cell.folder)]
         else:
             cell.prepare_folder()
             command += ["--force", str(cell.scenario_file), "--out", str(cell.folder)]
         try:
-            with cell.log_file.open("wb") as log:
-                process = subprocess.Popen(
-                    command,
-                    env=_build_environment(),
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=subprocess.STDOUT,
-                    process_group=0,  # the terminal's Ctrl-C must not reach it; stop() passes it on
-                    pass_fds=(self.lock,),
-                )
+            process = self._idle.pop() if self._idle else self._start_worker(cell.log_file)
+            assert process.stdin is not None
+            with suppress(BrokenPipeError):  # its exit code tells why
+                process.stdin.write(json.dumps([str(cell.log_file), *command]).encode() + b"\n")
         except OSError as error:
             raise UsageError(
                 codes.PROCESS_DIED,
@@ -139,6 +146,29 @@ class RunProcessPool:
                 fix="lower --jobs",
             ) from error
         return _RunProcess(cell, process, time.monotonic())
+
+    def _start_worker(self, log_file: Path) -> subprocess.Popen[bytes]:
+        with log_file.open("wb") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-m", "p2pftl.cli.worker"],
+                bufsize=0,
+                env=_build_environment(),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                process_group=0,  # the terminal's Ctrl-C must not reach it; stop() passes it on
+                pass_fds=(self.lock,),
+            )
+        assert process.stdout is not None
+        os.set_blocking(process.stdout.fileno(), False)
+        return process
+
+
+def _end_worker(process: subprocess.Popen[bytes]) -> None:
+    """Close the pipes of a worker without a run, and wait for its end."""
+    for pipe in filter(None, (process.stdin, process.stdout)):
+        pipe.close()
+    process.wait()
 
 
 class InProcessPool:
@@ -195,17 +225,27 @@ class _RunProcess:
     process: subprocess.Popen[bytes]
     started_at: float
     stop_requested: bool = False
+    code: int | None = None
+
+    def poll(self) -> int | None:
+        """Return the exit code of the run, or None while it goes on."""
+        assert self.process.stdout is not None
+        reply = self.process.stdout.read(1)
+        self.code = reply[0] if reply else self.process.poll()
+        return self.code
 
     def send_signal(self, number: int) -> None:
         self.stop_requested = True
+        assert self.process.stdin is not None
+        self.process.stdin.close()
         if self.process.poll() is None:
             self.process.send_signal(number)
 
     def get_result(self) -> FinishedProcess:
-        code = self.process.returncode
+        code = self.code or 0
         return FinishedProcess(
             self.cell,
-            {0: "done", 3: "degraded"}.get(code, "failed"),
+            STATUSES.get(code, "failed"),
             "" if code == 0 else _describe_failure(self.cell.log_file, code),
             time.monotonic() - self.started_at,
         )
