@@ -63,6 +63,7 @@ nav:
           - how-to/cluster.md
       - Use the results:
           - how-to/evaluate.md
+          - how-to/joining.md
           - how-to/predict.md
           - how-to/compare.md
           - how-to/trackers.md
@@ -92,6 +93,7 @@ nav:
       - results/faults.md
       - results/defences.md
       - results/privacy.md
+      - results/joining.md
       - performance.md
   - security.md
   - Reference:

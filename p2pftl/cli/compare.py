@@ -20,6 +20,14 @@ Seeds = Annotated[
         help="Number of seeds, or a list: 5, or 1,4,9; the scenario's seeds if not given.",
     ),
 ]
+Folds = Annotated[
+    str | None,
+    option(
+        metavar="N|sites",
+        help="Cross-validate by patient in N folds, or leave out each site in turn. One seed is"
+        " then the default.",
+    ),
+]
 Jobs = Annotated[
     int | None,
     option(
@@ -107,6 +115,7 @@ def compare(
     settings: Settings = None,
     variants: Variants = None,
     seeds: Seeds = None,
+    folds: Folds = None,
     jobs: Jobs = None,
     executor: ExecutorOption = Executor.local,
     baseline: Baseline = None,
@@ -129,6 +138,7 @@ def compare(
             file=file,
             settings=settings or (),
             seeds=seeds,
+            folds=folds,
             jobs=jobs,
             executor=executor.value,
             baseline=baseline,
@@ -153,6 +163,7 @@ def sweep(
     ],
     settings: Settings = None,
     seeds: Seeds = None,
+    folds: Folds = None,
     jobs: Jobs = None,
     executor: ExecutorOption = Executor.local,
     baseline: Baseline = None,
@@ -175,6 +186,7 @@ def sweep(
             file=file,
             settings=settings or (),
             seeds=seeds,
+            folds=folds,
             jobs=jobs,
             executor=executor.value,
             baseline=baseline,

@@ -54,9 +54,11 @@ class Estimate:
 
     def __sub__(self, other: Estimate) -> Estimate:
         """Return the paired difference of two estimates on the same patients."""
-        patients = max(int(np.count_nonzero(one.influence)) for one in (self, other))
+        patients = max(
+            int(np.count_nonzero(one.influence)) or one.patients for one in (self, other)
+        )
         (first, second), added = stack_influences((self, other)), 0.0
-        if self.sizes and other.sizes:
+        if self.sizes and other.sizes and (self.value != other.value or (first != second).any()):
             added = _UNSEEN_PATIENTS / (min(self.sizes[0], other.sizes[0]) + 2) ** 2
         return Estimate(self.value - other.value, first - second, patients, added_variance=added)
 
@@ -73,7 +75,7 @@ class Estimate:
     def interval(self) -> Interval:
         variance, count = float(self.influence @ self.influence), self.patients
         value = round(self.value, DIGITS)
-        if count < 2 or (self.sizes is None and variance < 1e-20):
+        if count < 2 or (self.sizes is None and variance + self.added_variance < 1e-20):
             return value, None, None  # patients that all agree say nothing about the scatter
         stretch = _compute_t_quantile(count - 1) * math.sqrt(count / (count - 1))
         if self.sizes is None:
@@ -127,12 +129,12 @@ def estimate_auroc(
 
     Args:
         folds: only images of one fold are ranked against each other, because the scores of
-            different models are not comparable; a negative fold leaves an image out. [images]
+            different models are not comparable, [images]
     """
     folds = np.zeros(len(patients), np.int64) if folds is None else folds
     pairs = np.zeros(len(patients))  # images of the other class that an image is ranked against
     placements = np.zeros(len(patients))  # share of these pairs that are in the right order
-    for fold in np.unique(folds[folds >= 0]):
+    for fold in np.unique(folds):
         ill, well = (folds == fold) & is_positive, (folds == fold) & ~is_positive
         pairs[ill], pairs[well] = well.sum(), ill.sum()
         for row in scores if ill.any() and well.any() else ():

@@ -9,6 +9,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
+from p2pftl.data.folds import Fold
 from p2pftl.data.split import (
     Patients,
     ScannerSplit,
@@ -28,6 +29,7 @@ def split_into_shards(
     validation: float,
     seed: int,
     left_out_sites: Sequence[str] = (),
+    fold: Fold | None = None,
 ) -> dict[str, Shard]:
     """Divide a catalogue into a common test set and a training and validation set per twin.
 
@@ -42,6 +44,8 @@ def split_into_shards(
             three or more; ignored for a twin with samples of the source's "val" part
         left_out_sites: names of further sites that get patients like a twin. Nobody trains on
             them: their shards have test samples only, which are in no other shard.
+        fold: replaces `test` and the source's test part. Patients have the same site in all folds.
+            The twin of a site that it leaves out gets no shard.
 
     Raises:
         DataError: E304 (too few patients or images), E306 (one patient in two parts), and the
@@ -56,23 +60,28 @@ def split_into_shards(
     else:
         strata = {key: str(majority_label(patients[key])) for key in patients}
         usable = patients
-    test_patients = [key for key, samples in patients.items() if samples[0].split == "test"]
-    if not test_patients:
-        test_patients = _draw_test_patients(
+    in_test: list[str] = []
+    if fold is None:
+        in_test = [key for key, samples in patients.items() if samples[0].split == "test"]
+        in_test = in_test or _draw_test_patients(
             patients, strata, test, seed, require_all_strata=by_scanner is not None
         )
-    in_test = set(test_patients)
-    rest = {key: samples for key, samples in usable.items() if key not in in_test}
+    tested = set(in_test)
+    rest = {key: samples for key, samples in usable.items() if key not in tested}
     sites = (*twins, *left_out_sites)
     assigned = split.assign_patients(rest, sites, len(catalogue.classes), seed)
     _check_assignment(assigned, rest, sites)
+    own_test = _share_test_patients(in_test, assigned, strata)
+    if fold:
+        tested = fold.select_patients(patients, {twin: assigned[twin] for twin in twins}, seed)
+        own_test = {site: [key for key in assigned[site] if key in tested] for site in sites}
+        assigned = {site: [key for key in assigned[site] if key not in tested] for site in sites}
     # Patients pass through sets below, whose order differs between processes.
     rank = {key: i for i, key in enumerate(patients)}
-    own_test = _share_test_patients(test_patients, assigned, strata)
     common_test = [key for twin in twins for key in own_test[twin]]
     test_samples = _collect_samples(patients, common_test, rank)
-    shards = {}
-    for twin in twins:
+    shards, tested_site = {}, fold and fold.find_site(twins)
+    for twin in (twin for twin in twins if twin != tested_site):
         own = {key: rest[key] for key in assigned[twin]}
         held_out = _draw_validation_patients(own, validation, seed, twin)
         train = _collect_samples(rest, own.keys() - set(held_out), rank)
@@ -82,7 +91,8 @@ def split_into_shards(
             test_samples,
             _collect_samples(patients, own_test[twin], rank),
         )
-    _check_shards(shards, catalogue, {twin: len(keys) for twin, keys in assigned.items()})
+    sizes = {twin: len(keys) for twin, keys in assigned.items()}
+    _check_shards(shards, catalogue, sizes, is_fold=fold is not None)
     for site in left_out_sites:
         keys = [*assigned[site], *own_test[site]]
         samples = _collect_samples(patients, keys, rank)
@@ -186,7 +196,7 @@ def _draw_validation_patients(
 
 
 def _check_shards(
-    shards: Mapping[str, Shard], catalogue: Catalogue, patients: Mapping[str, int]
+    shards: Mapping[str, Shard], catalogue: Catalogue, patients: Mapping[str, int], *, is_fold: bool
 ) -> None:
     for twin, shard in shards.items():
         if len(shard.train) < MIN_TRAINING_IMAGES:
@@ -203,7 +213,8 @@ def _check_shards(
     present = {sample.label for sample in catalogue.samples}
     test = next(iter(shards.values())).test if shards else ()
     train = [sample for shard in shards.values() for sample in shard.train]
-    for part, samples in (("test", test), ("training", train)):
+    # One fold may lack a class, since the folds are scored together.
+    for part, samples in [("test", test)] * (not is_fold) + [("training", train)]:
         absent = present - {sample.label for sample in samples}
         if missing := sorted(catalogue.classes[label] for label in absent):
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"

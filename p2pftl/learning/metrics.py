@@ -23,11 +23,11 @@ class ImagePredictions(TypedDict):
 
     Attributes:
         classes: predicted class, one byte per image
-        probabilities: softmax of every class in units of 1/255, one byte each; 0 if not finite
+        logits: of every class, as little-endian float32; 0 if not finite
     """
 
     classes: bytes
-    probabilities: bytes
+    logits: bytes
 
 
 class Score(TypedDict):
@@ -165,10 +165,9 @@ def compute_extra_metrics(
 
 def encode_predictions(logits: Tensor) -> ImagePredictions:
     """Return the predictions of logits [N, classes]; at most MAX_CLASSES classes."""
-    probabilities = torch.softmax(logits.double(), 1).nan_to_num(0.0)
     return ImagePredictions(
         classes=logits.argmax(1).numpy().astype(np.uint8).tobytes(),
-        probabilities=(255 * probabilities).round().numpy().astype(np.uint8).tobytes(),
+        logits=logits.float().nan_to_num(0.0, 0.0, 0.0).numpy().astype("<f4").tobytes(),
     )
 
 

@@ -33,7 +33,7 @@ from p2pftl.topology.simulated_network import SimulatedNetwork
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 """Keys of `data` that say where the files are, which each site sets for itself."""
-SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels")
+SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels", "folds", "fold")
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10
 

@@ -333,9 +333,15 @@ def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conf
             problem = f"{name} is a twin, and would train"
             fix = "name a further site, or use fewer twins"
             yield Conflict(("data", "left_out_sites", index), problem, fix)
+    data = scenario.data
+    if (count := len(twins) if data.folds == "sites" else data.folds) == 1:
+        yield Conflict("data.folds", "one fold leaves nobody to train on", "use two or more")
+    elif data.fold > max(count, 1):
+        fix = f"use 1 to {count}" if count else "set data.folds"
+        yield Conflict("data.fold", f"there are {count} folds", fix)
     if scenario.evaluate.lead not in ("all", *(metric.test for metric in scenario.measured)):
         has_domains = _get_data_kind(scenario.data.source) == "domains"
-        fix = "use all" if has_domains else "name a site in data.left_out_sites"
+        fix = "use all" if has_domains or data.folds else "name a site in data.left_out_sites"
         yield Conflict("evaluate.lead", "the scenario has no such test", fix)
 
 

@@ -46,6 +46,7 @@ class Federation:
         acquired_shards: samples that each twin acquired; at a site, only its own twins
         acquired_by: scanner that acquired them, by twin
         left_out_shards: test samples of the sites that nobody trains on, by site
+        tested_site: the site without a twin whose patients are the common test set, or ""
         source_facts: results of the source task, empty without one
     """
 
@@ -55,6 +56,7 @@ class Federation:
     acquired_shards: Mapping[str, Shard]
     acquired_by: Mapping[str, AcquisitionSettings]
     left_out_shards: Mapping[str, Shard] = field(default_factory=dict)
+    tested_site: str = ""
     source_facts: SourceFacts = field(default_factory=SourceFacts)
 
     def check_operating_point(self) -> Self:
@@ -89,7 +91,7 @@ class Federation:
         train = tuple(sample for shard in pooled for sample in shard.train)
         validation = tuple(sample for shard in pooled for sample in shard.validation)
         test = self.test_samples
-        return {POOLED_TWIN: Shard(train, validation, test, own_test=test)}
+        return {POOLED_TWIN: Shard(train, validation, test, () if self.tested_site else test)}
 
     @cached_property
     def scanners(self) -> Mapping[str, AcquisitionSettings]:
@@ -128,6 +130,7 @@ class Federation:
         shards = (*self.acquired_shards.values(), *self.left_out_shards.values())
         total = len(catalogue.samples)
         lost = total - sum(len(s.train) + len(s.validation) + len(s.own_test) for s in shards)
+        lost -= len(self.test_samples) if self.tested_site else 0
         is_by_scanner = isinstance(self.scenario.data.split, ScannerSplit)
         if not (lost and is_by_scanner) or catalogue.classes_by_twin:
             return catalogue.notes
@@ -209,7 +212,12 @@ class Federation:
             P2pftlError: the data cannot be used as the scenario says
         """
         scenario, source = self.scenario, self.scenario.data.source
-        shards = source.prepare(self.acquired_shards, self.acquired_by, scenario.seed, progress)
+        shards, scanners = dict(self.acquired_shards), dict(self.acquired_by)
+        if site := self.tested_site:  # its own scanner acquires the test images
+            shards[site] = Shard((), (), self.test_samples, self.test_samples)
+            scanners[site] = scenario.build_scanner(site)
+        shards = source.prepare(shards, scanners, scenario.seed, progress)
+        shards.pop(site, None)
         left_out_shards = self.left_out_shards
         if left_out_shards:
             left_out_by = {site: scenario.build_scanner(site) for site in left_out_shards}
@@ -244,12 +252,16 @@ class Federation:
     def _saves_predictions(self) -> bool:
         """Return whether to record the predictions for each test image.
 
-        For real patients only if the scenario asks for it, and only if all twins have the same test
-        images and classes.
+        For real patients only if the scenario asks for it or has folds, and only if all twins have
+        the same test images and classes.
         """
         wanted = self.scenario.save_predictions
         return (
-            (self.catalogue.synthetic if wanted is None else wanted)
+            (
+                self.catalogue.synthetic or bool(self.scenario.data.folds)
+                if wanted is None
+                else wanted
+            )
             and self._has_common_classes
             and "save_predictions=true" not in self.scenario.task.unsupported
         )
@@ -327,7 +339,12 @@ def build_federation(scenario: Scenario) -> Federation:
         data.validation,
         scenario.seed,
         data.left_out_sites,
+        data.test_fold,
     )
+    if tested_site := data.test_fold.find_site(topology.names) if data.test_fold else "":
+        topology = topology.without(tested_site)
+        incidents = tuple(one for one in incidents if tested_site not in one.participants())
+        del scanners[tested_site]
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
@@ -345,6 +362,7 @@ def build_federation(scenario: Scenario) -> Federation:
         acquired_shards=shards,
         acquired_by=scanners,
         left_out_shards=left_out_shards,
+        tested_site=tested_site,
     ).check_operating_point()
 
 

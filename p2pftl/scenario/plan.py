@@ -224,6 +224,8 @@ class Plan(Federation):
         facts["test"] = len(self.test_cases)
         if has_common_test:
             facts["tests"] = self._count_test_patients()
+        if self.tested_site:
+            facts["tested_site"] = self.tested_site
         return facts | self._describe_test_images()
 
     def describe_pooling(self) -> str:
@@ -284,12 +286,17 @@ class Plan(Federation):
         """Return class, patient and site of each common test image.
 
         Patients are numbered from 0 in the order of the images, so nothing identifies them; sites
-        in the order of the twins.
+        in the order of the twins. All folds of a cross-validation number their patients alike.
         """
-        if not self.settings.save_predictions:
+        folds = self.scenario.data.folds
+        if not (self.settings.save_predictions or folds):
             return {}
         test, numbers = self.test_cases, dict[str, int]()
+        for sample in self.catalogue.samples if folds else ():
+            numbers.setdefault(sample.patient, len(numbers))
         patients = [numbers.setdefault(sample.patient, len(numbers)) for sample in test]
+        if not self.settings.save_predictions:
+            return {"test_patients": patients}
         sites = {
             sample.patient: site
             for site, shard in enumerate(self.acquired_shards.values())
@@ -298,7 +305,7 @@ class Plan(Federation):
         return {
             "test_patients": patients,
             "test_labels": [int(sample.label) for sample in test],
-            "test_sites": [sites[sample.patient] for sample in test],
+            "test_sites": [sites.get(sample.patient, len(self.acquired_shards)) for sample in test],
         }
 
     def _describe_cloud(self) -> CloudFacts | None:

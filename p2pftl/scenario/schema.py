@@ -154,7 +154,7 @@ class Scenario:
         pooled: train a single twin on the training data of all twins, as an upper bound
         previews: whether the report shows one slice per twin, null for synthetic data only
         save_predictions: whether to record the predictions of each final model for every test
-            image, for statistics over patients; null for synthetic data only
+            image, for statistics over patients; null for synthetic data and `data.folds` only
         models: parameters of the last and the best model of each twin to write to the run folder,
             "all", "trained" (those that were ever trained or shared) or "none"
         twins_per_actor: number of twins that share a Ray actor. "auto" gives each twin its own, up
@@ -359,7 +359,8 @@ class Scenario:
     @property
     def measured(self) -> MetricSet:
         """All metrics of the run: those of the task on each test set, and the additional ones."""
-        tests = () if isinstance(self.data.source, Domains) or self.at_site else ("own",)
+        has_one_test = self.at_site or self.data.folds == "sites"
+        tests = () if isinstance(self.data.source, Domains) or has_one_test else ("own",)
         if self.data.left_out_sites:
             tests = (*tests, "left_out")
         lead = "" if self.evaluate.lead == "all" else self.evaluate.lead

@@ -10,6 +10,7 @@ from annotated_types import Ge, Gt, Interval, Le, Lt
 
 from p2pftl.core.plugins.requirements import Component, Conflict
 from p2pftl.data.cohort import DataSource, PatientSplit
+from p2pftl.data.folds import Fold
 from p2pftl.scenario.parsing.validation import (
     DefaultPolicy,
     Policy,
@@ -33,6 +34,9 @@ class DataSection:
         split: how patients are distributed to the twins
         test: share of each site's patients for the test set, which no twin trains on
         validation: share of each twin's own patients for validation, which it does not train on
+        folds: number of folds of a cross-validation by patient, or "sites" to leave out one site;
+            0 for none. It replaces `test`, and a test part of the data. See `compare --folds`
+        fold: the fold that a single run tests, from 1; sites are in alphabetical order
         left_out_sites: names of further sites, which have patients but no twin: nobody trains on
             them, and every model is also tested there
         permuted_labels: names of twins that number the classes in reverse order, in their training,
@@ -47,6 +51,13 @@ class DataSection:
     validation: Fraction = 0.2
     left_out_sites: tuple[str, ...] = ()
     permuted_labels: tuple[str, ...] = ()
+    folds: Annotated[int, Interval(ge=0, le=1000)] | Literal["sites"] = 0
+    fold: Annotated[int, Ge(1)] = 1
+
+    @property
+    def test_fold(self) -> Fold | None:
+        # Published results of detectors name a fold, which must not depend on seed or split.
+        return Fold(self.folds, self.fold, not self.source.has_boxes) if self.folds else None
 
 
 @dataclass(frozen=True)

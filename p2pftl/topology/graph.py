@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from types import MappingProxyType
@@ -44,6 +44,22 @@ class StaticGraph:
 
     def __call__(self, round: int) -> Graph:
         return self.graph
+
+
+@dataclass(frozen=True)
+class BridgedGraph:
+    """The graphs of a topology without one twin, whose neighbours are joined instead."""
+
+    graph_of_round: Callable[[int], Graph]
+    removed: str
+
+    def __call__(self, round: int) -> Graph:
+        graph = self.graph_of_round(round)
+        index = {name: k for k, name in enumerate(sorted({*graph} - {self.removed}))}
+        senders = [name for name in index if graph.has_edge(name, self.removed)]
+        edges = [*graph.edges, *((a, b) for a in senders for b in graph.adj[self.removed])]
+        kept = [(index[a], index[b]) for a, b in edges if a != b and self.removed not in (a, b)]
+        return build_graph(list(index), kept, directed=graph.is_directed())
 
 
 @dataclass(frozen=True)
@@ -94,6 +110,17 @@ class Topology:
             while len(self._graphs) > CACHED_ROUNDS:
                 self._graphs.popitem(last=False)
         return graph
+
+    def without(self, twin: str) -> Topology:
+        """Return the topology without a twin; all others still reach each other as before."""
+        return replace(
+            self,
+            names=tuple(name for name in self.names if name != twin),
+            graph_of_round=BridgedGraph(self.graph_of_round, twin),
+            order=tuple(name for name in self.order if name != twin),
+            links={pair: link for pair, link in self.links.items() if twin not in pair},
+            groups={name: group for name, group in self.groups.items() if name != twin},
+        )
 
     def neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
         """Return the twins that `name` can send to in `round`, sorted."""

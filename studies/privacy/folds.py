@@ -1,4 +1,4 @@
-"""Compare the heads by cross-validation over patients, with paired bootstrap intervals."""
+"""Compare the heads by cross-validation over patients, with paired intervals."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.intervals import Estimate, average_estimates, average_models, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.experiments.comparison.analysis.resampling import draw_patient_weights
 from p2pftl.learning.lda.private_statistics import Labels, LinearHead, fit_own_head, unproject_head
 from p2pftl.learning.lda.projection import Floats, Projection
 from studies.privacy import heads
@@ -50,46 +50,30 @@ def compare_heads(
         for site, name, head in _list_heads(training, projections, f"{dealing} {fold}"):
             rows = is_test & (sites == int(site))
             scores[name][dealing, rows] = heads.compute_scores(head, nodules.embeddings[rows])
-    first = np.unique(nodules.patients, return_index=True)[1]
-    drawn = draw_patient_weights(tuple(sites[first].tolist()))[:, nodules.patients]
-    weights = np.vstack((np.ones(len(sites)), drawn))
-    compute = partial(compute_auroc, labels=nodules.labels, sites=sites)
-    values = {name: compute(own, folds, weights) for name, own in scores.items()}
-    best = max((name for name in values if name.startswith(LOCAL)), key=lambda n: values[n][0])
+    estimate = partial(estimate_site_auroc, nodules=nodules, sites=sites)
+    dealt = {name: [*map(estimate, own, folds)] for name, own in scores.items()}
+    means = {name: mean for name, own in dealt.items() if (mean := average_models(own))}
+    best = max((name for name in means if name.startswith(LOCAL)), key=lambda n: means[n].value)
     results: dict[str, dict[str, Any]] = {}
-    for name, own in {"alone": values[best], **values}.items():
-        each = zip(scores.get(name, scores[best])[:, None], folds[:, None], strict=True)
-        seeds = [float(compute(*dealt, weights[:1])[0]) for dealt in each]
-        results[name] = {"auroc": {"seeds": seeds, "mean": _summarize(own)}}
-        if name != "alone":
-            results[name]["auroc"]["difference"] = _summarize(own - values[best])
+    for name, mean in {"alone": means[best], **means}.items():
+        seeds = [one.value for one in dealt.get(name, dealt[best])]
+        results[name] = {"auroc": {"seeds": seeds, "mean": list(mean.interval)}}
+        if name not in ("alone", best):
+            results[name]["auroc"]["difference"] = list((mean - means[best]).interval)
     results["alone"]["head"] = best.removeprefix(LOCAL)
     return results
 
 
-def compute_auroc(
-    scores: Floats, folds: Labels, weights: Floats, *, labels: Labels, sites: Labels
-) -> Floats:
-    """Return the AUROC of pairs of images in one site and fold; sites count by their images.
-
-    Pairs across folds would punish heads whose offset varies.
-
-    Args:
-        scores: [dealings, images], like `folds`
-        weights: how often each image counts, [resamples, images]
-    """
-    total, images = np.zeros((2, len(weights)))
-    for site in np.unique(sites):
-        ill, well = (sites == site) & (labels == 1), (sites == site) & (labels == 0)
-        is_pair = folds[:, ill, None] == folds[:, None, well]
-        wins = is_pair * (1 + np.sign(scores[:, ill, None] - scores[:, None, well])) / 2
-        won, pairs = (
-            (weights[:, ill] @ v.sum(0) * weights[:, well]).sum(1) for v in (wins, is_pair)
-        )
-        size = (sites == site).sum() * (pairs > 0)
-        total += size * won / np.maximum(pairs, 1)
-        images += size
-    return np.asarray(total / images)
+def estimate_site_auroc(scores: Floats, folds: Labels, nodules: Nodules, sites: Labels) -> Estimate:
+    """Return the AUROC of pairs of images in one site and fold; sites count by their images."""
+    parts = [sites == site for site in np.unique(sites)]
+    aurocs = [
+        estimate_auroc(scores[None, r], nodules.labels[r] == 1, nodules.patients[r], folds[r])
+        for r in parts
+    ]
+    mean = average_estimates(aurocs, [float(rows.sum()) for rows in parts])
+    assert mean is not None
+    return mean
 
 
 def _list_heads(
@@ -111,8 +95,3 @@ def _list_heads(
             linear = unproject_head(head, projection, own.embeddings)
             yield site, f"shared, {name}", linear
             yield site, f"blend, {name}", heads.blend(own, linear, own_head)
-
-
-def _summarize(values: Floats) -> list[float]:
-    """Return the value for the true patients, and the 95 % interval of the resamples."""
-    return [float(values[0]), *np.quantile(values[1:], [0.025, 0.975]).tolist()]

@@ -152,12 +152,8 @@ def test_single_answers_are_those_of_the_confusion_matrix(classes: int) -> None:
         compute_classification_metrics(given, torch.from_numpy(truth))["confusion"]
         == matrix.tolist()
     )
-    sums = (
-        np.frombuffer(encode_predictions(given)["probabilities"], np.uint8)
-        .reshape(50, classes)
-        .sum(1, dtype=int)
-    )
-    assert np.abs(sums - 255).max() <= classes / 2
+    recorded = np.frombuffer(encode_predictions(given)["logits"], "<f4").reshape(50, classes)
+    np.testing.assert_allclose(recorded, given.numpy(), rtol=1e-6)
 
 
 def test_single_answers_are_told_when_asked_for_and_change_nothing_else() -> None:
@@ -167,5 +163,5 @@ def test_single_answers_are_told_when_asked_for_and_change_nothing_else() -> Non
         score_model(model, vector, cohort, 2, with_predictions=single) for single in (False, True)
     )
     assert len(told["answers"]["classes"]) == 12
-    assert len(told["answers"]["probabilities"]) == 24
+    assert len(told["answers"]["logits"]) == 96
     assert told == {**plain, "answers": told["answers"]}

@@ -19,7 +19,8 @@ from studies import pages
 from studies.__main__ import main
 from studies.layout import format_difference
 from studies.measure import copy_scenarios, run_experiment, summarize_experiment
-from studies.privacy.folds import compute_auroc
+from studies.privacy.folds import estimate_site_auroc
+from studies.privacy.heads import Nodules
 from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
 from tests.hub import require_hub_model
 from tests.live.nodes import SCENARIO, write_pictures
@@ -131,8 +132,8 @@ def test_the_privacy_study_reaches_what_its_page_concludes() -> None:
 def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> None:
     scores, folds = np.array([[0.0, 1, 5, 6, 9, 8]]), np.array([[0, 0, 1, 1, 0, 0]])
     labels, sites = np.array([0, 1, 0, 1, 0, 1]), np.array([0, 0, 0, 0, 1, 1])
-    weights = np.array([[1.0] * 6, [1, 1, 1, 1, 0, 2]])
-    assert compute_auroc(scores, folds, weights, labels=labels, sites=sites).tolist() == [4 / 6, 1]
+    nodules = Nodules(scores.T, labels, np.arange(6))
+    assert estimate_site_auroc(scores[0], folds[0], nodules, sites).value == 4 / 6
 
 
 def _check_privacy_figures(results: Results) -> None:

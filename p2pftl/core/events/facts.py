@@ -95,6 +95,7 @@ class DataFacts(TypedDict, total=False):
         pooling: what each is judged by, in words
         test: number of common test images, or of `unit`
         tests: "own" or "left_out" -> site -> number of test patients
+        tested_site: the site without a twin whose patients are the common test set
         test_patients: a number for each common test image, as in `test_labels` and `test_sites`
     """
 
@@ -110,6 +111,7 @@ class DataFacts(TypedDict, total=False):
     pooling: str
     test: int
     tests: Mapping[str, Mapping[str, int]]
+    tested_site: str
     test_patients: Sequence[int]
     test_labels: Sequence[int]
     test_sites: Sequence[int]

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pftl.core.events.base import Event
 
-MAX_PREDICTION_BYTES = 1 << 24  # bytes of all `PredictionsRecorded` events of a run
+MAX_PREDICTION_BYTES = 1 << 26  # bytes of all `PredictionsRecorded` events of a run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,17 +99,19 @@ class Scored(Event):
 class PredictionsRecorded(Event):
     """Predictions of a twin's final model for each common test image, in order.
 
-    They allow patients to be resampled. The plan's facts hold the patient and the class of each
+    They give intervals over patients. The plan's facts hold the patient and the class of each
     image, as numbers. Runs that are too large have no such events (`fits_prediction_limit`).
 
     Attributes:
         classes: predicted class, one byte per image
-        probabilities: probability of every class in units of 1/255, one byte each
+        logits: of every class, as little-endian float32
+        probabilities: only in runs of version 0.2, which have no logits
     """
 
     round: int
     classes: bytes
-    probabilities: bytes
+    logits: bytes = b""
+    probabilities: bytes = b""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 from xml.etree import ElementTree
@@ -50,21 +50,13 @@ _STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not squ
 
 @dataclass(frozen=True)
 class _BoxSource(SiteSource):
-    """Base of the data sources of images with boxes.
+    """Base of the data sources of images with boxes."""
 
-    Attributes:
-        folds: number of folds for cross-validation over patients; 0: random test patients
-        fold: number of the fold that is the test set, from 1
-    """
-
-    folds: Annotated[int, Interval(ge=0, le=1000)] = field(default=0, kw_only=True)
-    fold: Annotated[int, Ge(1)] = field(default=1, kw_only=True)
     has_boxes: ClassVar[bool] = True
 
-    def _hold_out_fold(self, catalogue: Catalogue, contents: Sequence[object]) -> Catalogue:
-        """Return the catalogue with its test fold; `contents` are as for `hash_samples`."""
-        samples = mark_test_fold(catalogue.samples, self.folds, self.fold)
-        return replace(catalogue, samples=samples, checksum=hash_samples(samples, contents))
+    def _add_checksum(self, catalogue: Catalogue, contents: Sequence[object]) -> Catalogue:
+        """Return the catalogue with its checksum; `contents` are as for `hash_samples`."""
+        return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
 
 
 @dataclass(frozen=True)
@@ -101,11 +93,11 @@ class DicomBoxes(_BoxSource, DicomSource):
         """Read the headers below `path`.
 
         Raises:
-            DataError: E301..E327, E333; E304 if the test fold is empty
+            DataError: E301..E327, E333
         """
         catalogue = self._slices.list_samples(scanners, seed)
         boxes = self._read_boxes(catalogue.samples)
-        return self._hold_out_fold(catalogue, [(catalogue.checksum, own.tolist()) for own in boxes])
+        return self._add_checksum(catalogue, [(catalogue.checksum, own.tolist()) for own in boxes])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -188,7 +180,7 @@ class CocoBoxes(_BoxSource):
         """List the images of the COCO file, and check each.
 
         Raises:
-            DataError: E301, E307, E308, E330, E333; E304 if the test fold is empty
+            DataError: E301, E307, E308, E330, E333
         """
         categories, listed = read_coco_file(self.annotations, self.classes)
         classes = self.classes or categories
@@ -222,7 +214,7 @@ class CocoBoxes(_BoxSource):
         pseudonymize_patients(items)
         group: Group = "patient" if has_patients else "image"
         catalogue = build_catalogue(items, (NO_BOX_CLASS, *classes), "grey", notes.format(), group)
-        return self._hold_out_fold(catalogue, [item.content for item in items])
+        return self._add_checksum(catalogue, [item.content for item in items])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] uint8.
@@ -290,33 +282,6 @@ class CocoBoxes(_BoxSource):
     @property
     def _pictures(self) -> Images:
         return Images(self.path, size=self.size, window=self.window, cache_folder=self.cache_folder)
-
-
-def mark_test_fold(samples: Sequence[Sample], folds: int, fold: int) -> tuple[Sample, ...]:
-    """Return the samples with `split` set to "test" in one fold, and to "" in the others.
-
-    The patients of each class go to the folds in turn, in the given order. The class of a patient
-    is the highest label of its images. `fold` counts from 1; without `folds` nothing is changed.
-
-    Raises:
-        DataError: E304 if the test fold has no patient, or all of them
-    """
-    if not folds:
-        return tuple(samples)
-    classes: dict[str, int] = {}
-    for sample in samples:
-        classes[sample.patient] = max(classes.get(sample.patient, 0), sample.label)
-    by_class: dict[int, list[str]] = {}
-    for patient, label in classes.items():
-        by_class.setdefault(label, []).append(patient)
-    test = {patient for patients in by_class.values() for patient in patients[fold - 1 :: folds]}
-    if not test or len(test) == len(classes) or fold > folds:
-        problem = f"fold {fold} of {folds} leaves no patients for training or for the test"
-        fix = f"set fold from 1 to {folds}, and folds to 2 or more"
-        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.fold", fix=fix)
-    return tuple(
-        replace(sample, split="test" if sample.patient in test else "") for sample in samples
-    )
 
 
 def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> ListedItem:

@@ -31,6 +31,7 @@ from p2pftl.data.cohort import (
     Shard,
 )
 from p2pftl.data.files import resize_to_square
+from p2pftl.data.folds import Fold
 from p2pftl.data.shards import split_into_shards
 from p2pftl.data.split import Iid
 
@@ -181,7 +182,13 @@ class Domains(DataSource):
         )
 
     def make_shards(
-        self, catalogue: Catalogue, twins: Sequence[str], test: float, validation: float, seed: int
+        self,
+        catalogue: Catalogue,
+        twins: Sequence[str],
+        test: float,
+        validation: float,
+        seed: int,
+        fold: Fold | None = None,
     ) -> dict[str, Shard]:
         """Return a shard per twin, with training, validation and test samples of its own domain.
 
@@ -193,7 +200,7 @@ class Domains(DataSource):
             samples = tuple(sample for sample in catalogue.samples if domain_of(sample) == name)
             domain = replace(catalogue, samples=samples, classes=catalogue.classes_by_twin[twin])
             shards |= split_into_shards(
-                domain, (twin,), Iid(), test, validation, _derive_domain_seed(seed, name)
+                domain, (twin,), Iid(), test, validation, _derive_domain_seed(seed, name), fold=fold
             )
         return shards
 
@@ -251,6 +258,9 @@ class Domains(DataSource):
             if scenario.cloud and get_policy_name(scenario.cloud.coordinator) != "universal":
                 problem = f"{twin} uploads no model, and would get no answer"
                 yield Conflict("cloud", problem, "use cloud: universal")
+        if scenario.data.folds == "sites":
+            problem = "every twin has a task of its own, which no other model can answer"
+            yield Conflict("data.folds", problem, "use a number of folds, or data.left_out")
         if scenario.data.left_out_sites:
             path = ("data", "left_out_sites", 0)
             yield Conflict(path, "every domain has a twin", "use data.left_out")
@@ -276,6 +286,7 @@ def make_twin_shards(
     validation: float,
     seed: int,
     left_out_sites: Sequence[str] = (),
+    fold: Fold | None = None,
 ) -> dict[str, Shard]:
     """Return a shard per twin: its own domain, or its part of a common source.
 
@@ -286,8 +297,10 @@ def make_twin_shards(
     """
     try:
         if isinstance(source, Domains):
-            return source.make_shards(catalogue, twins, test, validation, seed)
-        return split_into_shards(catalogue, twins, split, test, validation, seed, left_out_sites)
+            return source.make_shards(catalogue, twins, test, validation, seed, fold)
+        return split_into_shards(
+            catalogue, twins, split, test, validation, seed, left_out_sites, fold
+        )
     except DataError as error:
         if error.code == codes.TOO_FEW_PATIENTS:
             error.problem = rename_patients(error.problem, catalogue.group)

@@ -27,6 +27,7 @@ def compare(
     *,
     methods: Iterable[str] | None = None,
     seeds: int | Iterable[int] | None = None,
+    folds: int | Literal["sites"] | None = None,
     model: object = None,
     data: Mapping[Any, Any] | str | None = None,
     out: PathOrText | None = None,
@@ -45,7 +46,8 @@ def compare(
     Args:
         methods: names such as "gossip" and "fedavg"; None for the variants of the scenario, or
             without a scenario or variants for gossip, fedavg, local and pooled
-        seeds: their number, or a list; None for those of the scenario, else 3
+        seeds: their number, or a list; None for those of the scenario, else 3, or 1 with folds
+        folds: cross-validate by patient in so many folds, or leave out each site in turn
         out: folder for all runs and the report; None for runs/NAME-compare
         baseline: method or variant that differences are taken to; None for the first
         jobs: runs at a time, each in a process of its own; None for one per core. A `model` that
@@ -74,6 +76,7 @@ def compare(
             file,
             overrides,
             seeds=_format_seeds(seeds),
+            folds=None if folds is None else str(folds),
             jobs=None if jobs is None else max(jobs, 1),
             executor=executor,
             baseline=baseline,

@@ -17,6 +17,7 @@ from p2pftl.core.errors import P2pftlError, UsageError, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.log_file import LogFile
 from p2pftl.core.utils.resources import count_usable_cores
+from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
     RunResult,
@@ -35,10 +36,12 @@ from p2pftl.experiments.comparison.process_pool import (
     RunProcessPool,
 )
 from p2pftl.experiments.comparison.run_matrix import (
+    DEFAULT_SEED_COUNT,
     Cell,
     Variant,
     build_cells,
     choose_seeds,
+    count_folds,
     expand_grid,
     list_source_cells,
     load_first_point,
@@ -91,6 +94,7 @@ class ComparisonOptions:
         methods: names of methods to run instead of the variants, separated by commas
         command: what the report says that it was made with; by default the command line
         in_process: whether to run one after the other in this process, which imports torch once
+        folds: for a cross-validation its number of folds, or "sites"
     """
 
     file: Path
@@ -109,6 +113,7 @@ class ComparisonOptions:
     methods: str | None = None
     command: str = ""
     in_process: bool = False
+    folds: str | None = None
 
     @property
     def kind(self) -> str:
@@ -147,11 +152,12 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
     if tuning and options.methods and read_document(options.file).value.get("variants"):
         # These belong to the variants of the file; a method of the same name would be favoured.
         tuning = replace(tuning, variants={})
-    rows = _load_rows(options, tuning)
+    rows = _load_rows(_apply_folds(options), tuning)
     metric, target = parse_target(options.target, rows[0].scenario.measured)
     baseline = _choose_baseline(rows, options.baseline)
     selected_twins = _select_twins(options, rows)
-    seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes)
+    count = 1 if options.folds else DEFAULT_SEED_COUNT
+    seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes, count)
     name = scenario.name
     out = options.out or Path("runs") / f"{name}-{'sweep' if options.axes else 'compare'}"
     with (
@@ -166,11 +172,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
             comparison.run(seeds)
         except KeyboardInterrupt:
             comparison.interrupted = True
-        runs = [
-            collect_run_result(cell.variant, cell.seed, load_run(cell.folder), selected_twins)
-            for cell in comparison.all_cells
-            if cell.summary is not None
-        ]
+        runs = comparison.collect_results(selected_twins)
         if not runs:
             return log_outcome(comparison.finish_without_runs())
         info = html_report.ComparisonInfo(
@@ -194,11 +196,22 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
                 for name, notes in comparison.fairness_notes.items()
                 if notes and not options.axes
             ),
+            rows[0].scenario.data.folds if options.folds else 0,
         )
         result_files.write_result_files(results, info, out)
         lines = result_files.list_terminal_lines(results, info)
         outcome = comparison.finish(runs, [*lines, f"report {out / result_files.HTML_FILE}"])
         return log_outcome(outcome)
+
+
+def _apply_folds(options: ComparisonOptions) -> ComparisonOptions:
+    """Return the options with the setting that --folds stands for, or raise E613."""
+    if (folds := options.folds) is None:
+        return options
+    if folds != "sites" and not (folds.isdecimal() and 2 <= int(folds) <= 1000):
+        problem = f"--folds {folds} is neither a number from 2 to 1000 nor sites"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="for example --folds 5")
+    return replace(options, settings=[*options.settings, f"data.folds={folds}", "data.fold=1"])
 
 
 def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:
@@ -275,6 +288,18 @@ class _Comparison:
         _write_comparison_file(self.out, self.options, self.rows, seeds, self.baseline)
         self._run_missing(self.all_cells)
 
+    def collect_results(self, twins: TwinSelection) -> list[RunResult]:
+        """Return the result of each variant and seed whose runs are all finished."""
+        groups: dict[tuple[str, int], list[Cell]] = {}
+        for cell in self.all_cells:
+            groups.setdefault((cell.variant, cell.seed), []).append(cell)
+        finished = (
+            [collect_run_result(*key, load_run(cell.folder), twins) for cell in cells]
+            for key, cells in groups.items()
+            if all(cell.summary is not None for cell in cells)
+        )
+        return [join_folds(runs) if self.options.folds else runs[0] for runs in finished]
+
     def _run_missing(self, cells: Sequence[Cell], split: str = "test") -> None:
         """Run those of `cells` that are not finished, after their source tasks.
 
@@ -301,9 +326,7 @@ class _Comparison:
             if ended is not None:
                 _log_run(ended)
             if ended is not None and ended.cell.summary is None:
-                self.failed[f"{ended.cell.variant} seed {ended.cell.seed}"] = (
-                    ended.reason or SCENARIO_CHANGED
-                )
+                self.failed[ended.cell.title] = ended.reason or SCENARIO_CHANGED
             progress(running, ended)
 
         with progress:
@@ -313,7 +336,8 @@ class _Comparison:
 
     def _plan_cells(self, seeds: Sequence[int]) -> None:
         """Build all runs and compare their conditions with those of the baseline."""
-        self.all_cells = build_cells(self.rows, seeds, self.out, apply_seed)
+        folds = count_folds(self.rows) if self.options.folds else 0
+        self.all_cells = build_cells(self.rows, seeds, self.out, apply_seed, folds)
         method = next((row.name for row in self.rows if not row.bound), self.baseline)
         bounds = {row.name: method for row in self.rows if row.match_budget or row.bound == "lower"}
         self.fairness_notes = check_fairness(self.all_cells, self.baseline, bounds)
@@ -333,15 +357,16 @@ class _Comparison:
         """Return whether the source task of `cell` failed, and record that as its reason."""
         if cell.source is None or cell.source.summary is not None:
             return False
-        reason = self.failed.get(f"{cell.source.variant} seed {cell.source.seed}", SCENARIO_CHANGED)
-        self.failed[f"{cell.variant} seed {cell.seed}"] = f"its source task failed: {reason}"
+        reason = self.failed.get(cell.source.title, SCENARIO_CHANGED)
+        self.failed[cell.title] = f"its source task failed: {reason}"
         return True
 
     def finish(self, runs: Sequence[RunResult], lines: list[str]) -> RunOutcome:
         """Return the outcome; after an interrupt, its last line says how many runs are left."""
         if self.interrupted:
+            left = sum(cell.summary is None for cell in self.all_cells)
             line = (
-                f"interrupted: {len(self.all_cells) - len(runs)} of {len(self.all_cells)} runs"
+                f"interrupted: {left} of {len(self.all_cells)} runs"
                 " are left; run the same command again to continue"
             )
             return RunOutcome(self.out, [*lines, line], stop_signal=self.interrupts.stop_signal)
@@ -354,10 +379,13 @@ class _Comparison:
         Raises:
             UsageError: E618 if all runs failed
         """
+        if self.interrupted and any(cell.summary for cell in self.all_cells):  # some folds
+            return self.finish([], [])
         if self.failed and not self.interrupted:
+            what = "every variant has a failed fold" if self.options.folds else "all runs failed"
             cell, reason = next(iter(self.failed.items()))
             raise UsageError(
-                codes.ALL_RUNS_FAILED, f"all runs failed; {cell}: {reason}", where=str(self.out)
+                codes.ALL_RUNS_FAILED, f"{what}; {cell}: {reason}", where=str(self.out)
             )
         line = "interrupted before any run finished; run the same command again to continue"
         return RunOutcome(self.out, [line], stop_signal=self.interrupts.stop_signal)
@@ -437,7 +465,7 @@ def _format_command(options: ComparisonOptions, out: Path) -> str:
     words += [f"--set {setting}" for setting in options.settings]
     words += [
         f"--{key} {value}"
-        for key in ("methods", "variants", "seeds", "baseline", "target", "twins")
+        for key in ("methods", "variants", "seeds", "folds", "baseline", "target", "twins")
         if (value := getattr(options, key)) is not None
     ]
     if options.excluded_twins is not None:
@@ -462,6 +490,7 @@ def _write_comparison_file(
         "grid": list(options.axes),
         "variants": {row.name: row.description for row in rows},
         "seeds": list(seeds),
+        "folds": options.folds,
         "baseline": baseline,
         "bounds": [row.name for row in rows if row.bound],
         "twins": options.twins,

@@ -166,12 +166,12 @@ def check_fairness(
         UsageError: E617 if a bound has other conditions than its variant
         P2pftlError: if a scenario is invalid
     """
-    conditions: dict[tuple[str, int], FairnessConditions] = {}
+    conditions: dict[tuple[str, str], FairnessConditions] = {}
     for cell in cells:
         federation = build_federation(cell.scenario)
         if cell.scenario.source is not None:
             SourceStage.from_target(federation)  # an invalid one must fail now, not after its run
-        conditions[cell.variant, cell.seed] = get_fairness_conditions(federation)
+        conditions[cell.variant, cell.repetition] = get_fairness_conditions(federation)
     differences: dict[str, list[str]] = {}
     for (name, seed), current in conditions.items():
         texts = differences.setdefault(name, [])

@@ -1,5 +1,6 @@
 """Build the runs of a comparison: each variant with each seed, in DIR/VARIANT/seed-N.
 
+The folds of a cross-validation are in seed-N-fold-K.
 A source task is run once per seed for all variants, in DIR/source/NAME-.../seed-N.
 """
 
@@ -83,6 +84,7 @@ class Cell:
 
     Attributes:
         source: run of the source task, which must be finished before, if there is one
+        fold: its fold of a cross-validation, from 1; 0 without
     """
 
     variant: str
@@ -91,6 +93,16 @@ class Cell:
     scenario_text: str
     folder: Path
     source: Cell | None = None
+    fold: int = 0
+
+    @property
+    def repetition(self) -> str:
+        """What tells it from the other runs of its variant: "seed 1", or "seed 1 fold 2"."""
+        return f"seed {self.seed}" + f" fold {self.fold}" * bool(self.fold)
+
+    @property
+    def title(self) -> str:
+        return f"{self.variant} {self.repetition}"
 
     @property
     def scenario_file(self) -> Path:
@@ -304,14 +316,18 @@ def _drop_method(changes: Sequence[str]) -> list[str]:
 
 
 def choose_seeds(
-    file: Path, settings: Sequence[str], requested: str | None, axes: Sequence[str] = ()
+    file: Path,
+    settings: Sequence[str],
+    requested: str | None,
+    axes: Sequence[str] = (),
+    default_count: int = DEFAULT_SEED_COUNT,
 ) -> list[int]:
     """Return the seeds of a comparison.
 
     Args:
         settings: changes as KEY=VALUE
         requested: a number of seeds ("5") or a list of seeds ("1,4,9"); if not given, the `seeds`
-            of the scenario, else DEFAULT_SEED_COUNT seeds. A number takes the seeds of the
+            of the scenario, else `default_count` seeds. A number takes the seeds of the
             scenario first, then counts on from the highest.
 
     Raises:
@@ -329,7 +345,7 @@ def choose_seeds(
         )
     # A seed that was drawn at random would keep the same command from continuing.
     seeds = list(scenario.seeds) or [1 if scenario.seed_chosen else scenario.seed]
-    count = int(requested) if requested is not None else len(scenario.seeds) or DEFAULT_SEED_COUNT
+    count = int(requested) if requested is not None else len(scenario.seeds) or default_count
     return (seeds + [max(seeds) + step for step in range(1, count + 1)])[:count]
 
 
@@ -344,28 +360,43 @@ def _parse_seed_list(text: str) -> list[int]:
     return [int(part) for part in parts]
 
 
+def count_folds(rows: Sequence[Variant]) -> int:
+    """Return the number of folds in `data.folds`, or raise E613 if the variants differ in it."""
+    counts = {
+        len(one.topology.build(one.seed).names) if one.data.folds == "sites" else one.data.folds
+        for one in (row.scenario for row in rows)
+    }
+    if len(counts) > 1:
+        problem, fix = "the variants have different folds", "give all the same twins and data.folds"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="--folds", fix=fix)
+    return counts.pop()
+
+
 def build_cells(
     rows: Sequence[Variant],
     seeds: Sequence[int],
     out: Path,
     apply_seed: Callable[[Variant, int], Scenario],
+    folds: int = 0,
 ) -> list[Cell]:
     """Return all runs, seed by seed, so that an interrupted comparison has whole seeds.
 
     Args:
         apply_seed: function that returns the scenario of a variant for a seed
+        folds: number of folds to run for each seed; 0 for one run
     """
     cells = []
-    for seed in seeds:
+    for seed, fold in product(seeds, range(1, folds + 1) or [0]):
         for row in rows:
-            scenario = apply_seed(row, seed)
+            data = replace(row.scenario.data, fold=fold or row.scenario.data.fold)
+            scenario = apply_seed(replace(row, scenario=replace(row.scenario, data=data)), seed)
             source = _build_source_cell(scenario, out)
             if source is not None and scenario.source is not None:
                 task = replace(scenario.source, folder=str(source.folder.absolute()))
                 scenario = replace(scenario, source=task)
-            folder = out / row.name / f"seed-{seed}"
+            folder = out / row.name / (f"seed-{seed}" + f"-fold-{fold}" * bool(fold))
             text = dump_scenario(scenario)
-            cells.append(Cell(row.name, seed, scenario, text, folder, source))
+            cells.append(Cell(row.name, seed, scenario, text, folder, source, fold))
     return cells
 
 

@@ -125,7 +125,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         owners = sites = [name for name, test in tests.items() for _ in test]
     else:
         own = {s.patient: name for name, one in plan.acquired_shards.items() for s in one.own_test}
-        sites = [own.get(sample.patient, "") for sample in samples]
+        sites = [own.get(sample.patient, plan.tested_site) for sample in samples]
     keys = [f"{site} {sample.patient}" for site, sample in zip(sites, samples, strict=True)]
     subgroups = {"site": sites}
     acquisitions = [sample.acquisition for sample in samples]

@@ -65,17 +65,14 @@ MODES = {
 def test_unlike_site_uses_and_saves_its_own_head(tmp_path: Path, mode: str) -> None:
     summary = run_sites(write_sites(tmp_path, flipped="west"), **MODES[mode])
     benefit = summary["evaluation"]["benefit"]
-    heads = {name: one["head"] for name, one in benefit["choices"].items()}
-    assert heads == dict.fromkeys(SITES, "blend" if "private" in mode else "shared") | {
-        "west": "own"
-    }
+    assert benefit["choices"]["west"]["head"] == "own"
     west = benefit["sites"]["west"]
     assert west["shared"][0] < 0.2 < 0.9 < west["own"][0] == west["used"][0]
     assert west["difference"][2] < 0
     assert summary["status"] == "done"
-    for site, expected in (("west", "ill"), ("east", "normal")):
+    for site, expected in (("west", True), ("east", False)):
         model = p2pftl.load_model(tmp_path / "run" / "models" / f"{site}.safetensors")
-        assert model.predict(tmp_path / "west-1.png")["class"].tolist() == [expected]
+        assert (model.predict(tmp_path / "west-1.png")["p(ill)"][0] > 0.5) == expected
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -84,6 +81,13 @@ def test_shared_head_is_not_judged_on_patients_that_it_has_seen(tmp_path: Path, 
     choices = run_sites(write_sites(tmp_path, signal=0), **MODES[mode])["evaluation"]["benefit"]
     aurocs = [one["aurocs"]["shared"] for one in choices["choices"].values()]
     assert np.mean(aurocs) == pytest.approx(0.5, abs=0.13)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow
+def test_like_sites_keep_the_default_head(tmp_path: Path, mode: str) -> None:
+    choices = run_sites(write_sites(tmp_path), **MODES[mode])["evaluation"]["benefit"]["choices"]
+    assert {one["head"] for one in choices.values()} == {"blend" if "private" in mode else "shared"}
 
 
 @pytest.mark.slow

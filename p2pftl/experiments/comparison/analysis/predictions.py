@@ -1,115 +1,129 @@
-"""Collect a run's predictions on the common test set, by image and by patient.
-
-The metrics can be computed with a weight for each patient, which a bootstrap over patients needs.
-"""
+"""Estimate metrics over patients from a run's predictions on the common test set."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, fields, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.events import PredictionsRecorded
+from p2pftl.core.intervals import (
+    Bools,
+    Estimate,
+    Floats,
+    Integers,
+    average_estimates,
+    average_models,
+    estimate_mean_auroc,
+    estimate_share,
+)
+from p2pftl.reporting.results.evaluation.predictions import ScoredPredictions
 
 PREDICTION_METRICS = ("accuracy", "balanced_accuracy", "precision", "recall", "f1")
-"""Metrics that can be computed from the predictions for single images."""
-
-Integers = npt.NDArray[np.int64]
-Floats = npt.NDArray[np.float64]
+"""Metrics that follow from the predicted classes."""
+SITE_AUROC = "site_auroc"
 
 
-@dataclass(frozen=True)
-class LabelledPredictions:
-    """True and predicted classes of K items, which are images or patients.
-
-    Attributes:
-        patient_index: patient of each item [K]
-        true_classes: true class of each item [K]
-        predicted_classes: class that each twin predicts for each item [twins, K]
-    """
-
-    patient_index: Integers
-    true_classes: Integers
-    predicted_classes: Integers
-    patient_count: int
-    class_count: int
-
-    def compute_metrics(self, weights: Floats | None = None) -> dict[str, Floats]:
-        """Return each of PREDICTION_METRICS [resamples], the mean over the twins.
-
-        Args:
-            weights: how often each patient counts [resamples, patients]; if not given, once, in
-                one resample
-        """
-        if weights is None:
-            weights = np.ones((1, self.patient_count))
-        patients, classes = self.patient_count, self.class_count
-        present = np.bincount(self.true_classes, minlength=classes) > 0
-        sums = {name: np.zeros(len(weights)) for name in PREDICTION_METRICS}
-        for predicted in self.predicted_classes:
-            # one confusion matrix per patient, flattened
-            cells = (self.patient_index * classes + self.true_classes) * classes + predicted
-            counts = np.bincount(cells, minlength=patients * classes**2).reshape(patients, -1)
-            matrices = (weights @ counts).reshape(len(weights), classes, classes)
-            for name, values in compute_confusion_metrics(matrices, present).items():
-                sums[name] += values
-        return {name: values / len(self.predicted_classes) for name, values in sums.items()}
-
-
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class RunPredictions:
-    """Predictions of a run's final models on the common test images.
+    """Predictions of the final models of T twins for N test images.
 
     Attributes:
-        by_patient: predictions for every patient whose images are all of one class; the predicted
-            class has the highest mean probability over the patient's images
-        mixed_patients: number of patients that `by_patient` leaves out
-        twin_sites: site of each twin; None for a twin that has the studies of all sites
-        own_classes: by row of a twin in `by_image`, the classes that it predicts for the images of
-            its own site, one byte each; only where they are not those in `by_image`
+        patients: a number for the patient of each image, [N]; as `labels`, `sites` and `folds`
+        logits: [T, N, classes]
+        classes: the predicted ones, [T, N]
+        own_classes: the same, but with a twin's class prior at its own site
+        serves: whether a twin's model is used at the image's site, [T, N]
     """
 
-    by_image: LabelledPredictions
-    by_patient: LabelledPredictions
-    mixed_patients: int
-    test_set_key: bytes
-    patient_sites: tuple[int, ...]
-    twin_sites: tuple[int | None, ...]
-    own_classes: Mapping[int, bytes] = field(default_factory=dict)
+    patients: Integers
+    labels: Integers
+    sites: npt.NDArray[np.str_]
+    folds: Integers
+    logits: Floats
+    classes: Integers
+    own_classes: Integers
+    serves: Bools
 
-    def compute_own_metrics(self, weights: Floats) -> dict[str, Floats]:
-        """Return PREDICTION_METRICS for each twin on patients of its own site, mean over the twins.
-
-        Args:
-            weights: how often each patient counts [resamples, patients]
-        """
-        image_sites = np.array(self.patient_sites)[self.by_image.patient_index]
-        by_twin = []
-        for row, site in enumerate(self.twin_sites):
-            own = np.ones(len(image_sites), bool) if site is None else image_sites == site
-            if own.any():
-                predicted = self.by_image.predicted_classes[row, own]
-                if row in self.own_classes:
-                    predicted = np.array(list(self.own_classes[row]))
-                images = replace(
-                    self.by_image,
-                    patient_index=self.by_image.patient_index[own],
-                    true_classes=self.by_image.true_classes[own],
-                    predicted_classes=predicted[None],
-                )
-                by_twin.append(images.compute_metrics(weights))
-        return {
-            name: np.mean([metrics[name] for metrics in by_twin], axis=0)
-            for name in PREDICTION_METRICS
-        }
+    @classmethod
+    def join_folds(cls, folds: Sequence[RunPredictions]) -> RunPredictions:
+        """Return the predictions of all folds, which have the same number of twins."""
+        numbered = [replace(one, folds=one.folds + k) for k, one in enumerate(folds)]
+        columns = ([getattr(one, item.name) for one in numbered] for item in fields(cls))
+        return cls(*(np.concatenate(parts, int(parts[0].ndim > 1)) for parts in columns))
 
     @property
-    def has_patient_metrics(self) -> bool:
-        """Whether some patient has more than one image, so that the two levels differ."""
-        return len(self.by_image.patient_index) > self.by_image.patient_count
+    def mixed_patients(self) -> int:
+        """Patients with images of several classes, whom the metrics by patient leave out."""
+        return len(np.unique(self.patients)) - len(self._by_patient.labels)
+
+    def estimate(self, metric: str, site: str | None = None) -> Estimate | None:
+        """Return the mean of a metric over the twins; None if it is undefined or another one.
+
+        Args:
+            metric: "auroc", SITE_AUROC, or one of PREDICTION_METRICS, maybe after "own_" or
+                "patient_"
+            site: for SITE_AUROC; None for the mean over the sites, weighted by their images
+        """
+        if metric == "auroc":
+            return estimate_mean_auroc(self.logits, self.labels, self.patients, self.folds)
+        if metric == SITE_AUROC:
+            return self._estimate_site_auroc(site)
+        labels, patients, classes = self.labels, self.patients, self.classes
+        counted = np.ones(classes.shape, np.bool_)
+        if metric.startswith("own_"):
+            metric, classes, counted = metric.removeprefix("own_"), self.own_classes, self.serves
+        elif metric.startswith("patient_") and len(np.unique(patients)) < len(patients):
+            metric, pooled = metric.removeprefix("patient_"), self._by_patient
+            labels, patients, classes = (
+                pooled.labels,
+                pooled.patients,
+                pooled.probabilities.argmax(2),
+            )
+            counted = np.ones(classes.shape, np.bool_)
+        if metric not in PREDICTION_METRICS:
+            return None
+        one_hot = np.eye(self.logits.shape[2])
+        by_twin = [
+            _estimate_metric(metric, one_hot[labels[rows]], one_hot[own[rows]], patients[rows])
+            for own, rows in zip(classes, counted, strict=True)
+            if rows.any()
+        ]
+        return average_models(by_twin) if counted.all() else average_estimates(by_twin)
+
+    def _estimate_site_auroc(self, site: str | None) -> Estimate | None:
+        if site is None:
+            sites, images = np.unique(self.sites, return_counts=True)
+            return average_estimates([*map(self._estimate_site_auroc, sites)], images.tolist())
+        rows = self.sites == site
+        if not len(logits := self.logits[:, rows][self.serves[:, rows].any(1)]):
+            return None
+        return estimate_mean_auroc(logits, self.labels[rows], self.patients[rows], self.folds[rows])
+
+    @cached_property
+    def _by_patient(self) -> ScoredPredictions:
+        probabilities = np.exp(self.logits - np.logaddexp.reduce(self.logits, 2, keepdims=True))
+        unused = np.zeros(self.classes.shape)
+        return ScoredPredictions(
+            probabilities, self.labels, self.patients, None, unused
+        ).pool_patients()
+
+
+def _estimate_metric(
+    metric: str, truth: Floats, predicted: Floats, patients: Integers
+) -> Estimate | None:
+    """Return a metric as learning/metrics.py defines it, for one-hot classes [N, classes]."""
+    hits = truth * predicted
+    if metric == "accuracy":
+        return estimate_share(hits.sum(1), truth.sum(1), patients)
+    trials = {"precision": predicted, "f1": (truth + predicted) / 2}.get(metric, truth)
+    by_class = [estimate_share(*pair, patients) for pair in zip(hits.T, trials.T, strict=True)]
+    undefined = None if metric == "balanced_accuracy" else Estimate(0.0, np.zeros(1), 0, lowest=0.0)
+    return average_estimates([one or undefined for one in by_class])
 
 
 def join_predictions(
@@ -117,7 +131,6 @@ def join_predictions(
     classes: int,
     recorded: Mapping[str, PredictionsRecorded],
     confusions: Mapping[str, Sequence[Sequence[int]]],
-    twins: Sequence[str] = (),
     own_classes: Mapping[str, bytes] | None = None,
 ) -> RunPredictions | None:
     """Join the recorded predictions of the twins with the patients and labels of the test images.
@@ -126,112 +139,34 @@ def join_predictions(
     many test images, or the twin left before the end.
 
     Args:
+        data: the facts of the plan
         confusions: confusion matrix of the last score by twin, which the predictions must match
-        twins: names of all twins, in the order in which `data` numbers their sites
         own_classes: predicted classes for the images of its own site by twin, where they differ
     """
-    patients = np.array(data.get("test_patients", ()), np.int64)
-    labels = np.array(data.get("test_labels", ()), np.int64)
-    count = len(labels)
-    if not confusions or not count or len(patients) != count:
+    patients, labels = (
+        np.array(data.get(f"test_{key}", ()), int) for key in ("patients", "labels")
+    )
+    if not (confusions and len(labels) and confusions.keys() <= recorded.keys()):
         return None
-    if not confusions.keys() <= recorded.keys():
-        return None
-    predicted, probabilities = [], []
+    predicted, logits = [], []
     for name, confusion in confusions.items():
-        event = recorded[name]
-        if (len(event.classes), len(event.probabilities)) != (count, count * classes):
+        predicted.append(np.frombuffer(recorded[name].classes, np.uint8).astype(np.int64))
+        logits.append(np.frombuffer(recorded[name].logits, "<f4").reshape(-1, classes))
+        if not len(predicted[-1]) == len(logits[-1]) == len(labels):
             return None
-        predicted.append(np.frombuffer(event.classes, np.uint8).astype(np.int64))
-        probabilities.append(np.frombuffer(event.probabilities, np.uint8).reshape(count, classes))
         cells = np.bincount(labels * classes + predicted[-1], minlength=classes**2).tolist()
         if cells != [cell for row in confusion for cell in row]:
             return None
-    by_image = LabelledPredictions(
-        patients, labels, np.array(predicted), int(patients.max()) + 1, classes
-    )
-    by_patient, mixed_patients = _predict_patients(by_image, probabilities)
-    test_set_key = patients.tobytes() + labels.tobytes()
-    sites = np.zeros(by_image.patient_count, np.int64)
-    sites[patients] = data.get("test_sites", 0)
-    twin_sites = tuple(twins.index(name) if len(twins) > 1 else None for name in confusions)
-    differing = own_classes or {}
-    own = {row: differing[name] for row, name in enumerate(confusions) if name in differing}
+    twins = sorted(data.get("tests", {}).get("own", ()))
+    sites = np.array([*twins, data.get("tested_site", "")])[list(data["test_sites"])]
+    # The pooled model serves all sites, and every model a site without a twin.
+    serves = np.array([(sites == name) | (name not in twins) for name in confusions])
+    serves |= ~np.isin(sites, twins)
+    own = np.array(predicted)
+    for row, name in enumerate(confusions):
+        if own_classes and name in own_classes:
+            own[row, serves[row]] = list(own_classes[name])
+    folds, all_logits = np.zeros_like(labels), np.array(logits, np.float64)
     return RunPredictions(
-        by_image, by_patient, mixed_patients, test_set_key, tuple(sites.tolist()), twin_sites, own
+        patients, labels, sites, folds, all_logits, np.array(predicted), own, serves
     )
-
-
-def compute_confusion_metrics(counts: Floats, present: npt.NDArray[np.bool_]) -> dict[str, Floats]:
-    """Return PREDICTION_METRICS of confusion matrices, defined as in learning/metrics.py.
-
-    A metric is NaN for a matrix without images.
-
-    Args:
-        counts: confusion matrices [resamples, classes, classes]; rows are true classes
-        present: whether each class occurs in the test set [classes]. If such a class is missing in
-            a resample, it is left out of the mean over the classes instead of counting as 0.
-    """
-    hits = np.diagonal(counts, axis1=1, axis2=2)
-    actual, predicted = counts.sum(2), counts.sum(1)
-    missing = present & (actual == 0)
-    unused = missing & (predicted == 0)
-    recall = _divide_or_zero(hits, actual)
-    return {
-        "accuracy": _divide_or_nan(hits.sum(1), actual.sum(1)),
-        "balanced_accuracy": _average_classes(recall, actual > 0),
-        "precision": _average_classes(_divide_or_zero(hits, predicted), ~unused),
-        "recall": _average_classes(recall, ~missing),
-        "f1": _average_classes(_divide_or_zero(2 * hits, actual + predicted), ~unused),
-    }
-
-
-def _predict_patients(
-    images: LabelledPredictions, probabilities: Sequence[npt.NDArray[np.uint8]]
-) -> tuple[LabelledPredictions, int]:
-    """Predict the class of each patient by the highest mean probability over its images.
-
-    A tie goes to the class that is predicted for more images.
-
-    Args:
-        probabilities: for each twin, the class probabilities of each image [images, classes]
-
-    Returns:
-        predictions for the patients whose images are all of one class, and the number of others
-    """
-    # Not `ScoredPredictions.pool_patients`: these probabilities have one byte, so ties occur, and
-    # the bootstrap needs the numbers of the patients unchanged.
-    lowest_class = np.full(images.patient_count, images.class_count)
-    highest_class = np.full(images.patient_count, -1)
-    np.minimum.at(lowest_class, images.patient_index, images.true_classes)
-    np.maximum.at(highest_class, images.patient_index, images.true_classes)
-    patients = np.flatnonzero(lowest_class == highest_class)
-    predicted = []
-    for image_classes, image_probabilities in zip(
-        images.predicted_classes, probabilities, strict=True
-    ):
-        sums = np.zeros((images.patient_count, images.class_count))
-        np.add.at(sums, images.patient_index, image_probabilities.astype(np.float64))
-        # too little to matter but in a tie
-        np.add.at(sums, (images.patient_index, image_classes), 0.5 / len(image_classes))
-        predicted.append(sums.argmax(1)[patients])
-    by_patient = LabelledPredictions(
-        patients,
-        lowest_class[patients],
-        np.array(predicted),
-        images.patient_count,
-        images.class_count,
-    )
-    return by_patient, int(np.count_nonzero(lowest_class < highest_class))
-
-
-def _divide_or_zero(part: Floats, whole: Floats) -> Floats:
-    return np.asarray(np.divide(part, whole, out=np.zeros(whole.shape), where=whole > 0))
-
-
-def _divide_or_nan(part: Floats, whole: Floats) -> Floats:
-    return np.asarray(np.divide(part, whole, out=np.full(len(whole), np.nan), where=whole > 0))
-
-
-def _average_classes(values: Floats, counted: npt.NDArray[np.bool_]) -> Floats:
-    return _divide_or_nan((values * counted).sum(1), counted.sum(1).astype(np.float64))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -11,9 +10,11 @@ from itertools import accumulate
 from operator import attrgetter, itemgetter
 from statistics import fmean
 
+from p2pftl.core.intervals import Estimate
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.experiments.comparison.analysis.predictions import (
     PREDICTION_METRICS,
+    SITE_AUROC,
     RunPredictions,
     join_predictions,
 )
@@ -24,8 +25,6 @@ from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.summary import average_metrics
 from p2pftl.scenario.federation import POOLED_TWIN
 
-OWN_METRICS = tuple(f"own_{metric}" for metric in PREDICTION_METRICS)
-"""Metrics of each twin on test patients of its own site."""
 PATIENT_METRICS = tuple(f"patient_{metric}" for metric in PREDICTION_METRICS)
 """Metrics per patient instead of per image, where patients have several images."""
 COSTS = (
@@ -101,6 +100,7 @@ class RunResult:
         data_notes: what the data source left out, changed or guessed
         group: what the split keeps together: "patient", "block" or "image"
         unit: what is scored, and what `test_images` counts: "image", or such as "study"
+        fold_values: of a cross-validation, the `values` of each fold; else empty
     """
 
     variant: str
@@ -122,16 +122,41 @@ class RunResult:
     data_notes: tuple[str, ...] = ()
     group: str = "patient"
     unit: str = "image"
+    fold_values: Mapping[str, Sequence[float | None]] = field(default_factory=dict)
+    _known: dict[object, Estimate | None] = field(default_factory=dict, init=False, compare=False)
+
+    @property
+    def parts(self) -> dict[str, Sequence[str]]:
+        """The structures or sites of each metric that is reported by part."""
+        parts: dict[str, Sequence[str]] = {k: one.parts for k, one in self.partial_scores.items()}
+        if self.predictions and SITE_AUROC in self.metrics:
+            parts[SITE_AUROC] = sorted({*self.predictions.sites.tolist()})
+        return parts
+
+    def estimate(self, metric: str, part: str | None = None) -> Estimate | None:
+        """Return a metric with each patient's influence on it; None if that is not known."""
+        if metric in self.partial_scores:
+            return self.partial_scores[metric].estimate(part)
+        if self.predictions and (metric, part) not in self._known:
+            self._known[metric, part] = self.predictions.estimate(metric, part)
+        return self._known.get((metric, part))
+
+    def identify_test_set(self, metric: str) -> object:
+        """Return what is equal for runs with the same test patients.
+
+        Other patients can look the same. That does no harm: their results do not covary.
+        """
+        if scores := self.partial_scores.get(metric):
+            return scores.parts, *sorted(scores.patients.tolist())
+        known = self.predictions
+        return known and tuple(sorted(zip(known.patients, known.labels, strict=True)))
 
     def get_value(self, metric: str, part: str | None = None) -> float | None:
         """Return a metric, or its value for a part such as a structure; None if undefined."""
         if part is None:
             return self.values.get(metric)
-        scores = self.partial_scores.get(metric)
-        if scores is None or part not in scores.parts:
-            return None
-        value = float(scores.average(part=part)[0])
-        return None if math.isnan(value) else value
+        estimate = self.estimate(metric, part)
+        return estimate.value if estimate else None
 
     def find_target_round(self, metric: str, target: float) -> Evaluation | None:
         """Return the first of ROUNDS_AT_TARGET consecutive evaluations that reach `target`."""
@@ -169,7 +194,6 @@ def collect_run_result(
         len(record.classes),
         history.predictions,
         confusions,
-        tuple(facts.twins),
         history.own_predictions,
     )
     lead = record.metrics.leading
@@ -204,7 +228,7 @@ def collect_run_result(
         predictions=predictions,
         test_scores=test_scores,
         test_train_ratio=0.0 if record.synthetic else _compute_test_train_ratio(facts),
-        partial_scores=average_twins(test_scores),
+        partial_scores=average_twins(test_scores, facts.data.get("test_patients", ())),
         suspects=frozenset(record.state.suspicion.suspects),
         epsilon=record.state.epsilon,
         data_notes=tuple(summary.get("data_notes", ())),
@@ -230,16 +254,8 @@ def _compute_patient_metrics(predictions: RunPredictions | None) -> dict[str, fl
 
     All are None where every patient has one image, or all patients have images of several classes.
     """
-    if (
-        predictions is None
-        or not predictions.has_patient_metrics
-        or not len(predictions.by_patient.patient_index)
-    ):
-        return dict.fromkeys(PATIENT_METRICS)
-    return {
-        f"patient_{metric}": float(values[0])
-        for metric, values in predictions.by_patient.compute_metrics().items()
-    }
+    estimates = {key: predictions.estimate(key) if predictions else None for key in PATIENT_METRICS}
+    return {key: estimate.value if estimate else None for key, estimate in estimates.items()}
 
 
 def _average_evaluations(curves: Curves, history: RunHistory) -> list[Evaluation]:

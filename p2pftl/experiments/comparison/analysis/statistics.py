@@ -11,12 +11,12 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.intervals import CONFIDENCE_LEVEL
+from p2pftl.core.intervals import CONFIDENCE_LEVEL, Estimate, stack_influences
 from p2pftl.core.utils.terminal_text import format_count
 
 ALPHA = 1 - CONFIDENCE_LEVEL
 MIN_SEEDS = 3
-"""With fewer seeds nothing is claimed."""
+"""With fewer seeds nothing is claimed, unless each tests all patients."""
 NEGLIGIBLE = 1e-12  # what rounding leaves of a difference between equal numbers
 Floats = npt.NDArray[np.float64]
 Interval = tuple[float, float]
@@ -32,32 +32,31 @@ class SeedEstimate:
     part has its own quantile of Student's t (Banerjee 1961).
 
     Attributes:
-        values: one for each seed [seeds], at least one
+        values: one for each seed, at least one; of a cross-validation without `by_patient`, one for
+            each fold of each seed (Bouckaert and Frank 2004)
         test_train_ratio: test images per training image where the seeds divide the same patients
             anew, else 0. The variance of the seeds is multiplied by 1/n + test/train instead of 1/n
             (Nadeau and Bengio 2003, equation 7).
-        resamples: the values with the shared test patients drawn again [seeds, resamples]; None
-            if each seed has other test patients, or nothing is known of them
+        by_patient: the estimate of each seed over the shared test patients; empty if each seed has
+            other test patients, or nothing is known of them
         limits: lowest and highest possible value, where the interval ends at the latest
     """
 
     values: Floats
     test_train_ratio: float = 0.0
-    resamples: Floats | None = None
-    patient_degrees: int = 0
+    by_patient: tuple[Estimate, ...] = ()
     limits: Interval = (-math.inf, math.inf)
+    has_folds: bool = False
 
     def __sub__(self, other: SeedEstimate) -> SeedEstimate:
-        both = None
-        if self.resamples is not None and other.resamples is not None:
-            both = self.resamples - other.resamples
+        both = tuple(a - b for a, b in zip(self.by_patient, other.by_patient, strict=False))
         limits = self.limits[0] - other.limits[1], self.limits[1] - other.limits[0]
-        return replace(self, values=self.values - other.values, resamples=both, limits=limits)
+        return replace(self, values=self.values - other.values, by_patient=both, limits=limits)
 
     def __mul__(self, factor: float) -> SeedEstimate:
-        scaled = None if self.resamples is None else factor * self.resamples
+        scaled = tuple(one * factor for one in self.by_patient)
         low, high = sorted(factor * limit if factor else 0.0 for limit in self.limits)
-        return replace(self, values=factor * self.values, resamples=scaled, limits=(low, high))
+        return replace(self, values=factor * self.values, by_patient=scaled, limits=(low, high))
 
     @property
     def seed_count(self) -> int:
@@ -69,7 +68,10 @@ class SeedEstimate:
 
     @property
     def interval(self) -> Interval | None:
-        """The 95 % interval; None if nothing varies, as with one seed and no resamples."""
+        """The 95 % interval; None if nothing varies, as with one seed and no `by_patient`."""
+        if len(self.by_patient) == 1 and self.by_patient[0].sizes:  # as the run's own report has it
+            _, start, end = self.by_patient[0].interval
+            return None if start is None or end is None else (start, end)
         half_width = self.compute_half_width()
         low, high = self.mean - half_width, self.mean + half_width
         return (max(self.limits[0], low), min(self.limits[1], high)) if half_width else None
@@ -78,12 +80,12 @@ class SeedEstimate:
     def p_value(self) -> float | None:
         """The two-sided p for a mean of 0: the level at which the interval ends there.
 
-        Without resamples this is the t test. None for one seed. If nothing varies, it is the p of
-        the sign test: 2^(1-n), or 1 if all values are 0.
+        Without `by_patient` this is the t test. None for a single run. If nothing varies, it is the
+        p of the sign test: 2^(1-n), or 1 if all values are 0.
         """
         from scipy.special import stdtr
 
-        if self.seed_count < 2:
+        if self.seed_count < 2 and not self.has_folds:
             return None
         if self.interval is None:
             return 2.0 ** (1 - self.seed_count) if abs(self.mean) > NEGLIGIBLE else 1.0
@@ -100,7 +102,8 @@ class SeedEstimate:
         """Return half the width of the interval that misses the truth with probability `alpha`."""
         from scipy.special import stdtrit
 
-        parts = (self._seed_error, self.seed_count - 1), (self._patient_error, self.patient_degrees)
+        patients = max((one.patients for one in self.by_patient), default=0)
+        parts = (self._seed_error, self.seed_count - 1), (self._patient_error, patients - 1)
         return math.hypot(*(error * stdtrit(df, alpha / 2) for error, df in parts if error))
 
     @cached_property
@@ -112,15 +115,14 @@ class SeedEstimate:
 
     @cached_property
     def _patient_error(self) -> float:
-        if self.resamples is None:
+        if (count := max((one.patients for one in self.by_patient), default=0)) < 2:
             return 0.0
-        defined = self.resamples[:, ~np.isnan(self.resamples).any(0)]
-        if defined.shape[1] < 2:
-            return 0.0
-        covariances = np.atleast_2d(np.cov(defined))
+        influences = stack_influences(self.by_patient)
+        covariances = influences @ influences.T
         if self.seed_count > 1:  # the rest is in the scatter of the seeds
             covariances = covariances[~np.eye(self.seed_count, dtype=bool)]
-        error = math.sqrt(max(0.0, covariances.mean()))
+        added = max(one.added_variance for one in self.by_patient)
+        error = math.sqrt((max(0.0, covariances.mean()) + added) * count / (count - 1))
         return error if error > NEGLIGIBLE else 0.0
 
 
@@ -188,10 +190,12 @@ def decide_verdict(
         p_value: its p value after Holm's correction
     """
     seeds = format_count(difference.seed_count, "seed")
-    if p_value is None or difference.seed_count < MIN_SEEDS:
+    if p_value is None or (difference.seed_count < MIN_SEEDS and not difference.has_folds):
         return PairedTestResult("undecided", f"{seeds} cannot show it")
     if not difference.values.any():
-        return PairedTestResult("undecided", f"equal on {seeds}")
+        return PairedTestResult(
+            "undecided", "equal" if difference.has_folds else f"equal on {seeds}"
+        )
     if p_value >= ALPHA:
         return PairedTestResult("undecided")
     return PairedTestResult("better" if (difference.mean > 0) == higher_is_better else "worse")

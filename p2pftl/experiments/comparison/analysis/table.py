@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+import numpy as np
+
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.core.utils.terminal_text import rename_patients
-from p2pftl.experiments.comparison.analysis.resampling import Estimator
+from p2pftl.core.utils.terminal_text import format_count, rename_patients
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
     COST_METRICS,
@@ -62,10 +63,12 @@ class VariantRow:
 
     @property
     def varied(self) -> str:
-        """What the interval is over: "seeds", "patients", both, or "" if there is none."""
+        """What the interval is over: "seeds", "patients", both, "folds", or "" if there is none."""
         if self.estimate is None or self.interval is None:
             return ""
-        has_patients = self.estimate.resamples is not None
+        has_patients = bool(self.estimate.by_patient)
+        if self.estimate.has_folds and not has_patients:
+            return "folds"
         return " and ".join(["seeds"] * (len(self.values) > 1) + ["patients"] * has_patients)
 
     @property
@@ -83,6 +86,7 @@ class ComparisonResults:
         variants: the variants, in the order of the rows
         baseline: variant that differences are taken to
         unequal_variants: variants whose conditions differ from those of the baseline
+        folds: as `data.folds`; each run then stands for all folds of its seed
     """
 
     def __init__(
@@ -92,7 +96,9 @@ class ComparisonResults:
         baseline: str,
         selected_twins: TwinSelection = ALL_TWINS,
         unequal_variants: frozenset[str] = frozenset(),
+        folds: int | str = 0,
     ) -> None:
+        self.folds = folds
         self.variants = variants
         self.runs = runs
         self.baseline = baseline
@@ -103,7 +109,6 @@ class ComparisonResults:
         }
         self.finished_variants = [row for row in variants if self.runs_by_variant[row.name]]
         self.test_train_ratio = max((run.test_train_ratio for run in runs), default=0.0)
-        self._estimator = Estimator(self.test_train_ratio)
         measured = MetricSet()
         for run in runs:  # a variant may add a metric
             measured = measured.extend(
@@ -128,6 +133,13 @@ class ComparisonResults:
     def synthetic(self) -> bool:
         return any(run.synthetic for run in self.runs)
 
+    def describe_runs(self, seeds: int | None = None) -> str:
+        """Say how often each variant was run, such as "3 seeds" or "5 folds"."""
+        if not self.folds:
+            return format_count(seeds or len(self.seeds), "seed")
+        folds = "each site left out in turn" if self.folds == "sites" else f"{self.folds} folds"
+        return folds + f" with each of {len(self.seeds)} seeds" * (len(self.seeds) > 1)
+
     def rename_patients(self, text: str) -> str:
         """Return a sentence about patients in terms of what the runs have split instead."""
         groups = (run.group for run in self.runs if run.group != "patient")
@@ -141,7 +153,14 @@ class ComparisonResults:
         """Return what a reader must know of the numbers: notes on the data, and a single seed."""
         first_runs = (self.list_runs(row.name)[0] for row in self.finished_variants)
         caveats = list(dict.fromkeys(note for run in first_runs for note in run.data_notes))
-        if len(self.seeds) == 1:
+        if self.folds:
+            scope = (
+                "intervals over patients cover other test patients of these sites, not other"
+                " training patients or hospitals; so they are somewhat narrow for a claim about a"
+                " method"
+            )
+            caveats.append(self.rename_patients(scope))
+        elif len(self.seeds) == 1:
             caveats.append("with one seed nothing is decided; another seed may give other results")
         return caveats
 
@@ -168,8 +187,8 @@ class ComparisonResults:
 
     def iterate_parts(self) -> Iterator[tuple[str, str, list[VariantRow]]]:
         """Yield metric, part and rows for all that is reported by part."""
-        for metric, scores in self.runs[0].partial_scores.items():
-            for part in scores.parts if metric in self.metrics else ():
+        for metric, parts in self.runs[0].parts.items():
+            for part in parts if metric in self.metrics else ():
                 yield metric, part, self.build_rows(metric, part)
 
     def compute_gaps(self, metric: str | None = None) -> dict[str, Ratio]:
@@ -214,9 +233,40 @@ class ComparisonResults:
             and all(runs[seed].get_value(metric, part) is not None for runs in variants)
         ]
         chosen = [[runs[seed] for seed in seeds] for runs in variants]
-        estimates = self._estimator.estimate(metric, chosen, part) if seeds else []
+        estimates = estimate_runs(metric, chosen, part, self.test_train_ratio) if seeds else []
         # a user's metric is a share by default, also one that can be negative
         is_within = all(0 <= value <= 1 for each in estimates for value in each.values)
         if self.metrics[metric].is_share and is_within:
             return [replace(each, limits=(0.0, 1.0)) for each in estimates]
         return estimates
+
+
+def estimate_runs(
+    metric: str,
+    runs: Sequence[Sequence[RunResult]],
+    part: str | None = None,
+    test_train_ratio: float = 0.0,
+) -> list[SeedEstimate]:
+    """Return an estimate for each variant, over its patients too if all runs have the same.
+
+    Seeds with test patients of their own have the scatter of the patients in their own.
+
+    Args:
+        runs: runs of each variant, with the same seeds in the same order
+        part: a structure or site; None for the mean over all
+        test_train_ratio: see `SeedEstimate`
+    """
+    every, has_folds = [run for row in runs for run in row], bool(runs[0][0].fold_values)
+    is_shared = len({run.identify_test_set(metric) for run in every}) == 1
+    values = np.array([[run.get_value(metric, part) for run in row] for row in runs], np.float64)
+    ratio = 0.0 if has_folds else test_train_ratio
+    if is_shared and all(run.estimate(metric, part) for run in every):
+        by_patient = [tuple(filter(None, (r.estimate(metric, part) for r in row))) for row in runs]
+        pairs = zip(values, by_patient, strict=True)
+        return [SeedEstimate(own, ratio, known, has_folds=has_folds) for own, known in pairs]
+    if not has_folds or all(run.estimate(metric, part) for run in every):
+        return [SeedEstimate(own, ratio) for own in values]
+    by_fold = [[value for run in row for value in run.fold_values[metric]] for row in runs]
+    values = np.array(by_fold, np.float64)
+    values = values[:, ~np.isnan(values).any(0)]
+    return [SeedEstimate(own, test_train_ratio, has_folds=True) for own in values if len(own)]

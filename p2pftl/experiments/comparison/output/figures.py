@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
-from p2pftl.core.utils.terminal_text import escape_control_characters, format_count
+from p2pftl.core.utils.terminal_text import escape_control_characters
 from p2pftl.experiments.comparison.analysis.run_results import Evaluation, RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.grid_points import format_grid_point
@@ -102,7 +102,7 @@ def combine_curves(
 
 def format_charts_json(results: ComparisonResults, metric: str) -> str:
     """Return the content of CHARTS_FILE; `metric` is that of the learning curves."""
-    notes = ["synthetic data"] * results.synthetic + [format_count(len(results.seeds), "seed")]
+    notes = ["synthetic data"] * results.synthetic + [results.describe_runs()]
     if len({len(runs) for runs in results.runs_by_variant.values()}) > 1:
         notes.append("some runs missing")
     notes += [str(results.selected_twins)] * bool(results.selected_twins.names)

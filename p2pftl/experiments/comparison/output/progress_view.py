@@ -50,8 +50,8 @@ class ComparisonProgress:
         self.console = console or TerminalConsole()
         # the last cell, since source tasks may have another metric
         self.headline_metric = cells[-1].scenario.measured.leading if cells else MetricSet().leading
-        self.cell_states: dict[tuple[str, int], tuple[str, str]] = {}
-        self.running: dict[tuple[str, int], float] = {}
+        self.cell_states: dict[tuple[str, int, int], tuple[str, str]] = {}
+        self.running: dict[tuple[str, int, int], float] = {}
         self.durations: list[float] = []
         self._start = now()
         self._live: Live | None = None
@@ -79,7 +79,7 @@ class ComparisonProgress:
         state = ended.status
         self.durations.append(ended.seconds)
         self._set_cell_state(ended.cell, state, self._format_result(ended.cell))
-        name = f"{ended.cell.variant} seed {ended.cell.seed}"
+        name = ended.cell.title
         if self._live is None and not self.quiet:
             result = ended.reason
             if state != "failed":
@@ -122,7 +122,8 @@ class ComparisonProgress:
         return format_metric(run_summary["mean"].get(run_summary["metric"]))
 
     def _render_table(self) -> RenderableType:
-        seeds = sorted({cell.seed for cell in self.cells})[:MAX_SEED_COLUMNS]
+        columns = sorted({(cell.seed, cell.fold) for cell in self.cells})[:MAX_SEED_COLUMNS]
+        titles = [f">fold {fold}" if fold else f">seed {seed}" for seed, fold in columns]
         left = len(self.cells) - len(self.cell_states)
         time_left = ""
         if self.durations and left:
@@ -133,14 +134,14 @@ class ComparisonProgress:
             f" {format_wall_time(self._now() - self._start)}{time_left}; Ctrl-C stops, the same"
             " command continues"
         )
-        headings = [f"{self.split} {self.headline_metric.title}", *(f">seed {s}" for s in seeds)]
+        headings = [f"{self.split} {self.headline_metric.title}", *titles]
         rows = [
-            [variant, *(self._render_cell((variant, seed)) for seed in seeds)]
+            [variant, *(self._render_cell((variant, *column)) for column in columns)]
             for variant in dict.fromkeys(cell.variant for cell in self.cells)
         ]
         return make_rich_table(table.Table(headings, rows, caption))
 
-    def _render_cell(self, key: tuple[str, int]) -> table.Cell:
+    def _render_cell(self, key: tuple[str, int, int]) -> table.Cell:
         if key in self.running:
             elapsed = format_wall_time(self._now() - self.running[key])
             return table.Cell(f"● {elapsed}", style="strong")
@@ -149,5 +150,5 @@ class ComparisonProgress:
         return table.Cell(text, style=STATE_STYLES.get(state, "dim"))
 
 
-def _get_cell_key(cell: Cell) -> tuple[str, int]:
-    return cell.variant, cell.seed
+def _get_cell_key(cell: Cell) -> tuple[str, int, int]:
+    return cell.variant, cell.seed, cell.fold

@@ -12,13 +12,13 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.metrics import HEADLINE_SIZE
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.comparison.analysis.gap import describe_gap
+from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC
 from p2pftl.experiments.comparison.analysis.statistics import Interval
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output import figures, tables
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
 from p2pftl.reporting.report.figures.folder import remove_figures
 from p2pftl.reporting.report.terminal.console import format_table
-from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.table import Table, escape_markdown
 
 HTML_FILE = "compare.html"
@@ -61,9 +61,12 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     lead = results.headline_metric
     title = f"synthetic test {lead.title}" if results.synthetic else f"test {lead.title}"
     twins = f" of {results.selected_twins}" if results.selected_twins.names else ""
-    seeds = format_count(len(results.seeds), "seed")
+    seeds = results.describe_runs()
     yield f"{title}{twins}, {seeds}: mean [95 % interval], difference to {results.baseline}"
     yield from _indent(tables.build_metric_table(results, lead.key))
+    if SITE_AUROC in results.tables and (table := tables.build_metric_table(results, SITE_AUROC)):
+        yield results.metrics[SITE_AUROC].title
+        yield from _indent(table)
     if results.unequal_variants:
         yield "* not under the same conditions as the baseline: see Fairness checks"
     yield from (describe_gap(*item) for item in results.compute_gaps().items())
@@ -89,7 +92,7 @@ def format_summary_csv(results: ComparisonResults) -> str:
         gaps = results.compute_gaps(metric) if metric in results.metric_names else {}
         for row in rows:
             pair, gap = row.difference, gaps.get(row.variant)
-            over_seeds = replace(pair, resamples=None).interval if pair else None
+            over_seeds = replace(pair, by_patient=()).interval if pair else None
             records.append({
                 "metric": metric, "variant": row.variant, "seeds": len(row.values),
                 "mean": row.mean, **_name_limits("{}", row.interval),
@@ -139,7 +142,9 @@ def _list_paper_tables(results: ComparisonResults) -> Iterator[tuple[str, Table]
 
     def add_caption(table: Table, title: str, *keys: str) -> Table:
         counts = {len(row.values) for key in keys for row in results.tables[key] if row.values}
-        seeds = "up to " * (len(counts) > 1) + format_count(max(counts), "seed")
+        seeds = "up to " * (len(counts) > 1 and not results.folds) + results.describe_runs(
+            max(counts)
+        )
         data = " on synthetic data" * results.synthetic
         sentences = (
             f"{title}{data}: mean over {results.selected_twins} and {seeds}.",

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 
 from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC
 from p2pftl.experiments.comparison.analysis.run_results import COSTS, RunResult
 from p2pftl.experiments.comparison.analysis.statistics import (
     Interval,
@@ -39,7 +40,7 @@ def build_metric_table(results: ComparisonResults, key: str) -> Table:
     lines = [
         [
             results.mark_variant(row.variant),
-            len(row.values),
+            len(results.list_runs(row.variant) if results.folds else row.values),
             make_mean_cell(row, "strong" if row.mean == best else ""),
             make_difference_cell(row.difference),
             _format_p_value(row.p_value),
@@ -65,8 +66,11 @@ def build_part_tables(results: ComparisonResults) -> dict[str, Table]:
     lines: dict[str, list[list[object]]] = {}
     for key, part, rows in results.iterate_parts():
         lines.setdefault(key, []).append([part, *map(_make_judged_cell, rows)])
-    headings = ["structure", *(f">{row.name}" for row in results.finished_variants)]
-    return {key: Table(headings, rows) for key, rows in lines.items()}
+    names = [f">{row.name}" for row in results.finished_variants]
+    return {
+        key: Table(["site" if key == SITE_AUROC else "structure", *names], rows)
+        for key, rows in lines.items()
+    }
 
 
 def build_grid_table(results: ComparisonResults) -> Table:
@@ -227,7 +231,8 @@ def describe_intervals(results: ComparisonResults, *keys: str) -> str:
     varied = sorted({row.varied for key in keys for row in results.tables[key]} - {""})
     if not varied:
         return ""
-    text = f"In brackets: 95 % t interval over {' or, where possible, over '.join(varied)}"
-    if results.test_train_ratio and len(results.seeds) > 1:
+    text = f"In brackets: 95 % interval over {' or, where possible, over '.join(varied)}"
+    is_resplit = "folds" in varied if results.folds else len(results.seeds) > 1
+    if results.test_train_ratio and is_resplit:
         text += ", with the variance of Nadeau and Bengio for overlapping training sets"
     return results.rename_patients(f"{text}.")

@@ -66,9 +66,9 @@ def tabulate_benefit(run: RunRecord) -> Table:
 
 
 def _judge_difference(site: SummaryDict, metric: Metric) -> str:
-    value, low, high = site["difference"] or (None, None, None)
-    if value is None:
+    if not site["difference"]:
         return "a class is missing" if metric is AUROC else "not measured"
+    value, low, high = site["difference"]
     if low is None or low <= 0 <= high:
         return "undecided"
     return SHARED if metric.is_better(value, 0.0) else OWN

@@ -253,6 +253,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield format_sentence(NOT_PRIVATE)
     if spent := run.summary.get("privacy"):
         yield format_sentence(describe_promise(spent, bool(run.site)))
-    if not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):
+    if site := run.facts.data.get("tested_site"):
+        yield f"All test patients are of {site}, which was left out of training."
+    elif not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):
         yield "The test is internal: it does not show how the model does at another hospital."
     yield "One run with one seed; others will differ."

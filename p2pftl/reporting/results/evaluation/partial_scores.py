@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
-Floats = npt.NDArray[np.float64]
+from p2pftl.core.intervals import Estimate, Floats, Integers, average_estimates, estimate_mean
 
 SUFFIX = "_by_patient"
 """Of the key of a score: METRIC_by_patient holds the values of the test patients by part."""
@@ -20,38 +19,43 @@ class PartialScores:
     """A metric by part and patient, the mean over the twins of a run.
 
     Attributes:
-        values: [parts, patients]; NaN where it is undefined
+        values: [parts, cases]; NaN where it is undefined
+        patients: a number for the patient of each case, [cases]
     """
 
     parts: tuple[str, ...]
     values: Floats
+    patients: Integers
 
-    def average(self, weights: Floats | None = None, part: str | None = None) -> Floats:
-        """Return the mean over the patients [resamples], and over the parts if `part` is None.
+    @classmethod
+    def join(cls, folds: Sequence[PartialScores]) -> PartialScores:
+        """Return the scores of the cases of several test sets."""
+        values = np.concatenate([fold.values for fold in folds], 1)
+        return cls(folds[0].parts, values, np.concatenate([fold.patients for fold in folds]))
 
-        Args:
-            weights: how often each patient counts [resamples, patients]; if not given, once
-        """
-        values = self.values if part is None else self.values[[self.parts.index(part)]]
-        if weights is None:
-            weights = np.ones((1, values.shape[1]))
-        counts = weights @ ~np.isnan(values).T
-        sums = weights @ np.nan_to_num(values).T
-        means = np.divide(sums, counts, out=np.full(sums.shape, np.nan), where=counts > 0)
-        defined = ~np.isnan(means)
-        total = np.where(defined, means, 0).sum(1)
-        return np.asarray(
-            np.divide(total, defined.sum(1), out=np.full(len(total), np.nan), where=defined.any(1))
+    def estimate(self, part: str | None = None) -> Estimate | None:
+        """Return the mean over the cases, and over the parts if `part` is None."""
+        rows = self.values[[part in (None, name) for name in self.parts]]
+        return average_estimates(
+            [estimate_mean(row, self.patients, ~np.isnan(row)) for row in rows]
         )
 
 
-def average_twins(test_scores: Mapping[str, Mapping[str, Any]]) -> dict[str, PartialScores]:
-    """Return for each metric that all twins report by part and patient its mean over the twins."""
+def average_twins(
+    test_scores: Mapping[str, Mapping[str, Any]], patients: Sequence[int] | Integers = ()
+) -> dict[str, PartialScores]:
+    """Return for each metric that all twins report by part and patient its mean over the twins.
+
+    Args:
+        patients: of the test cases; without them each case counts as a patient
+    """
     scores = list(test_scores.values())
     averaged = {}
     for key in scores[0] if scores else ():
         if key.endswith(SUFFIX) and all(key in other for other in scores):
             parts = tuple(scores[0][key])
             values = np.array([[other[key][part] for part in parts] for other in scores], float)
-            averaged[key.removesuffix(SUFFIX)] = PartialScores(parts, values.mean(0))
+            cases = values.shape[-1]
+            owners = np.array(patients) if len(patients) == cases else np.arange(cases)
+            averaged[key.removesuffix(SUFFIX)] = PartialScores(parts, values.mean(0), owners)
     return averaged

@@ -16,8 +16,6 @@ from p2pftl.core.intervals import (
     Estimate,
     Floats,
     Integers,
-    average_estimates,
-    estimate_mean,
 )
 from p2pftl.learning.lda.head_choice import OWN, SHARED
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
@@ -237,9 +235,7 @@ def _estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | No
     scores = {row.name: row.metrics["test"] for row in state.honest_rows if "test" in row.metrics}
     if len(set(test.owners)) > 1:  # their test sets differ
         return None
-    by_part = average_twins(scores).get(state.headline_metric.key)
+    by_part = average_twins(scores, test.patients).get(state.headline_metric.key)
     if by_part is None or by_part.values.shape[1] != len(test.patients):
         return None
-    return average_estimates(
-        [estimate_mean(values, test.patients, ~np.isnan(values)) for values in by_part.values]
-    )
+    return by_part.estimate()

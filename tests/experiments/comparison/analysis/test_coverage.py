@@ -8,11 +8,11 @@ from scipy import stats
 
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.experiments.comparison.analysis.predictions import LabelledPredictions, RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.run_matrix import Variant
 from p2pftl.reporting.results.evaluation.partial_scores import PartialScores
+from tests.experiments.comparison.analysis.test_predictions import judged
 
 pytestmark = pytest.mark.slow
 
@@ -34,13 +34,17 @@ def simulate_scores(trial: int, seeds: int, is_shared: bool) -> list[RunResult]:
             patients = rng.normal(TRUTH, 0.1, PATIENTS) + rng.normal(0, 0.08, (2, PATIENTS))
         for name, expected in zip(NAMES, patients, strict=True):
             scores = expected + rng.normal(0, 0.02) + rng.normal(0, 0.08, PATIENTS)
-            by_patient = {"accuracy": PartialScores(("all",), scores[None])} if is_shared else {}
+            by_patient = (
+                {"accuracy": PartialScores(("all",), scores[None], np.arange(PATIENTS))}
+                if is_shared
+                else {}
+            )
             runs.append(make_run(name, seed, scores.mean(), partial_scores=by_patient))
     return runs
 
 
 def simulate_answers(trial: int, seeds: int, is_shared: bool) -> list[RunResult]:
-    """Let two equal classifiers answer, for sites with two test patients each."""
+    """Let two equal classifiers answer."""
     rng, runs, index = make_generator(trial, "answers", seeds), [], np.arange(PATIENTS)
     for seed in range(seeds):
         if not (seed and is_shared):
@@ -49,10 +53,7 @@ def simulate_answers(trial: int, seeds: int, is_shared: bool) -> list[RunResult]
             # the variances add up to 1
             drawn = difficulty + rng.normal(0, 0.2) + rng.normal(0, 0.24**0.5, PATIENTS)
             right = drawn < stats.norm.ppf(TRUTH)
-            said = np.where(right, index % 2, 1 - index % 2)[None]
-            images = LabelledPredictions(index, index % 2, said, PATIENTS, 2)
-            key = b"same" if is_shared else b"%d" % seed
-            predictions = RunPredictions(images, images, 0, key, tuple(index // 2), (None,))
+            predictions = judged(right, index) if is_shared else None
             runs.append(make_run(name, seed, right.mean(), predictions=predictions))
     return runs
 
@@ -80,7 +81,7 @@ def test_intervals_hold_the_truth_in_95_of_100_comparisons(seeds: int, is_shared
     assert false_verdicts <= 0.075
 
 
-def test_they_do_so_for_classifiers_whose_sites_have_two_test_patients() -> None:
+def test_intervals_of_classifiers_hold_the_truth() -> None:
     mean, difference, false_verdicts = measure_rates(simulate_answers, 3, True, 200)
     assert min(mean, difference) >= 0.92
     assert false_verdicts <= 0.075

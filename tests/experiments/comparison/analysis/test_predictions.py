@@ -1,6 +1,4 @@
-"""Single answers: joined with whose images they are, judged by image and by patient, and drawn
-again.
-"""
+"""Single answers: joined with whose images they are, judged by image and by patient."""
 
 from __future__ import annotations
 
@@ -13,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from scipy import stats
 
 from p2pftl.core import events as fact
 from p2pftl.core.events import Event, RunPlanned, Scored, fits_prediction_limit
@@ -20,12 +19,9 @@ from p2pftl.core.events.learning import MAX_PREDICTION_BYTES
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.predictions import (
     PREDICTION_METRICS,
-    LabelledPredictions,
     RunPredictions,
-    compute_confusion_metrics,
     join_predictions,
 )
-from p2pftl.experiments.comparison.analysis.resampling import Estimator, draw_patient_weights
 from p2pftl.experiments.comparison.analysis.run_results import (
     PATIENT_METRICS,
     RunResult,
@@ -33,6 +29,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
     collect_run_result,
 )
 from p2pftl.experiments.comparison.analysis.statistics import SeedEstimate
+from p2pftl.experiments.comparison.analysis.table import estimate_runs
 
 # pytest takes a `PredictionsRecorded` in reach for a class of tests
 from p2pftl.learning.config import CLASSIFICATION_METRICS
@@ -62,7 +59,11 @@ def joined(
     confusion = np.zeros((classes, classes), int)
     np.add.at(confusion, (truth, list(one.classes)), 1)
     found = join_predictions(
-        {"test_patients": list(patients), "test_labels": list(truth)},
+        {
+            "test_patients": list(patients),
+            "test_labels": list(truth),
+            "test_sites": [0] * len(truth),
+        },
         classes,
         {"a": one},
         {"a": confusion.tolist()},
@@ -71,26 +72,16 @@ def joined(
     return found
 
 
-def judged(right: np.ndarray, patients: np.ndarray) -> LabelledPredictions:
+def judged(right: np.ndarray, patients: np.ndarray) -> RunPredictions:
     """One twin, two classes in turn by patient; right [K]: whether each is taken for what it is."""
     truth = patients % 2
-    return LabelledPredictions(
-        patients, truth, np.where(right, truth, 1 - truth)[None], int(patients.max()) + 1, 2
+    return joined(
+        (0.1 + 0.8 * np.eye(2)[np.where(right, truth, 1 - truth)]).tolist(), patients, truth
     )
 
 
-def cell(
-    seed: int, right: np.ndarray, patients: np.ndarray, test: bytes = b"", variant: str = "base"
-) -> RunResult:
-    images = judged(right, patients)
-    single = RunPredictions(
-        images,
-        images,
-        0,
-        test or f"{seed}".encode(),
-        (0,) * images.patient_count,
-        (None,) * len(images.predicted_classes),
-    )
+def cell(seed: int, right: np.ndarray, patients: np.ndarray, variant: str = "base") -> RunResult:
+    single = judged(right, patients)
     return RunResult(
         variant,
         seed,
@@ -114,88 +105,45 @@ def test_the_measures_are_those_that_the_score_gives(classes: int) -> None:
     for _ in range(5):
         truth = RNG.integers(0, classes - (classes > 2), 30)
         logits = torch.from_numpy(RNG.normal(size=(30, classes)))
-        expected, found = (
-            compute_classification_metrics(logits, torch.from_numpy(truth)),
-            encode_predictions(logits),
-        )
-        said = np.frombuffer(found["classes"], np.uint8).astype(np.int64)
-        mine = LabelledPredictions(
-            np.arange(30) // 2, truth, said[None], 15, classes
-        ).compute_metrics()
-        assert {name: mine[name][0] for name in PREDICTION_METRICS} == pytest.approx(
-            {name: dict(expected)[name] for name in PREDICTION_METRICS}, abs=1e-6
-        )
+        expected = dict(compute_classification_metrics(logits, torch.from_numpy(truth)))
+        found = joined(logits.softmax(1).tolist(), np.arange(30) // 2, truth)
+        for name in (*PREDICTION_METRICS, "auroc"):
+            assert found.estimate(name).value == pytest.approx(expected[name], abs=1e-6)
 
 
-def test_probabilities_are_kept_to_a_255th_and_broken_ones_are_zero() -> None:
-    probabilities = RNG.dirichlet([1, 1, 1], 40)
-    found = encode_predictions(torch.log(torch.from_numpy(probabilities)))
-    assert (
-        np.abs(
-            np.frombuffer(found["probabilities"], np.uint8).reshape(40, 3) / 255 - probabilities
-        ).max()
-        <= 0.5 / 255 + 1e-9
-    )
-    assert set(encode_predictions(torch.full((2, 2), float("nan")))["probabilities"]) == {0}
+def test_recorded_logits_rank_nearly_certain_answers_and_broken_ones_are_zero() -> None:
+    assert joined([[1e-12, 1.0], [1e-14, 1.0]], [0, 1], [0, 1]).estimate("auroc").value == 1
+    assert set(encode_predictions(torch.full((2, 2), float("nan")))["logits"]) == {0}
 
 
-def test_weights_count_a_patient_so_many_times() -> None:
-    patients, truth, said = (RNG.integers(0, high, 24) for high in (6, 3, 3))
-    one = LabelledPredictions(patients, truth, np.array([said, truth]), 6, 3)
-    times = np.array([[2, 0, 1, 3, 0, 1]], float)
-    rows = np.repeat(np.arange(24), times[0][patients].astype(int))
-    again = LabelledPredictions(
-        patients[rows], truth[rows], np.array([said[rows], truth[rows]]), 6, 3
-    )
-    assert one.compute_metrics(times)["accuracy"] == pytest.approx(
-        again.compute_metrics()["accuracy"]
-    )
-    if set(truth[rows]) == set(truth):
-        assert one.compute_metrics(times)["f1"] == pytest.approx(again.compute_metrics()["f1"])
-
-
-def test_a_class_that_a_resample_lacks_is_left_out_and_one_never_tested_counts_as_zero() -> None:
-    counts = np.array([[[4.0, 0, 0], [0, 0, 0], [0, 0, 0]]])
-    found = compute_confusion_metrics(counts, np.array([True, True, False]))
-    assert (
-        found["balanced_accuracy"][0],
-        found["recall"][0],
-        found["precision"][0],
-        found["f1"][0],
-    ) == (1.0, 0.5, 0.5, 0.5)
-    assert np.isnan(
-        compute_confusion_metrics(np.zeros((1, 2, 2)), np.array([True, True]))["accuracy"]
-    ).all()
+@pytest.mark.parametrize("metric", [*PREDICTION_METRICS, "auroc"])
+def test_standard_error_is_that_of_the_jackknife_over_patients(metric: str) -> None:
+    patients = np.arange(120) // 2
+    truth, chances = patients % 3, RNG.dirichlet([1, 1, 1], 120)
+    values = [
+        joined(chances[rows].tolist(), patients[rows], truth[rows]).estimate(metric).value
+        for rows in (patients != patient for patient in range(60))
+    ]
+    found = joined(chances.tolist(), patients, truth).estimate(metric)
+    assert found.standard_error == pytest.approx(np.std(values) * np.sqrt(59), rel=0.1)
 
 
 def test_a_patient_is_what_its_images_say_on_the_mean() -> None:
     # two of three images of patient 0 say 1, the mean says 0
     chances = [[0.45, 0.55], [0.45, 0.55], [0.95, 0.05], [0.2, 0.8]]
     found = joined(chances, [0, 0, 0, 1], [0, 0, 0, 1])
-    assert found.by_patient.predicted_classes.tolist() == [[0, 1]]
-    assert found.by_image.compute_metrics()["accuracy"][0] == pytest.approx(0.5)
-    assert found.by_patient.compute_metrics()["accuracy"][0] == 1.0
-    assert found.has_patient_metrics
-    assert not joined(chances, [0, 1, 2, 3], [0, 0, 0, 1]).has_patient_metrics
+    assert found.estimate("accuracy").value == 0.5
+    assert found.estimate("patient_accuracy").value == 1.0
+    assert joined(chances, [0, 1, 2, 3], [0, 0, 0, 1]).estimate("patient_accuracy") is None
 
 
 def test_a_patient_with_images_of_several_classes_is_left_out() -> None:
     found = joined([[0.9, 0.1], [0.2, 0.8], [0.3, 0.7]], [0, 0, 1], [0, 1, 1])
-    assert (
-        found.mixed_patients,
-        found.by_patient.true_classes.tolist(),
-        found.by_patient.patient_index.tolist(),
-    ) == (1, [1], [1])
-
-
-def test_one_image_a_patient_makes_both_levels_the_same_however_near_the_chances() -> None:
-    chances = RNG.dirichlet([90, 90, 90], 200)
-    found = joined(chances.tolist(), range(200), RNG.integers(0, 3, 200).tolist())
-    assert (found.by_patient.predicted_classes == found.by_image.predicted_classes).all()
+    assert (found.mixed_patients, found.estimate("patient_accuracy").patients) == (1, 1)
 
 
 def test_answers_that_do_not_fit_the_scores_are_none() -> None:
-    data: dict[str, Any] = {"test_patients": [0, 1], "test_labels": [0, 1]}
+    data: dict[str, Any] = {"test_patients": [0, 1], "test_labels": [0, 1], "test_sites": [0, 0]}
     one = make_predictions_event([[0.9, 0.1], [0.1, 0.9]])
     fits = [[1, 0], [0, 1]]
     assert join_predictions(data, 2, {"a": one}, {"a": fits}) is not None
@@ -210,12 +158,14 @@ def test_answers_that_do_not_fit_the_scores_are_none() -> None:
 def test_a_run_too_large_tells_no_answers() -> None:
     one: Any = encode_predictions(torch.zeros(1000, 2))
     assert fits_prediction_limit(one, 1000)
-    assert not fits_prediction_limit(one, MAX_PREDICTION_BYTES // 3000 + 1)
+    assert not fits_prediction_limit(one, MAX_PREDICTION_BYTES // 9000 + 1)
 
 
 def test_a_course_counts_the_chosen_twins_only() -> None:
     chances = {"ct-01": [[0.9, 0.1]] * 4, "ct-02": [[0.9, 0.1], [0.9, 0.1], [0.1, 0.9], [0.1, 0.9]]}
-    facts = {"data": {"test_patients": [0, 0, 1, 1], "test_labels": [0, 0, 1, 1], "test": 4}}
+    facts = {
+        "data": {"test_patients": [0, 0, 1, 1], "test_labels": [0, 0, 1, 1], "test_sites": [0] * 4}
+    }
     events: list[Event] = [
         RunPlanned(
             t=0.0,
@@ -256,7 +206,7 @@ def test_a_course_counts_the_chosen_twins_only() -> None:
         ) == (1.0, 1.0, 1.0, 1)
         assert one.evaluations["accuracy"][-1].value == 1.0
         assert one.predictions is not None
-        assert len(one.predictions.by_image.predicted_classes) == 1
+        assert len(one.predictions.classes) == 1
     old = collect_run_result(
         "base",
         1,
@@ -299,18 +249,17 @@ def test_the_plan_tells_whose_the_images_are_by_numbers_alone(tmp_path: Path) ->
     assert pooled.facts()["data"]["test_patients"] == data["test_patients"]
 
 
-# ------------------------------------------------------------------ drawing again
+# ------------------------------------------------------------------ intervals
 
 
 def estimate(*runs: RunResult) -> SeedEstimate:
-    return Estimator().estimate("accuracy", [runs])[0]
+    return estimate_runs("accuracy", [runs])[0]
 
 
 def test_the_interval_of_one_seed_is_that_of_its_patients() -> None:
     right = RNG.random(60) < 0.7
-    half = 2.0 * right.std(ddof=1) / np.sqrt(60)
-    found = estimate(cell(1, right, np.arange(60)))
-    assert found.interval == pytest.approx((right.mean() - half, right.mean() + half), abs=0.01)
+    wilson = stats.binomtest(right.sum(), 60).proportion_ci(method="wilson")
+    assert estimate(cell(1, right, np.arange(60))).interval == pytest.approx(wilson, abs=1e-6)
 
 
 def test_images_of_a_patient_are_drawn_together() -> None:
@@ -327,36 +276,32 @@ def test_a_difference_is_taken_on_the_same_patients() -> None:
     better = right.copy()
     better[np.flatnonzero(~right)[:4]] = True
     runs = [
-        [cell(seed, which, np.arange(40), b"same", name) for seed in (1, 2)]
+        [cell(seed, which, np.arange(40), name) for seed in (1, 2)]
         for name, which in (("a", right), ("b", better))
     ]
-    first, second = Estimator().estimate("accuracy", runs)
+    first, second = estimate_runs("accuracy", runs)
     assert 0.08 < (second - first).compute_half_width() < 0.11 < first.compute_half_width()
 
 
 def test_more_seeds_do_not_make_their_shared_patients_more() -> None:
     right = RNG.random(50) < 0.7
-    runs = [cell(seed, right, np.arange(50), b"same") for seed in range(6)]
-    assert estimate(*runs).interval == pytest.approx(estimate(runs[0]).interval)
+    runs = [cell(seed, right, np.arange(50)) for seed in range(6)]
+    assert estimate(*runs).compute_half_width() == pytest.approx(
+        estimate(runs[0]).compute_half_width()
+    )
 
 
-def test_patients_are_not_drawn_where_answers_lack_or_images_differ() -> None:
-    one, two = (cell(seed, np.arange(8) < 5, np.arange(8)) for seed in (1, 2))
-    assert estimate(one).resamples is not None
-    assert estimate(one, two).resamples is None
-    assert estimate(replace(one, predictions=None)).resamples is None
-    assert Estimator().estimate("auroc", [[one]])[0].resamples is None
-
-
-def test_patients_are_drawn_within_their_site() -> None:
-    drawn = draw_patient_weights((0, 1, 0, 1, 1))
-    assert (drawn[:, [0, 2]].sum(1) == 2).all()
-    assert (drawn[:, [1, 3, 4]].sum(1) == 3).all()
+def test_interval_is_over_seeds_only_where_answers_lack_or_images_differ() -> None:
+    one, two = (cell(seed, np.arange(8) < 5, np.arange(8) // seed) for seed in (1, 2))
+    assert estimate(one).by_patient
+    assert not estimate(one, two).by_patient
+    assert not estimate(replace(one, predictions=None)).by_patient
 
 
 def test_a_twin_is_judged_on_the_patients_of_its_own_site() -> None:
-    images = LabelledPredictions(
-        np.arange(4), np.array([0, 0, 1, 1]), np.array([[0, 0, 0, 0], [0, 0, 1, 0]]), 4, 2
+    found = replace(
+        joined([[0.9, 0.1]] * 4, range(4), [0, 0, 1, 1]),
+        own_classes=np.array([[0, 0, 0, 0], [0, 0, 1, 0]]),
+        serves=np.array([[1, 1, 0, 0], [0, 0, 1, 1]], bool),
     )
-    found = RunPredictions(images, images, 0, b"", (0, 0, 1, 1), (0, 1))
-    assert found.compute_own_metrics(np.ones((1, 4)))["accuracy"] == [(1.0 + 0.5) / 2]
+    assert found.estimate("own_accuracy").value == (1.0 + 0.5) / 2

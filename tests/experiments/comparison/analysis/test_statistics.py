@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from p2pftl.core.intervals import Estimate
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.statistics import (
     PairedTestResult,
@@ -64,8 +65,8 @@ def test_equal_differences_have_no_interval_and_are_judged_by_their_signs() -> N
 
 def test_shared_patients_widen_the_interval_and_p_agrees_with_it() -> None:
     values = np.array([0.10, 0.11, 0.12])
-    patients = make_generator(1, "patients").normal(0, 0.05, 4000)
-    found = SeedEstimate(values, 0.0, values[:, None] + patients, 1000)
+    patients = make_generator(1, "patients").normal(0, 0.05, 4000) / np.sqrt(4000)
+    found = SeedEstimate(values, 0.0, tuple(Estimate(value, patients, 4000) for value in values))
     over_seeds = stats.t.ppf(0.975, 2) * stats.sem(values)
     assert found.compute_half_width() == pytest.approx(np.hypot(over_seeds, 0.098), rel=0.03)
     assert found.compute_half_width(found.p_value) == pytest.approx(found.mean)

@@ -16,7 +16,7 @@ import pytest
 from p2pftl.core.errors import UsageError
 from p2pftl.core.events import RoundDone, Scored, TrainingFinished
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.experiments.comparison.analysis.predictions import LabelledPredictions, RunPredictions
+from p2pftl.experiments.comparison.analysis.predictions import RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import (
     COST_METRICS,
     PATIENT_METRICS,
@@ -355,20 +355,7 @@ def answered(variant: str, seed: int, share: float) -> RunResult:
     """A run whose one twin is right on a share of 24 patients with two images each."""
     patients = np.repeat(np.arange(24), 2)
     right = make_generator(seed, variant).random(24) < share
-    images = LabelledPredictions(
-        patients,
-        patients % 2,
-        np.where(right[patients], patients % 2, 1 - patients % 2)[None],
-        24,
-        2,
-    )
-    persons = LabelledPredictions(
-        np.arange(24),
-        np.arange(24) % 2,
-        np.where(right, np.arange(24) % 2, 1 - np.arange(24) % 2)[None],
-        24,
-        2,
-    )
+    said = np.where(right[patients], patients % 2, 1 - patients % 2)[None]
     values = {
         **dict.fromkeys((*TABLED, *PATIENT_METRICS), float(right.mean())),
         **dict.fromkeys(COST_METRICS, 1.0),
@@ -377,12 +364,14 @@ def answered(variant: str, seed: int, share: float) -> RunResult:
         make_run_result(variant, seed, share),
         values=values,
         predictions=RunPredictions(
-            images,
-            persons,
-            0,
-            b"same",
-            (0,) * images.patient_count,
-            (None,) * len(images.predicted_classes),
+            patients,
+            patients % 2,
+            np.full(48, "a"),
+            0 * patients,
+            np.eye(2)[said],
+            said,
+            said,
+            said >= 0,
         ),
     )
 
@@ -422,7 +411,7 @@ def test_patients_and_chosen_twins_are_on_the_page_and_in_the_table(
         for row in csv.DictReader(io.StringIO(format_summary_csv(found)))
     }
     assert lines["f1", "base"]["resampled"] == "seeds and patients"
-    assert lines["auroc", "base"]["resampled"] == "seeds"
+    assert lines["auroc", "base"]["resampled"] == "seeds and patients"
 
 
 def test_undefined_metrics_leave_a_page(scenario: Scenario) -> None:

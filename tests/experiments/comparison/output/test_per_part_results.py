@@ -65,12 +65,11 @@ def results(tmp_path: Path) -> ComparisonResults:
 
 
 def test_patients_without_a_structure_do_not_count_for_it() -> None:
-    scores = PartialScores(("liver", "tumour"), np.array([LIVER, TUMOUR], float))
-    assert scores.average(part="tumour") == pytest.approx(0.4)
-    assert scores.average() == pytest.approx((0.775 + 0.4) / 2)
-    only_second = np.eye(8)[[1]]
-    assert np.isnan(scores.average(only_second, "tumour")).all()
-    assert scores.average(only_second) == pytest.approx(0.6)
+    scores = PartialScores(
+        ("liver", "tumour"), np.array([LIVER, TUMOUR], float), np.arange(len(LIVER))
+    )
+    assert scores.estimate("tumour").value == pytest.approx(0.4)
+    assert scores.estimate().value == pytest.approx((0.775 + 0.4) / 2)
 
 
 def test_each_structure_has_an_interval_over_patients(results: ComparisonResults) -> None:

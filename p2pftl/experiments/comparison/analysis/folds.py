@@ -1,0 +1,69 @@
+"""Join the folds of a cross-validation into one result, in which each patient is tested once."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import astuple, replace
+from statistics import fmean
+
+import numpy as np
+
+from p2pftl.core.metrics import Metric
+from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
+from p2pftl.experiments.comparison.analysis.run_results import Evaluation, RunResult
+from p2pftl.reporting.results.evaluation.partial_scores import PartialScores
+
+SITE_METRIC = Metric(
+    SITE_AUROC,
+    "AUROC within sites",
+    description="Each site's model on that site's patients; sites are weighted by their images.",
+)
+
+
+def join_folds(folds: Sequence[RunResult]) -> RunResult:
+    """Return the result of one variant and seed over all of its folds.
+
+    A metric that is not known by patient, and every cost, is the mean over the folds.
+    """
+    first = folds[0]
+    by_fold = {key: [fold.values.get(key) for fold in folds] for key in first.values}
+    recorded = [fold.predictions for fold in folds if fold.predictions]
+    is_recorded = len(recorded) == len(folds) and len({len(one.logits) for one in recorded}) == 1
+    matrices = [fold.confusion for fold in folds]
+    joined = replace(
+        first,
+        fold_values=by_fold,
+        evaluations={key: _average_curves(folds, key) for key in first.evaluations},
+        confusion=np.sum(matrices, 0).tolist() if all(matrices) else [],
+        status=next((fold.status for fold in folds if fold.status != "done"), "done"),
+        test_images=sum(fold.test_images for fold in folds),
+        metrics=first.metrics.extend([SITE_METRIC] * is_recorded),
+        predictions=RunPredictions.join_folds(recorded) if is_recorded else None,
+        test_scores={},
+        test_train_ratio=1 / (len(folds) - 1),
+        partial_scores={
+            key: PartialScores.join([fold.partial_scores[key] for fold in folds])
+            for key in first.partial_scores
+            if all(key in fold.partial_scores for fold in folds)
+        },
+        suspects=frozenset().union(*(fold.suspects for fold in folds)),
+        epsilon=max(fold.epsilon for fold in folds),
+    )
+    values: dict[str, float | None] = {}
+    for key in (*by_fold, SITE_AUROC):
+        known = [value for value in by_fold.get(key, ()) if value is not None]
+        estimate = joined.estimate(key)
+        values[key] = estimate.value if estimate else fmean(known) if known else None
+    return replace(joined, values=values)
+
+
+def _average_curves(folds: Sequence[RunResult], metric: str) -> list[Evaluation]:
+    """Return the mean curve; a fold that stopped early counts with its last evaluation."""
+    curves = [curve for fold in folds if (curve := fold.evaluations.get(metric))]
+    means = []
+    for number in sorted({point.round for curve in curves for point in curve}):
+        reached = [[point for point in curve if point.round <= number] for curve in curves]
+        if all(reached):
+            _, *values = np.mean([astuple(points[-1]) for points in reached], 0).tolist()
+            means.append(Evaluation(number, *values))
+    return means

@@ -1,0 +1,75 @@
+"""`compare --folds` from the scenario to the tables."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from scipy import stats
+
+import p2pftl
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.intervals import estimate_auroc
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.experiments.comparison.analysis.folds import join_folds
+from p2pftl.experiments.comparison.analysis.table import estimate_runs
+from tests.experiments.comparison.analysis.test_predictions import cell
+from tests.policies.exchanges.test_lda_choice import SITES, describe_scenario, write_sites
+
+
+@pytest.mark.parametrize("folds", [2, "sites"])
+@pytest.mark.slow_after_first
+def test_cross_validation_scores_each_site(tmp_path: Path, folds: int | str) -> None:
+    import pandas
+
+    scenario = describe_scenario(write_sites(tmp_path, flipped="west", patients=30))
+    scenario |= {"rounds": 1, "exchange": {"head": "shared"}}
+    methods, out = ["gossip_lda", "local"], tmp_path / "out"
+    found = p2pftl.compare(scenario, methods=methods, folds=folds, out=out, jobs=1, quiet=True)
+    parts = pandas.read_csv(out / "parts.csv").set_index(["variant", "part"])["mean"]
+    assert tuple(parts["local"].index) == SITES
+    assert parts["gossip_lda", "west"] < 0.5
+    row = found.table.set_index(["metric", "variant"]).loc["site_auroc", "local"]
+    assert row["resampled"] == "patients"
+    assert "120 test images" in found.report.read_text("utf-8")
+    if folds == "sites":  # nobody has learnt its labels
+        assert parts["local", "west"] < 0.1
+    else:
+        assert parts["local", "west"] > 0.7
+        assert row["verdict"] == "better"
+
+
+@pytest.mark.parametrize("folds", [1, "site", -3])
+def test_invalid_folds_are_refused(tmp_path: Path, folds: int | str) -> None:
+    with pytest.raises(P2pftlError, match="E613"):
+        p2pftl.compare("scenarios/quickstart.yaml", folds=folds, out=tmp_path / "out")
+
+
+def test_joined_folds_equal_one_test_set() -> None:
+    right, patients = make_generator(1, "folds").random(60) < 0.7, np.arange(60) // 2
+    folds = [cell(1, right[rows], patients[rows]) for rows in (patients < 8, patients >= 8)]
+    (joined,), (whole,) = (
+        estimate_runs("accuracy", [[run]]) for run in (join_folds(folds), cell(1, right, patients))
+    )
+    assert (joined.mean, *joined.interval) == pytest.approx((whole.mean, *whole.interval))
+
+
+def test_metric_without_patients_has_the_corrected_interval_over_folds() -> None:
+    run, values = cell(1, np.ones(4, bool), np.arange(4)), [0.3, 0.5, 0.4, 0.45, 0.2]
+    joined = join_folds([replace(run, values={"loss": value}) for value in values])
+    (found,) = estimate_runs("loss", [[joined]], None, joined.test_train_ratio)
+    expected = stats.t.ppf(0.975, 4) * np.std(values, ddof=1) * np.sqrt(1 / 5 + 1 / 4)
+    assert found.compute_half_width() == pytest.approx(expected)
+
+
+def test_auroc_over_folds_ignores_their_offsets_and_covers_the_truth() -> None:
+    patients, rng, covered = np.arange(200) // 2, make_generator(1, "coverage"), []
+    is_ill, folds = patients % 2 > 0, patients % 5
+    for _ in range(300):
+        noise = (rng.normal(size=100)[patients] + rng.normal(size=200)) / np.sqrt(2)
+        scores = (is_ill + noise + 9 * folds)[None]
+        _, low, high = estimate_auroc(scores, is_ill, patients, folds).interval
+        covered.append(low <= stats.norm.cdf(1 / np.sqrt(2)) <= high)
+    assert 0.93 <= np.mean(covered) <= 0.995
