@@ -47,6 +47,7 @@ class Sample:
             an unknown one; empty if the image has a class
         acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
         place: its bag, if labels belong to series, studies or the like
+        site: its cell of the table's column `site`, else ""
     """
 
     file: str
@@ -58,6 +59,7 @@ class Sample:
     targets: tuple[float | None, ...] = ()
     acquisition: str = field(default="", kw_only=True, compare=False)
     place: BagPlace | None = field(default=None, kw_only=True, compare=False)
+    site: str = field(default="", kw_only=True, compare=False)
 
     @property
     def location(self) -> ImageLocation:
@@ -114,7 +116,7 @@ class Catalogue:
     input_facts: Mapping[str, object] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        for name in {*self.classes, *(sample.scanner for sample in self.samples)}:
+        for name in {*self.classes, *(sample.scanner + sample.site for sample in self.samples)}:
             if CONTROL_CHARACTERS.search(name):  # a name that is not UTF-8 has some, too
                 raise DataError(
                     codes.INVALID_LABEL,

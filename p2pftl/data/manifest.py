@@ -50,7 +50,7 @@ class ManifestRow:
 
     Attributes:
         file: path of the image, or of a folder of images
-        patient, split, scanner: "" if the table has no such column
+        patient, split, scanner, site: "" if the table has no such column
         targets: numbers in the columns asked for, None where a cell is empty
         id: the DICOM id that the line names in place of a file, else ""
         bag: its cell of the column `study` or `series`, "" if the table has neither
@@ -67,6 +67,7 @@ class ManifestRow:
     id: str = field(default="", repr=False)
     bag: str = field(default="", repr=False)
     issuer: str = field(default="", repr=False)
+    site: str = ""
 
 
 @dataclass(frozen=True)
@@ -273,6 +274,7 @@ def _parse_manifest_row(
         cells.get("scanner", ""),
         tuple(_parse_number(cells[name], f"{where}: {name}") for name in targets),
         "" if key == "file" else cells[key],
+        site=cells.get("site", "")[:TEXT_CAP],
     )
 
 

@@ -22,6 +22,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cohort import Sample
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.files import is_text_file
@@ -76,7 +77,7 @@ class RecognisedData:
         keys: further keys of the source; `manifest` is a Path
         table: rows of a table that the source needs and that is still to be written
         columns: columns of a table that the user must write, "" if none is missing
-        sites: number of scanner folders, 0 without
+        origins: patient, site, scanner and split of each line or file, if these are known
     """
 
     use: str
@@ -86,7 +87,7 @@ class RecognisedData:
     keys: Mapping[str, object] = field(default_factory=dict)
     table: Sequence[Row] = field(default=(), repr=False)
     columns: str = ""
-    sites: int = 0
+    origins: Sequence[Sample] = field(default=(), repr=False)
     has_patients: bool = False
 
 
@@ -276,7 +277,11 @@ def _find_label_table(
                 found += f" that covers only {covered:,} of {len(files):,}"
                 found += " sampled slices" if headers else ""
             patients = named or (data.patients if headers else len(rows))
-            data = replace(data, has_patients=bool(named) or len(rows) < covered)
+            origins = [
+                Sample("", 0, 0, row.patient or row.where, row.scanner, row.split, site=row.site)
+                for row in rows
+            ]
+            data = replace(data, has_patients=bool(named) or len(rows) < covered, origins=origins)
             return replace(data, found=found, path=base, patients=patients, keys=keys)
     return None
 
@@ -284,7 +289,7 @@ def _find_label_table(
 def _repeats_folders(manifest: Manifest, base: Path, count: int) -> bool:
     """Return whether a table says no more than the class folders, which have better names."""
     rows = manifest.rows
-    if len(rows) != count or any(row.patient or row.split or row.scanner for row in rows):
+    if len(rows) != count or any(row.patient or row.split or row.scanner or row.site for row in rows):
         return False
     pairs = {(row.file.parent, row.label) for row in rows}
     folders, labels = map(set, zip(*pairs, strict=True))
@@ -335,9 +340,10 @@ def _find_class_folders(
         return None
     data = replace(data, found=f"{data.found} in {len(sizes)} class folders (level {level + 1})")
     if has_scanners:
-        keys = {"folders": "scanner/class", **data.keys, "split": "scanner"}
+        keys = {"folders": "scanner/class", **data.keys}
         found = f"{data.found} of {len(splits)} sites (level 1)"
-        return replace(data, found=found, keys=keys, sites=len(splits))
+        origins = [Sample("", 0, 0, str(parts), _name_class(parts[0])) for parts in paths]
+        return replace(data, found=found, keys=keys, origins=origins)
     depth = None  # of the paths that the table names; None for files
     if headers:
         depth = level + 1
@@ -451,7 +457,11 @@ def _describe_masks(
         f" {format_count(len(names), 'structure')}, {layout}"
     )
     patients = len({case.patient for case in cases})
-    return RecognisedData("volumes", found, base, patients, keys, pairs)
+    return RecognisedData("volumes", found, base, patients, keys, pairs, origins=_list_origins(cases))
+
+
+def _list_origins(cases: Iterable[Case]) -> list[Sample]:
+    return [Sample("", 0, 0, c.patient or c.where, split=c.split, site=c.site) for c in cases]
 
 
 def _describe_totalsegmentator(root: Path) -> RecognisedData:
@@ -465,7 +475,8 @@ def _describe_totalsegmentator(root: Path) -> RecognisedData:
     sites = {case.site for case in listing.cases} - {*listing.find_small_sites(), UNKNOWN_SITE}
     if len(sites) < 2:
         return data
-    return replace(data, keys={"sites": sorted(sites), "split": "site"}, sites=len(sites))
+    origins = _list_origins(case for case in listing.cases if case.site in sites)
+    return replace(data, keys={"sites": sorted(sites)}, origins=origins)
 
 
 def _make_pattern(name: str) -> str:

@@ -196,12 +196,13 @@ class ByScanner(PatientSplit):
     Attributes:
         by: grouping of the images: vendor ("SIEMENS") or scanner ("SIEMENS B70f"). Groups and twins
             are matched in alphabetical order, one group per twin.
-        twins: replaces `by`: twin -> first characters of its scanners' names ("SIEMENS", "GE").
-            Twins with the same text share the patients evenly.
+        twins: replaces `by`: twin -> the name of its scanner, the first characters of its scanners'
+            names ("SIEMENS", "GE"), or a list of these. Twins with the same text share the
+            patients evenly.
     """
 
     by: Literal["vendor", "scanner"] = "vendor"
-    twins: dict[str, str] | None = None
+    twins: dict[str, str | tuple[str, ...]] | None = None
 
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
@@ -228,25 +229,35 @@ class ByScanner(PatientSplit):
         Raises:
             DataError: E303 if an image has no scanner, or its scanner belongs to no single twin
         """
+        origin = self._get_origin
         all_samples = [sample for samples in patients.values() for sample in samples]
-        scanners = sorted({sample.scanner for sample in all_samples})
+        scanners = sorted({*map(origin, all_samples)})
         group_of = {scanner: self._scanner_group(scanner, scanners) for scanner in scanners}
-        group_sizes = Counter(group_of[sample.scanner] for sample in all_samples)
+        group_sizes = Counter(group_of[origin(sample)] for sample in all_samples)
         grouped = {}
         for key, samples in patients.items():
-            counts = Counter(group_of[sample.scanner] for sample in samples)
+            counts = Counter(group_of[origin(sample)] for sample in samples)
             _, _, group = min((-counts[name], group_sizes[name], name) for name in counts)
-            grouped[key] = group, [s for s in samples if group_of[s.scanner] == group]
+            grouped[key] = group, [s for s in samples if group_of[origin(s)] == group]
         return grouped
+
+    def _get_origin(self, sample: Sample) -> str:
+        return sample.scanner or sample.site
+
+    def _list_texts(self) -> dict[str, tuple[str, ...]]:
+        given = (self.twins or {}).items()
+        return {name: (own,) if isinstance(own, str) else own for name, own in given}
 
     def _scanner_group(self, scanner: str, scanners: Sequence[str]) -> str:
         if not scanner:
             problem = "some images have no scanner name"
-            fix = "add a column scanner (for volumes with masks: site), or use another split"
+            fix = "fill a column site or scanner in every line, or use another split"
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split", fix=fix)
         if self.twins is None:
             return scanner.split(" ")[0] if self.by == "vendor" else scanner
-        texts = sorted({text for text in self.twins.values() if scanner.startswith(text)})
+        fitting = {own for own in self._list_texts().values() if scanner.startswith(own)}
+        exact = {own for own in fitting if scanner in own}  # CT10 is not one of CT1
+        texts = sorted(map(", ".join, exact or fitting))
         if len(texts) != 1:
             matches = f"several texts: {', '.join(texts)}" if texts else "no twin"
             problem = f"scanner {scanner} belongs to {matches}"
@@ -274,7 +285,8 @@ class ByScanner(PatientSplit):
             else:
                 problem, fix = f"{name} is not a twin", suggest_name(name, names)
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
-        for name, text in sorted(self.twins.items()):
+        texts = {name: ", ".join(own) for name, own in self._list_texts().items()}
+        for name, text in sorted(texts.items()):
             if text not in groups:
                 problem = f"no patient belongs to scanner {text} of twin {name}"
                 raise DataError(
@@ -283,7 +295,7 @@ class ByScanner(PatientSplit):
                     where="data.split.twins",
                     fix=suggest_name(text, groups),
                 )
-        return {group: [name for name in names if self.twins[name] == group] for group in groups}
+        return {group: [name for name in names if texts[name] == group] for group in groups}
 
 
 @dataclass(frozen=True)
@@ -291,11 +303,14 @@ class BySite(ByScanner):
     """Natural partition: every twin has the patients of its own site.
 
     Attributes:
-        twins: twin -> first characters of its sites' names. Default: sites and twins are matched in
-            alphabetical order, one site per twin.
+        twins: twin -> the name of its site, the first characters of its sites' names, or a list of
+            these. Default: sites and twins are matched in alphabetical order, one site per twin.
     """
 
     by: Literal["scanner"] = field(default="scanner", init=False)
+
+    def _get_origin(self, sample: Sample) -> str:
+        return sample.site or sample.scanner
 
 
 def _check_patient_count(

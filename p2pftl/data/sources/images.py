@@ -434,7 +434,7 @@ def _group_image_blocks(rows: Sequence[ManifestRow], block: int) -> list[str]:
     rank: dict[tuple[str, str, str], int] = defaultdict(int)
     keys = []
     for row in rows:
-        group = (row.label, row.scanner, row.split)
+        group = (row.label, row.scanner + row.site, row.split)
         keys.append("|".join((*group, str(rank[group] // block))))
         rank[group] += 1
     return keys

@@ -175,6 +175,7 @@ def build_catalogue(
             item.row.targets,
             acquisition=item.scanner,
             place=item.place,
+            site=item.row.site,
         )
         for item in items
     )

@@ -5,7 +5,9 @@ name: $name
 seed: 7       # the same seed gives the same result
 rounds: $rounds    # in each round, every twin learns from its own images, then from the other twins
 
-topology: {use: ring, twins: $twins}    # one twin per site; also complete, star, grid, file ...
+topology:
+  use: ring    # also complete, star, grid, file ...
+$twins
 
 data:
 $data

@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import os
+import textwrap
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
@@ -20,6 +21,7 @@ from p2pftl.data.archives import is_folder
 from p2pftl.data.recognition import RecognisedData, recognise_data
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
+from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 
 PATIENTS_PER_TWIN = 8
 MIN_TWINS, MAX_TWINS = 2, 4
@@ -121,17 +123,20 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
     found = recognise_data(data)
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
-    text = _render_scenario(path, found, table)
+    sites = choose_twins(found.origins)
+    text = _render_scenario(path, found, table, sites)
     if found.table:
         _check_is_free(table, force)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
     _write_text(path, text)
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
+    note = "; ".join(filter(None, (sites.note, note)))
+    twins = f"; {len(sites.twins)} twins, by {sites.kind}" if sites.twins else ""
     missing = [] if found.use == "volumes" else list_missing_packages("pretrained")
     install = format_install_command(*missing) if missing else ""
     todo = _find_todo(found, table)
     written = table if found.table else None
-    return Starter(path, found.found, written, todo, note, install, _choose_method(found))
+    return Starter(path, found.found + twins, written, todo, note, install, _choose_method(found))
 
 
 def _choose_method(data: RecognisedData) -> str:
@@ -150,12 +155,12 @@ def _find_todo(data: RecognisedData, table: Path) -> str:
     return ""
 
 
-def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
+def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteTwins) -> str:
     keys: dict[str, object] = {"path": data.path}
     if data.table or data.columns:
         keys["manifest"] = table
     keys |= {**data.keys, **_SIZES.get(data.use, {})}
-    keys |= {"split": keys.pop("split", "iid"), "test": 0.2}
+    keys |= {"split": sites.describe_split(), "test": 0.2}
     if data.use != "volumes":
         keys["validation"] = 0.1
     lines = [f"  use: {data.use}"]
@@ -173,19 +178,36 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path) -> str:
         text = "" if entries else value if isinstance(value, str) else _quote(value)
         line, comment = f"  {key}: {text}", _COMMENTS.get(key)
         lines.append(f"{line:{_COMMENT_COLUMN - 2}}  # {comment}" if comment else line)
-        lines += [f"    {_quote(name)}: {_quote(entry)}" for name, entry in entries.items()]
+        lines += _render_entries(entries, "    ")
     if data.use == "images" and not data.has_patients:
         lines.append(_BLOCK_HINT)
-    twins = data.sites or max(MIN_TWINS, min(data.patients // PATIENTS_PER_TWIN, MAX_TWINS))
     is_segmented = data.use == "volumes"
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
         rounds=20 if is_segmented else 3,
         method=_choose_method(data),
-        twins=twins,
+        twins=_render_twins(data, sites),
         data="\n".join(lines),
         learning=_SEGMENTATION if is_segmented else _render_classifier(data),
     )
+
+
+def _render_entries(entries: dict[str, object], indent: str) -> list[str]:
+    lines = []
+    for name, entry in entries.items():
+        key = f"{indent}{name if name in ('use', 'twins') else _quote(name)}:"
+        if isinstance(entry, dict):
+            lines += [key, *_render_entries(entry, f"{indent}  ")]
+        else:
+            lines.append(f"{key} {_quote(entry)}")
+    return lines
+
+
+def _render_twins(data: RecognisedData, sites: SiteTwins) -> str:
+    if not sites.twins:
+        return f"  twins: {max(MIN_TWINS, min(data.patients // PATIENTS_PER_TWIN, MAX_TWINS))}"
+    names = f"  names: {_quote([*sites.twins])}"
+    return textwrap.fill(names, 100, subsequent_indent=" " * 10, break_on_hyphens=False)
 
 
 def _render_classifier(data: RecognisedData) -> str:

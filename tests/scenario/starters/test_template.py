@@ -428,3 +428,31 @@ def test_a_folder_of_pictures_gives_a_table_of_methods_with_its_caveats(
     ]
     for text in (result.output, *files):
         assert all(word in text for word in ("gossip", "fedavg", "E306"))
+
+
+@pytest.mark.parametrize(
+    ("columns", "sizes", "expected"),
+    [
+        ("site", {"b": 6, "a": 8}, {"a": 8, "b": 6}),
+        ("site", {"1": 6, "no": 8}, {"1": 6, "no": 8}),
+        ("scanner", {"CT 1": 6, "CT 10": 8, "ct/1": 4}, {"CT-1": 6, "CT-10": 8, "ct-1-2": 4}),
+        ("site", {"Zürich": 6, "cloud": 8, "北京": 4}, {"Zurich": 6, "cloud-2": 8, "site": 4}),
+        ("site", {"a": 8, "b": 6, "c": 1}, {"a": 8, "b": 7}),
+        ("site", {"a": 8, "b": 6, "c": 3, "d": 2}, {"a": 8, "b": 6, "others": 5}),
+        ("site,scanner", {"a,x": 4, "a,y": 6, "b,z": 8}, {"x": 4, "y": 6, "z": 8}),
+        ("site,scanner", {"a,x": 4, "a,y": 6, "b,x": 8}, {"a": 10, "b": 8}),
+        ("site", {"a": 12}, None),
+        ("site", {"a": 6, "b": 6, "": 2}, None),
+        ("site", {f"{SECRET}{k}": 1 for k in range(12)}, None),
+    ],
+)
+def test_sites_of_a_table_become_twins(columns, sizes, expected):
+    write_pictures("{}{}.png", 10)
+    cells = [cell for cell, size in sizes.items() for _ in range(size)]
+    lines = [f"{CLASSES[k % 2]}{k // 2}.png,{k % 2},p{k},{cell}" for k, cell in enumerate(cells)]
+    (DATA / "labels.csv").write_text("\n".join([f"file,label,patient,{columns}", *lines]))
+    starter = write_starter("scenarios/mine", data=DATA)
+    assert SECRET not in starter.note + starter.path.read_text()
+    shards = compile_plan(load_without_download(starter.path)).shards
+    found = {name: len(s.train + s.validation + s.own_test) for name, s in shards.items()}
+    assert found == expected if expected else starter.note and len(found) == 2

@@ -1,0 +1,87 @@
+"""Give a starter scenario one twin for each site or scanner of the data."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.cohort import Sample
+from p2pftl.data.split import ByScanner, BySite, group_by_patient
+from p2pftl.data.volumes.cases import MIN_SITE_CASES
+from p2pftl.topology.graph import CLOUD
+
+_NAME_LENGTH = 56  # leaves room for a number
+
+
+@dataclass(frozen=True)
+class SiteTwins:
+    """The twins of a starter.
+
+    Attributes:
+        kind: "site" or "scanner"; "" if patients are dealt at random
+        twins: name of each twin -> its sites or scanners
+        note: what the user should know, without their names
+    """
+
+    kind: str = ""
+    twins: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    note: str = ""
+
+    def describe_split(self) -> object:
+        """Return the value of `data.split`."""
+        if all([name] == own for name, own in self.twins.items()):
+            return self.kind or "iid"
+        twins = {name: own if own[1:] else own[0] for name, own in self.twins.items()}
+        return {"use": self.kind, "twins": twins}
+
+
+def choose_twins(samples: Sequence[Sample]) -> SiteTwins:
+    """Return a twin for each scanner, or for each site if that alone keeps the sites apart."""
+    choices = [_make_twins(samples, kind) for kind in ("scanner", "site")]
+    scanners, sites = choices
+    owner = {scanner: twin for twin, own in scanners.twins.items() for scanner in own}
+    mixes_sites = len({(owner.get(s.scanner), s.site) for s in samples}) > len(scanners.twins)
+    if sites.twins and mixes_sites:
+        return sites
+    return next((choice for choice in choices if choice.twins or choice.note), SiteTwins())
+
+
+def _make_twins(samples: Sequence[Sample], kind: str) -> SiteTwins:
+    names = sorted({getattr(sample, kind) for sample in samples})
+    at_random = "so patients are dealt to the twins at random"
+    if not any(names):
+        return SiteTwins()
+    if not all(names):
+        return SiteTwins(note=f"some lines of the table name no {kind}, {at_random}")
+    split = BySite() if kind == "site" else ByScanner("scanner")
+    patients = split.group_by_scanner(group_by_patient(samples)).values()
+    sizes = Counter(name for name, own in patients if own[0].split in ("", "train"))
+    twins: dict[str, list[str]] = {}
+    for name in names:
+        if sizes[name] >= MIN_SITE_CASES:
+            twins[_name_twin(name, kind, twins)] = [name]
+    enough = f"{MIN_SITE_CASES} patients to train on"
+    if len(twins) < 2:
+        return SiteTwins(note=f"fewer than two {kind}s have {enough}, {at_random}")
+    if not (small := [name for name in names if sizes[name] < MIN_SITE_CASES]):
+        return SiteTwins(kind, twins)
+    if sum(sizes[name] for name in small) >= MIN_SITE_CASES:
+        twins[_name_twin("others", kind, twins)] = small
+    else:
+        min(twins.values(), key=lambda own: sizes[own[0]]).extend(small)
+    count = format_count(len(small), kind)
+    note = f"{count} with fewer than {enough} must share a twin: see data.split"
+    return SiteTwins(kind, twins, note)
+
+
+def _name_twin(text: str, kind: str, taken: Collection[str]) -> str:
+    """Return the allowed and free name that is nearest to `text`."""
+    letters = "".join(c for c in unicodedata.normalize("NFKD", text) if not unicodedata.combining(c))
+    stem = re.sub(r"[^A-Za-z0-9._-]+", "-", letters)[:_NAME_LENGTH].strip("._-") or kind
+    used = {CLOUD, *map(str.casefold, taken)}
+    names = (stem, *(f"{stem}-{number}" for number in range(2, len(used) + 2)))
+    return next(name for name in names if name.casefold() not in used)
