@@ -65,6 +65,8 @@ class ModelSpec:
             1, and the head is one linear layer (Head2Toe, Evci et al. 2022)
         windows: CT windows, one for each input channel: lung, soft_tissue, bone, brain, liver, or
             [centre, width] in HU; empty: every channel gets `data.window`
+        crop: centre crop: share of an image's width and height that the network sees, enlarged to
+            the whole; 0.5 suits a small lesion in the middle
         sha256: SHA-256 of the file with the initial weights; other weights are refused. A run
             writes it into its scenario
         volume_slices: slices of an input if it is a volume, else 0; not a key of the file
@@ -78,6 +80,7 @@ class ModelSpec:
     windows: tuple[WindowName | tuple[float, Annotated[float, Gt(0)]], ...] = field(
         default=(), kw_only=True
     )
+    crop: Annotated[float, Interval(ge=0.1, le=1)] = field(default=1.0, kw_only=True)
     sha256: str | None = field(default=None, kw_only=True)
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
     image_size: int = field(default=0, kw_only=True, compare=False, metadata={"key": False})
@@ -104,6 +107,10 @@ class ModelSpec:
         """Centre and width of the smallest window that holds all `windows`; images come in it."""
         lows, highs = zip(*self.window_ranges, strict=True)
         return (min(lows) + max(highs)) / 2, max(highs) - min(lows)
+
+    def count_margin(self, size: int) -> int:
+        """Return the pixels that `crop` cuts from each edge of an image `size` pixels wide."""
+        return round(size * (1 - self.crop) / 2)
 
     def get_input_shape(self, size: int) -> tuple[int, ...]:
         """Return the shape of a grey input whose slices are `size` pixels wide, without batch."""

@@ -93,9 +93,11 @@ class CasePage:
         label = self.model.data.classes.index(answer)
         heat = self.grad_cam.compute_map(torch.from_numpy(example.image)[None], label)
         overlay = np.dstack([np.full((*heat.shape, 3), HEAT_RGB), 255 * MAX_OPACITY * heat])
+        margin = self.model.data.model.count_margin(example.image.shape[-1])
+        seen = slice(margin, -margin or None)  # the map covers only the crop
         return Case(
             example.number,
-            _encode_png(255 * example.image[0]),
+            _encode_png(255 * example.image[0, seen, seen]),
             _encode_png(overlay),
             answer,
             row[f"p({answer})"],

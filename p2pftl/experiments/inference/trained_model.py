@@ -202,7 +202,7 @@ def load_model(
     card, tensors = read_model_file(path)
     check_card(card, str(path))
     if network:
-        kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows"}
+        kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows", "crop"}
         card["model"] = {**{key: card["model"][key] for key in kept}, **network}
     size, folder = card["input"]["size"] or 0, _find_code_folder(path)
     try:

@@ -120,7 +120,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
 def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
     """Return name and arguments for `torchvision.models.get_model`, None for another network."""
     model, arguments = plan.scenario.model, {"num_classes": len(plan.catalogue.classes)}
-    if plan.scenario.task.describe_network() or model.windows:
+    if plan.scenario.task.describe_network() or model.windows or model.crop < 1:
         return None
     if isinstance(model, CustomModelSpec):
         package, _, name = model.backbone.partition(":")

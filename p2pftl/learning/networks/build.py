@@ -23,7 +23,7 @@ from p2pftl.learning.networks.custom_model import (
 )
 from p2pftl.learning.networks.deep_supervision import choose_outputs
 from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
-from p2pftl.learning.networks.inputs import Normalise, Windows
+from p2pftl.learning.networks.inputs import CentreCrop, Normalise, Windows
 from p2pftl.learning.networks.precision import resolve_compute
 from p2pftl.learning.networks.pretrained.network import build_pretrained_network
 from p2pftl.learning.networks.structure import (
@@ -170,6 +170,8 @@ class NetworkBuilder:
         """
         compute = resolve_compute(self.compute, self.spec.backbone)
         preprocess = self._add_windows(module.float(), preprocess)
+        if margin := self.spec.count_margin(self.example.shape[-1]):
+            preprocess = nn.Sequential(CentreCrop(margin), preprocess or nn.Identity())
         structure = self._prepare_module(module, preprocess, select, name)
         network = FlatModule(module, structure, compute, preprocess, select)
         if isinstance(module, GroupedNetwork):

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import interpolate
 
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
@@ -35,6 +36,20 @@ class Normalise(nn.Module):
             name: [round(value, 7) for value in values.tolist()]
             for name, values in self.named_buffers()
         }
+
+
+class CentreCrop(nn.Module):
+    """Cuts `margin` pixels from each edge of images or slices, and enlarges the rest again."""
+
+    def __init__(self, margin: int) -> None:
+        super().__init__()
+        self.margin = margin
+
+    def forward(self, images: Tensor) -> Tensor:
+        inner = slice(self.margin, -self.margin)
+        centre = images[..., inner, inner].flatten(1, -3)
+        enlarged: Tensor = interpolate(centre, images.shape[-2:], mode="bilinear")
+        return enlarged.reshape(images.shape)
 
 
 class Windows(nn.Module):

@@ -46,6 +46,7 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "model.backbone": "the built-in networks are classifiers, and the task is another one",
     "model.embedding": _FOR_CLASSIFIERS,
     "model.windows": "this task chooses the channels of its input itself",
+    "model.crop": "this task needs the whole image",
     "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
     "compute.precision=bf16": _FOR_CLASSIFIERS,
     "training.views": _FOR_CLASSIFIERS,
