@@ -55,6 +55,7 @@ nav:
       - Simulate:
           - how-to/data.md
           - how-to/whole-studies.md
+          - how-to/columns.md
           - how-to/pretrained.md
           - how-to/segment.md
           - how-to/detect.md

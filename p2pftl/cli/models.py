@@ -62,6 +62,10 @@ def predict(
         Level | None,
         typer.Option(help="What a line stands for; by default what the model's labels did."),
     ] = None,
+    table: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="CSV table of the covariates, if the model has any."),
+    ] = None,
     explain: Annotated[
         bool, typer.Option("--explain", help="Also write a page of images with saliency maps.")
     ] = False,
@@ -86,9 +90,11 @@ def predict(
         )
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        predictions = predict_files(trained, files, masks, by and by.value, with_examples=explain)
-        table = predictions.format_csv().encode(errors="surrogateescape")
-        write_atomically(out, table, mode=0o600)
+        predictions = predict_files(
+            trained, files, masks, by and by.value, with_examples=explain, table=table
+        )
+        content = predictions.format_csv().encode(errors="surrogateescape")
+        write_atomically(out, content, mode=0o600)
         written = {row.get(key) for row in predictions.rows for key in ("mask", "dicom_seg")}
         for file in masks.glob("*"):  # of an earlier table: they would be taken for these patients'
             if re.fullmatch(r"\d{4,}\.(nii\.gz|dcm)", file.name) and str(file) not in written:

@@ -19,6 +19,7 @@ from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import BagPlace, Bags, Pooling, Unit, number_keys
 from p2pftl.data.cache.decode_cache import DecodeCache
+from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.contrast import REFERENCE_KV
 
 ProgressCallback = Callable[[int, int], None]
@@ -48,6 +49,8 @@ class Sample:
         acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
         place: its bag, if labels belong to series, studies or the like
         site: its cell of the table's column `site`, else ""
+        covariates: further inputs of the head, see `Columns.encode_line`
+        subgroups: its cells of the columns `Columns.subgroups`
     """
 
     file: str
@@ -60,6 +63,8 @@ class Sample:
     acquisition: str = field(default="", kw_only=True, compare=False)
     place: BagPlace | None = field(default=None, kw_only=True, compare=False)
     site: str = field(default="", kw_only=True, compare=False)
+    covariates: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
+    subgroups: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     @property
     def location(self) -> ImageLocation:
@@ -171,6 +176,7 @@ class Cohort:
         patients: [N] int64, a number for each patient; test images have none
         identities: one for each image; only the training images of a live site's twin have them
         bags: None if each image has its own label
+        covariates: [N, K] float32, further inputs of the head; None without any
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -183,6 +189,7 @@ class Cohort:
     patients: npt.NDArray[np.int64] | None = field(default=None, kw_only=True)
     identities: tuple[Identity, ...] = field(default=(), kw_only=True, repr=False)
     bags: Bags | None = field(default=None, kw_only=True, repr=False)
+    covariates: npt.NDArray[np.float32] | None = field(default=None, kw_only=True, repr=False)
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -203,7 +210,12 @@ class Cohort:
             patients=None if self.patients is None else self.patients[chosen],
             identities=tuple(self.identities[row] for row in chosen) if self.identities else (),
             bags=None if self.bags is None else self.bags.select(chosen),
+            covariates=self.get_covariates(chosen),
         )
+
+    def get_covariates(self, rows: npt.NDArray[np.int64] | slice) -> npt.NDArray[np.float32] | None:
+        """Return the covariates [B, K] of some images, None if there are none."""
+        return None if self.covariates is None else self.covariates[rows]
 
     def find_key_slices(self) -> npt.NDArray[np.bool_]:
         """Return which images stand for their bags in class statistics, [N]; by default all."""
@@ -383,6 +395,7 @@ class SiteSource(DataSource):
     Attributes:
         at_site: whether the files are those of one site only, which may lack classes
         cache_folder: the cache, if it is not that of `get_cache_folder`; None to store nothing
+        columns: the further columns of its table that are read
         classes_key: key of the scenario that declares the classes
     """
 
@@ -390,6 +403,7 @@ class SiteSource(DataSource):
     cache_folder: str | None = field(
         default="", kw_only=True, repr=False, compare=False, metadata={"key": False}
     )
+    columns: Columns = field(default=NO_COLUMNS, kw_only=True, repr=False, metadata={"key": False})
     classes_key: ClassVar[str] = "classes"
 
     @property
@@ -409,6 +423,8 @@ class SiteSource(DataSource):
         """Return pixels with the labels and targets of their samples, and other `details`."""
         labels = np.array([sample.label for sample in samples], np.int64)
         targets = stack_targets(samples)
+        if samples and samples[0].covariates:
+            details["covariates"] = np.array([sample.covariates for sample in samples], np.float32)
         return Cohort(pixels, labels, unit, targets=targets, target_names=self.targets, **details)
 
     def get_declared_classes(self) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.columns import NO_COLUMNS, Columns, read_cell
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.tables import Table, read_table
@@ -55,6 +56,7 @@ class ManifestRow:
         id: the DICOM id that the line names in place of a file, else ""
         bag: its cell of the column `study` or `series`, "" if the table has neither
         issuer: of a PatientID, "" if the table has no column IssuerOfPatientID
+        covariates, subgroups: see `Sample`
     """
 
     where: str
@@ -68,6 +70,8 @@ class ManifestRow:
     bag: str = field(default="", repr=False)
     issuer: str = field(default="", repr=False)
     site: str = ""
+    covariates: tuple[float, ...] = field(default=(), repr=False)
+    subgroups: tuple[str, ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True)
@@ -91,8 +95,9 @@ def read_manifest(
     *,
     allow_ids: bool = False,
     at_site: bool = False,
+    further: Columns = NO_COLUMNS,
 ) -> Manifest:
-    """Read a manifest, see `read_table`. Other columns are ignored.
+    """Read a manifest, see `read_table`. Other columns than `further` are ignored.
 
     Args:
         root: folder to which the column `file` is relative, None for the folder of the table
@@ -102,20 +107,30 @@ def read_manifest(
 
     Raises:
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
-            value, E334 for any other fault in it
+            value, E353 for a bad covariate, E334 for any other fault in it
     """
-    return parse_manifest(read_table(manifest), root, targets, allow_ids=allow_ids, at_site=at_site)
+    return parse_manifest(
+        read_table(manifest), root, targets, allow_ids=allow_ids, at_site=at_site, further=further
+    )
 
 
 def parse_manifest(
-    table: Table, root: str | None, targets: Sequence[str], *, allow_ids: bool, at_site: bool
+    table: Table,
+    root: str | None,
+    targets: Sequence[str],
+    *,
+    allow_ids: bool,
+    at_site: bool,
+    further: Columns = NO_COLUMNS,
+    has_labels: bool = True,
 ) -> Manifest:
     """Do the second half of `read_manifest`, for a table that is read."""
     manifest, columns = table.name, tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
     key, id_field = find_id_column(table) if allow_ids else ("file", "")
     header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")
-    table.require_columns((key, *(columns or ("label",))), header)
+    table.require_columns((key, *(columns or ("label",) * has_labels)), header)
+    notes = [*table.findings, *further.check_table(table, at_site=at_site)]
     rows: list[ManifestRow] = []
     others = () if id_field else {*table.columns} - {*columns}
     bag_column = next((name for name in BAG_COLUMNS if name in others), "")
@@ -126,6 +141,13 @@ def parse_manifest(
         if table.has_decimal_comma:
             cells = cells | {name: cells[name].replace(",", ".") for name in columns}
         row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
+        if has_labels and not (row.label or targets):
+            fix = "name a class or delete the line"
+            raise DataError(codes.INVALID_LABEL, "label is empty", where=row.where, fix=fix)
+        if further != NO_COLUMNS:
+            covariates = further.encode_line(table, cells, row.where)
+            subgroups = tuple(read_cell(table, cells, name) for name in further.subgroups)
+            row = replace(row, covariates=covariates, subgroups=subgroups)
         if issuers:
             row = replace(row, issuer=cells[issuers].casefold())
         if (line := first.setdefault((row.file, row.id, row.issuer), number)) != number:
@@ -137,7 +159,13 @@ def parse_manifest(
     has_values = any(value is not None for row in rows for value in row.targets)
     _check_rows(rows, () if at_site and has_values else targets, manifest, header)
     doubts = () if allow_ids else table.check_patient_column()  # DICOM slices name their patients
-    return Manifest(tuple(rows), (*table.findings, *doubts), id_field, bag_column)
+    return Manifest(tuple(rows), (*notes, *doubts), id_field, bag_column)
+
+
+def is_reserved_column(name: str) -> bool:
+    """Return whether a column holds the label or the split, or names a patient or an image."""
+    plain = re.sub(r"[\s_]", "", name.lower())
+    return plain in ("file", "label", "split", "patient", "patientname", *BAG_COLUMNS, *ID_COLUMNS)
 
 
 def find_id_column(table: Table) -> tuple[str, str]:
@@ -173,12 +201,16 @@ def _check_rows(
             )
 
 
-def check_has_table(targets: Sequence[str], manifest: str | None) -> None:
-    """Check that there is a table to read `targets` from.
+def check_has_table(targets: Sequence[str], manifest: str | None, further: Columns) -> None:
+    """Check that there is a table to read `targets` and covariates from.
 
     Raises:
-        DataError: E333
+        DataError: E333 or E353
     """
+    if further.covariates and not manifest:
+        problem = "covariates are columns of a table, and there is none"
+        fix = f"add `manifest`, a table with the columns file,label,{','.join(further.covariates)}"
+        raise DataError(codes.INVALID_COVARIATE, problem, where="model.covariates", fix=fix)
     if targets and not manifest:
         raise DataError(
             codes.INVALID_LABEL,
@@ -250,14 +282,7 @@ def _parse_manifest_row(
 ) -> ManifestRow:
     if not cells[key]:
         raise DataError(codes.INVALID_MANIFEST, f"{key} is empty", where=where, fix="name an image")
-    label = "" if targets else cells["label"]
-    if not (label or targets):
-        raise DataError(
-            codes.INVALID_LABEL,
-            "label is empty",
-            where=where,
-            fix="name a class or delete the line",
-        )
+    label = "" if targets else cells.get("label", "")
     split = parse_split(cells.get("split", ""), where)
     if any(len(cells.get(column, "")) > TEXT_CAP for column in ("label", "patient", "scanner")):
         raise DataError(

@@ -28,7 +28,7 @@ def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
     checksum = hashlib.sha256()
     for s, content in zip(samples, contents, strict=True):
         facts = content, s.label, s.targets, s.patient, s.scanner, s.split, *(s.place or ())
-        checksum.update(ascii((*facts, s.site) if s.site else facts).encode())
+        checksum.update(ascii((*facts, *filter(None, (s.site, s.covariates)))).encode())
     return checksum.hexdigest()[:32]
 
 

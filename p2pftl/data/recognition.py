@@ -289,7 +289,9 @@ def _find_label_table(
 def _repeats_folders(manifest: Manifest, base: Path, count: int) -> bool:
     """Return whether a table says no more than the class folders, which have better names."""
     rows = manifest.rows
-    if len(rows) != count or any(row.patient or row.split or row.scanner or row.site for row in rows):
+    if len(rows) != count or any(
+        row.patient or row.split or row.scanner or row.site for row in rows
+    ):
         return False
     pairs = {(row.file.parent, row.label) for row in rows}
     folders, labels = map(set, zip(*pairs, strict=True))
@@ -457,7 +459,9 @@ def _describe_masks(
         f" {format_count(len(names), 'structure')}, {layout}"
     )
     patients = len({case.patient for case in cases})
-    return RecognisedData("volumes", found, base, patients, keys, pairs, origins=_list_origins(cases))
+    return RecognisedData(
+        "volumes", found, base, patients, keys, pairs, origins=_list_origins(cases)
+    )
 
 
 def _list_origins(cases: Iterable[Case]) -> list[Sample]:

@@ -18,6 +18,7 @@ from p2pftl.core.plugins.policy_files import NetworkFile, OwnFunction
 from p2pftl.core.plugins.registry import FunctionOrName
 from p2pftl.core.plugins.requirements import Component, Conflict, Requires
 from p2pftl.core.utils.cache_folder import get_cache_folder
+from p2pftl.data.columns import Covariate
 
 Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"
@@ -34,6 +35,7 @@ CT_WINDOWS: dict[WindowName, tuple[float, float]] = {
 """Centre and width in HU of the windows that radiologists use."""
 Precision = Literal["fp32", "bf16"]
 Device = Literal["cpu", "cuda"]
+MAX_COVARIATE_INPUTS = 100  # private class statistics have 128 axes in all
 GIVEN_NETWORK = "p2pftl.learning.given_network:build"  # `use` of a Python object
 CLASSIFICATION_METRICS = MetricSet(
     (
@@ -67,6 +69,8 @@ class ModelSpec:
             [centre, width] in HU; empty: every channel gets `data.window`
         crop: centre crop: share of an image's width and height that the network sees, enlarged to
             the whole; 0.5 suits a small lesion in the middle
+        covariates: columns of `data.manifest` that the head gets beside the image, each with its
+            scale: `{range: [3, 30], log: true}` for numbers, or `{categories: [F, M]}`
         sha256: SHA-256 of the file with the initial weights; other weights are refused. A run
             writes it into its scenario
         volume_slices: slices of an input if it is a volume, else 0; not a key of the file
@@ -81,10 +85,23 @@ class ModelSpec:
         default=(), kw_only=True
     )
     crop: Annotated[float, Interval(ge=0.1, le=1)] = field(default=1.0, kw_only=True)
+    covariates: dict[str, Covariate] = field(default_factory=dict, kw_only=True, hash=False)
     sha256: str | None = field(default=None, kw_only=True)
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
     image_size: int = field(default=0, kw_only=True, compare=False, metadata={"key": False})
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
+
+    def __post_init__(self) -> None:
+        for name, covariate in self.covariates.items():
+            covariate.check(name)
+        if self.covariate_width > MAX_COVARIATE_INPUTS:
+            problem = f"covariates give more than {MAX_COVARIATE_INPUTS} inputs"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="use fewer, or join categories")
+
+    @property
+    def covariate_width(self) -> int:
+        """Number of inputs that `covariates` add to the head."""
+        return sum(covariate.width for covariate in self.covariates.values())
 
     @property
     def body(self) -> str:
@@ -152,6 +169,7 @@ class CustomModelSpec(ModelSpec):
     is_saved: bool = field(default=False, metadata={"key": False})
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         _check_normalisation(self.mean, self.std)
 
     @property
@@ -205,6 +223,7 @@ class PretrainedSpec(ModelSpec):
     sets_data_size: bool = field(default=False, compare=False, metadata={"key": False})
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         _check_normalisation(self.mean, self.std)
 
     @property

@@ -24,6 +24,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.augmentation import ImageMoves
 from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
+from p2pftl.learning.networks.covariates import attach_covariates, split_covariates
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.trial import draw_noise
 
@@ -145,6 +146,7 @@ class FrozenLayers:
     """The first layer groups of a network, with fixed values.
 
     All methods return the input of `FlatModule.forward_from` for `depth`; with depth 0 the images.
+    Covariates pass by the layers and the cache.
 
     Attributes:
         values: hash of their values in the vector
@@ -156,14 +158,19 @@ class FrozenLayers:
 
     def compute(self, inputs: Tensor) -> Tensor:
         """Return the features of inputs [B, ...] that will not come again."""
-        return self._stack(self._run(inputs)) if self.depth else inputs
+        if not self.depth:
+            return inputs
+        images, covariates = split_covariates(inputs, self.cache.network.covariates)
+        return attach_covariates(self._stack(self._run(images)), covariates)
 
     def look_up(self, inputs: Tensor) -> Tensor:
         """Return the features of inputs [B, ...], from the cache where they are in it."""
         if not (self.depth and self.cache.is_enabled):
             return self.compute(inputs)
-        keys, shape = _hash_images(inputs), tuple(inputs.shape[1:])
-        return self._stack(self._fetch(keys, shape, lambda rows: inputs[rows]))
+        images, covariates = split_covariates(inputs, self.cache.network.covariates)
+        keys, shape = _hash_images(images), tuple(images.shape[1:])
+        features = self._stack(self._fetch(keys, shape, lambda rows: images[rows]))
+        return attach_covariates(features, covariates)
 
     @torch.no_grad()
     def look_up_batch(self, inputs: Tensor) -> Tensor:
@@ -176,17 +183,22 @@ class FrozenLayers:
         network, memory = self.cache.network, self.cache.memory
         key = self.depth, self.values, network.compute, inputs.shape, *_hash_images(inputs)
         if (features := memory.get(key)) is None:
-            features = network.forward_until(inputs, self.depth).cpu()
+            images, covariates = split_covariates(inputs, network.covariates)
+            features = attach_covariates(
+                network.forward_until(images, self.depth).cpu(), covariates
+            )
             memory.put(key, features)
         return features.to(network.device, copy=True)  # the next layer may work in place
 
     def read(self, view: View, rows: Rows) -> Tensor:
         """Return the features of some rows of a view; a cached image is not even read."""
+        covariates = view.cohort.get_covariates(rows)
         if not (self.depth and self.cache.is_enabled):
-            return self.compute(view.read(rows))
+            return self.compute(attach_covariates(view.read(rows), covariates))
         keys, shape = self.cache.list_keys(view), (1, *view.cohort.pixels.shape[1:])
         wanted = [keys[row] for row in rows]
-        return self._stack(self._fetch(wanted, shape, lambda part: view.read(rows[part])))
+        features = self._stack(self._fetch(wanted, shape, lambda part: view.read(rows[part])))
+        return attach_covariates(features, covariates)
 
     def prefetch(self, view: View) -> None:
         """Cache the features of a whole view if they fit, so that few batches are padded."""

@@ -19,7 +19,11 @@ from p2pftl.core.plugins.requirements import LEAVE_OUT, Component, Conflict
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.data.cohort import DataSource
 from p2pftl.data.kernel_table import BUILT_IN_KERNELS
+from p2pftl.data.manifest import is_reserved_column
+from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.domains import Domains
+from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.learning.tasks.interfaces import DataKind, TaskPolicy
@@ -67,6 +71,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from _check_volumes(scenario)
     yield from _caused_by("task", _check_unsupported(scenario))
     yield from find_window_conflicts(scenario)
+    yield from _check_columns(scenario)
     yield from _check_metrics(scenario)
     yield from _caused_by("task", _check_knowledge(scenario))
     for key in dict.fromkeys((*_LEADING_KEYS, *vars(scenario))):
@@ -142,6 +147,17 @@ def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
         value, default = _read_setting(scenario, key)
         if value != default:
             yield Conflict(key, problem)
+
+
+def _check_columns(scenario: Scenario) -> Iterator[Conflict]:
+    source, columns = scenario.data.source, scenario.columns
+    named = [("model.covariates", name) for name in columns.covariates]
+    for key, name in (*named, *(("evaluate.subgroups", name) for name in columns.subgroups)):
+        if not isinstance(source, Images | Dicom | LabelledVolumes):
+            problem = "these are columns of a table of labels, and this data source has none"
+            yield Conflict(key, problem, "use images, dicom or labelled_volumes with a manifest")
+        elif is_reserved_column(name) or name.lower() in map(str.lower, source.targets):
+            yield Conflict(key, f"{name} holds the answer or the split, or identifies a patient")
 
 
 def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:

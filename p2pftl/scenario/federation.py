@@ -12,7 +12,7 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.bags import Unit, group_rows
+from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.sources.domains import Domains, make_twin_shards
@@ -296,8 +296,12 @@ class Federation:
         """Return the samples that are scored: all, or the first of each bag."""
         if self.label_unit == "image":
             return samples
-        bags = group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
-        return [samples[rows[0]] for rows in bags]
+        return [samples[rows[0]] for rows in self.group_cases(samples)]
+
+    @staticmethod
+    def group_cases(samples: Sequence[Sample]) -> Sequence[Rows]:
+        """Return the rows of each bag; an image that is in none stands alone."""
+        return group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
 
     @property
     def threshold_rule(self) -> ThresholdRule | None:
@@ -346,6 +350,9 @@ def build_federation(scenario: Scenario) -> Federation:
         incidents = tuple(one for one in incidents if tested_site not in one.participants())
         del scanners[tested_site]
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
+    if scenario.evaluate.subgroups and not catalogue.samples[0].subgroups:
+        problem, fix = "these are columns of a table, and there is none", "add data.manifest"
+        raise DataError(codes.INVALID_MANIFEST, problem, where="evaluate.subgroups", fix=fix)
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
             codes.TOO_FEW_PATIENTS,

@@ -18,6 +18,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_unfolded_files
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, DataSource, Shard
+from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.decoders import SliceDecoder
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.files import name_file_by_rank, resize_to_square
@@ -86,11 +87,13 @@ def compute_projection(task: TaskPolicy, data: DataShape, seed: int, public: Coh
 
     network = task.build_inference_network(data, seed)
     assert network is not None
+    if inputs := Columns(data.model.covariates).name_inputs():
+        public = replace(public, covariates=np.zeros((len(public), len(inputs)), np.float32))
     embeddings = compute_embeddings(CachedFeatures(network, NO_CACHE), network.to_vector(), public)
     if not (np.isfinite(embeddings).all() and np.ptp(embeddings, axis=0).any()):
         problem, fix = "the network cannot tell the public images apart", "use varied images"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where=KEY, fix=fix)
-    return fit_projection(embeddings)
+    return fit_projection(embeddings[:, : -len(inputs) or None], inputs)
 
 
 def read_projection(file: str, width: int) -> Projection:

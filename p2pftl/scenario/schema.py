@@ -17,6 +17,8 @@ from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Pooling
+from p2pftl.data.cohort import SiteSource
+from p2pftl.data.columns import Columns
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, ModelSpec, TrainingConfig
@@ -248,8 +250,11 @@ class Scenario:
     )
 
     def __post_init__(self) -> None:
-        """Pass on the size of the images, the length of the run, and the privacy of releases."""
+        """Pass on to each section what it must know of the others."""
         source = self.data.source
+        if isinstance(source, SiteSource) and source.columns != self.columns:
+            source = replace(source, columns=self.columns)
+            object.__setattr__(self, "data", replace(self.data, source=source))
         model = replace(self.model, volume_slices=source.volume_slices, image_size=source.size)
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
@@ -260,6 +265,11 @@ class Scenario:
     def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return the scanner of a twin, which knows the added kernels."""
         return replace(self.twins.get(twin, AcquisitionSettings()), kernels=self.kernels)
+
+    @property
+    def columns(self) -> Columns:
+        """The further columns that are read from the table of the data."""
+        return Columns(self.model.covariates, self.evaluate.subgroups)
 
     @property
     def gossips(self) -> bool:

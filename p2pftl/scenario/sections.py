@@ -95,6 +95,8 @@ class EvaluateSection(Component):
             a twin has 20 of each class, else 0.5
         sensitivity: choose the threshold so that this share of the positive validation images is
             found
+        subgroups: columns of `data.manifest` by which the report of a classifier also gives its
+            results; numbers are cut near their quartiles
     """
 
     every: Annotated[int, Ge(1)] = 1
@@ -102,6 +104,7 @@ class EvaluateSection(Component):
     positive_class: str | None = None
     threshold: Annotated[float, Gt(0), Lt(1)] | Literal["youden"] | None = None
     sensitivity: Annotated[float, Gt(0), Le(1)] | None = None
+    subgroups: tuple[str, ...] = ()
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if self.threshold is not None and self.sensitivity is not None:

@@ -155,10 +155,7 @@ class FolderReader:
                     codes.INVALID_MANIFEST, "no CT slice has this id", where=row.where, fix=fix
                 )
         for entry, key in zip(slices, ids, strict=True):
-            lines, issuer = rows[key], simplify_issuer(entry.header.issuer)
-            entry.row = lines.get(issuer) or lines.get("")
-            if len(lines) == 1 and not issuer:
-                (entry.row,) = lines.values()
+            entry.row = choose_issuer_line(rows[key], entry.header.issuer)
         self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
         return [entry for entry in slices if entry.row]
 
@@ -285,3 +282,11 @@ def _explain_header(header: SliceHeader) -> tuple[Reason, ...]:
 
 def _name_file(root: str, path: Path, row: ManifestRow | None, number: int, of: int) -> str:
     return row.where if row and row.file == path else name_file_by_rank(root, number, of)
+
+
+def choose_issuer_line(lines: dict[str, ManifestRow], issuer: str) -> ManifestRow | None:
+    """Return the line for the issuer in a header, among the lines of one id by their issuers."""
+    issuer = simplify_issuer(issuer)
+    if len(lines) == 1 and not issuer:
+        return next(iter(lines.values()))
+    return lines.get(issuer) or lines.get("")

@@ -104,11 +104,16 @@ class Dicom(DicomSource):
         Raises:
             DataError: E301..E334
         """
-        check_has_table(self.targets, self.manifest)
+        check_has_table(self.targets, self.manifest, self.columns)
         manifest = None
         if self.manifest:
             manifest = read_manifest(
-                self.manifest, self.path, self.targets, allow_ids=True, at_site=self.at_site
+                self.manifest,
+                self.path,
+                self.targets,
+                allow_ids=True,
+                at_site=self.at_site,
+                further=self.columns,
             )
         label, reader = self._resolve_label_source(), self._make_reader(FolderReader)
         notes = reader.notes

@@ -141,7 +141,7 @@ class Images(SiteSource):
             raise DataError(
                 codes.DATA_NOT_FOUND, "neither path nor manifest is given", where="data", fix=fix
             )
-        check_has_table(self.targets, self.manifest)
+        check_has_table(self.targets, self.manifest, self.columns)
         notes = Notes(self.broken)
         rows, manifest = self._list_rows(root, notes)
         lines = {row.where: row.file for row in manifest.rows}
@@ -213,7 +213,9 @@ class Images(SiteSource):
         """Return a row for each image, and the table; an empty one if there is none."""
         if not self.manifest:
             return self._list_class_folders(root, notes), Manifest(())
-        manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
+        manifest = read_manifest(
+            self.manifest, self.path, self.targets, at_site=self.at_site, further=self.columns
+        )
         notes.findings += manifest.findings
         rows = _list_table_images(manifest.rows, notes)
         if self.path is not None:  # a table's own folder can hold anything

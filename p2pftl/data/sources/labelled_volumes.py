@@ -109,7 +109,9 @@ class LabelledVolumes(VolumeSource):
             DataError: E3xx
         """
         finder = self._make_finder()
-        manifest = read_manifest(self.manifest, self.path, self.targets, at_site=self.at_site)
+        manifest = read_manifest(
+            self.manifest, self.path, self.targets, at_site=self.at_site, further=self.columns
+        )
         notes, lines = finder.notes, len(manifest.rows)
         notes.findings += manifest.findings
         finder.index_files((row.file, row.where) for row in manifest.rows)

@@ -176,6 +176,8 @@ def build_catalogue(
             acquisition=item.scanner,
             place=item.place,
             site=item.row.site,
+            covariates=item.row.covariates,
+            subgroups=item.row.subgroups,
         )
         for item in items
     )

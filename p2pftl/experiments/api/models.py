@@ -78,7 +78,11 @@ class Model:
 
     @show_notices()
     def predict(
-        self, *inputs: Any, masks: PathOrText = "masks", by: str | None = None
+        self,
+        *inputs: Any,
+        masks: PathOrText = "masks",
+        by: str | None = None,
+        table: PathOrText | None = None,
     ) -> DataFrame:
         """Return the answer for every image or volume, prepared as in training; notes are printed.
 
@@ -90,6 +94,7 @@ class Model:
             masks: folder for the masks of a segmentation; it must not exist
             by: what a row stands for: "image", "folder", or for DICOM "series", "study" or
                 "patient"; for files by default what the model's labels belonged to
+            table: CSV table with the covariates of the files, if the model has any
 
         Raises:
             P2pftlError: E301 if nothing can be read, E331 for images of another shape or range,
@@ -98,7 +103,7 @@ class Model:
         items = [item for part in inputs for item in ([part] if _is_one_input(part) else part)]
         if all(isinstance(item, str | PathLike) for item in items):
             files = [Path(item).expanduser() for item in items]
-            predictions = self._predict_files(files, Path(masks).expanduser(), by)
+            predictions = self._predict_files(files, Path(masks).expanduser(), by, table)
         elif by not in (None, "image"):
             problem = "images in memory name no series or study"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass DICOM files, or no `by`")
@@ -120,7 +125,9 @@ class Model:
         predictions.notes += notes
         return predictions
 
-    def _predict_files(self, files: list[Path], masks: Path, by: str | None) -> Predictions:
+    def _predict_files(
+        self, files: list[Path], masks: Path, by: str | None, table: PathOrText | None
+    ) -> Predictions:
         from p2pftl.experiments.inference.prediction import predict_files
 
         if "masks" in self._trained.task.data_kinds and masks.exists():
@@ -128,7 +135,9 @@ class Model:
                 codes.OUTPUT_EXISTS, "exists", where=str(masks), fix="choose another folder"
             )
         try:
-            return predict_files(self._trained, files, masks, by)
+            return predict_files(
+                self._trained, files, masks, by, table=Path(table) if table else None
+            )
         except OSError as error:  # the readers have errors of their own
             raise trained_model.make_write_error(masks, error) from None
 

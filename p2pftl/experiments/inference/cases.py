@@ -140,7 +140,7 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
         "correct": [correct[k] for k in _spread_evenly(len(correct), MAX_CORRECT)],
     }
     groups = {
-        name: [Example(k + 1, rows[k], cohort.images([rows[k]["row"]])[0]) for k in numbers]
+        name: [Example.from_cohort(k + 1, rows[k], cohort, rows[k]["row"]) for k in numbers]
         for name, numbers in chosen.items()
     }
     page.write(run / CASES_FILE, groups, images=len(rows), error_count=len(errors))

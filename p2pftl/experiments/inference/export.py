@@ -20,13 +20,17 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.inference.trained_model import TrainedModel, make_write_error
+from p2pftl.learning.networks.covariates import split_covariates
 from p2pftl.learning.networks.model_file import CARD_KEY, encode_card
 from p2pftl.learning.tasks.probes import TOLERANCE
 
 COMPLETE_FOLDER = "complete"
 TRACED_BATCH = 2  # not the number of probe images, so that a fixed batch size shows
 
-Conversion = tuple[bytes, Callable[[Tensor], Any]]
+INPUT_NAMES = ("images", "covariates")
+
+Inputs = tuple[Tensor, ...]
+Conversion = tuple[bytes, Callable[..., Any]]
 """Content of the file, and a function that answers as the file does."""
 
 
@@ -61,16 +65,22 @@ def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
     """Return the content of the file, and how far its answers are from those of the run."""
     network, takes_one = model.network, model.task.is_detector
     where, fix = str(model.path), "try another --format"
-    shape = (1 if takes_one else TRACED_BATCH, *model.task.make_example(model.data).shape[1:])
+    channels, *sides = model.task.make_example(model.data).shape[1:]
+    count = model.data.model.covariate_width
+    shape = (1 if takes_one else TRACED_BATCH, channels + count, *sides)
+
+    def split(values: Tensor) -> Inputs:
+        return tuple(p.contiguous() for p in split_covariates(values, count) if p is not None)
+
     # no probe image, so that values which the conversion takes for constants show
     example = torch.rand(shape, generator=torch.Generator().manual_seed(0))
     try:
         with torch.no_grad(), _silence_converters():
-            content, answer = FORMATS[format][1](network, example, model)
+            content, answer = FORMATS[format][1](network, split(example), model)
             difference = model.measure_difference(
                 (lambda images: torch.cat([*map(answer, torch.split(images, 1))]))
                 if takes_one
-                else answer
+                else (lambda values: answer(*split(values)))
             )
     except Exception as error:  # the converters raise many kinds
         problem = f"its network cannot be converted to {format} ({type(error).__name__})"
@@ -81,43 +91,46 @@ def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
     return content, difference
 
 
-def _export_program(network: nn.Module, example: Tensor) -> torch.export.ExportedProgram:
-    batch = ({0: torch.export.Dim.AUTO},) if len(example) > 1 else None
-    return torch.export.export(network, (example,), dynamic_shapes=batch)
+def _export_program(network: nn.Module, example: Inputs) -> torch.export.ExportedProgram:
+    batch = ({0: torch.export.Dim.AUTO},) * len(example) if len(example[0]) > 1 else None
+    return torch.export.export(network, example, dynamic_shapes=batch)
 
 
-def _convert_to_torch(network: nn.Module, example: Tensor, model: TrainedModel) -> Conversion:
+def _convert_to_torch(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     program, content = _export_program(network, example), io.BytesIO()
     torch.export.save(program, content, extra_files={f"{CARD_KEY}.json": json.dumps(model.card)})
     return content.getvalue(), program.module()
 
 
-def _convert_to_torchscript(network: nn.Module, example: Tensor, model: TrainedModel) -> Conversion:
+def _convert_to_torchscript(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     traced = torch.jit.trace(network, example, check_trace=False)  # type: ignore[no-untyped-call]
     content = io.BytesIO()
     torch.jit.save(traced, content, {f"{CARD_KEY}.json": json.dumps(model.card)})
     return content.getvalue(), traced
 
 
-def _convert_to_onnx(network: nn.Module, example: Tensor, model: TrainedModel) -> Conversion:
+def _convert_to_onnx(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     import onnxruntime  # an extra of its own
 
     exported = _export_program(network, example)
     names = model.task.output_names[: len(exported.graph_signature.user_outputs)]
-    program = torch.onnx.export(exported, input_names=["images"], output_names=names, verbose=False)
+    program = torch.onnx.export(
+        exported, input_names=INPUT_NAMES[: len(example)], output_names=names, verbose=False
+    )
     assert program is not None
     program.model.metadata_props[CARD_KEY] = json.dumps(model.card)
     content: bytes = program.model_proto.SerializeToString()
     session = onnxruntime.InferenceSession(content, providers=["CPUExecutionProvider"])
 
-    def answer(images: Tensor) -> object:
-        outputs = [*map(torch.from_numpy, session.run(None, {"images": images.numpy()}))]
+    def answer(*inputs: Tensor) -> object:
+        given = {name: part.numpy() for name, part in zip(INPUT_NAMES, inputs, strict=False)}
+        outputs = [*map(torch.from_numpy, session.run(None, given))]
         return outputs[0] if len(outputs) == 1 else outputs
 
     return content, answer
 
 
-def _convert_to_safetensors(network: nn.Module, example: Tensor, model: TrainedModel) -> Conversion:
+def _convert_to_safetensors(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
     """Return one model file with the frozen layers, and LoRA merged."""
     card = {key: value for key, value in model.card.items() if key != "backbone"}
     return save(dict(model.tensors), encode_card(card, model.tensors)), network
@@ -135,7 +148,7 @@ def _silence_converters() -> Iterator[None]:
         logging.disable(logging.NOTSET)
 
 
-FORMATS: dict[str, tuple[str, Callable[[nn.Module, Tensor, TrainedModel], Conversion]]] = {
+FORMATS: dict[str, tuple[str, Callable[[nn.Module, Inputs, TrainedModel], Conversion]]] = {
     "torch": (".pt2", _convert_to_torch),
     "torchscript": (".pt", _convert_to_torchscript),
     "onnx": (".onnx", _convert_to_onnx),

@@ -6,7 +6,7 @@ import csv
 import io
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
@@ -42,6 +42,7 @@ from p2pftl.data.volumes.scales import HU
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from p2pftl.experiments.inference.card_checks import make_card_error
+from p2pftl.experiments.inference.covariate_table import read_covariates
 from p2pftl.experiments.inference.series import (
     KEY_SLICES,
     OUTPUTS,
@@ -85,6 +86,7 @@ class _Origin:
 
     row: Row
     restore_boxes: Callable[[Boxes], Boxes] | None = None
+    header: SliceHeader | None = None
 
 
 _Batches = Iterator[tuple[list[_Origin], Cohort]]
@@ -92,11 +94,18 @@ _Batches = Iterator[tuple[list[_Origin], Cohort]]
 
 @dataclass(frozen=True)
 class Example:
-    """An input of the network [1, H, W], its row, and its place among all inputs, from 1."""
+    """An input of the network [C, H, W], its row, and its place among all inputs, from 1."""
 
     number: int
     row: Row
     image: npt.NDArray[np.float32]
+
+    @classmethod
+    def from_cohort(cls, number: int, row: Row, cohort: Cohort, place: int) -> Example:
+        """Return the example of one image; covariates follow its grey channel."""
+        from p2pftl.learning.tasks.image_network import read_inputs
+
+        return cls(number, row, read_inputs(cohort, slice(place, place + 1))[0].numpy())
 
 
 @dataclass
@@ -123,7 +132,7 @@ class Predictions:
         """Count the next images, and keep some."""
         for k, row in enumerate(rows):
             if self.images % self._step == 0:
-                self.examples.append(Example(self.images + 1, row, cohort.images([k])[0]))
+                self.examples.append(Example.from_cohort(self.images + 1, row, cohort, k))
             if len(self.examples) > MAX_EXAMPLES:
                 self.examples, self._step = self.examples[::2], 2 * self._step
             self.images += 1
@@ -161,6 +170,7 @@ def predict_files(
     by: str | None = None,
     *,
     with_examples: bool = False,
+    table: Path | None = None,
 ) -> Predictions:
     """Let a model answer for every image or volume in some files and folders.
 
@@ -170,6 +180,7 @@ def predict_files(
         paths: DICOM, pictures or NIfTI, as the model was trained on; files, folders or zip files
         by: what a row stands for: "image", "folder", or a "series", "study" or "patient" of DICOM;
             by default what the labels of the model belonged to
+        table: the covariates of the images, if the model has any
 
     Raises:
         P2pftlError: E301 if nothing can be read, E613 for `by`, E620 if the model cannot answer
@@ -180,6 +191,8 @@ def predict_files(
     images, result = model.card["input"], Predictions()
     size = images.get("read_size") or images["size"]
     result.notes += [*model.list_notes(), *_check_dataset_range(model), *_check_level(model, by)]
+    if covariates := read_covariates(model, table):
+        result.notes += covariates.notes
     with torch.no_grad():
         if "masks" in model.task.data_kinds:
             for path in paths:
@@ -187,6 +200,9 @@ def predict_files(
         else:
             for origins, cohort in _read_inputs(paths, images | {"size": size}, by, result.notes):
                 inputs = _prepare_input(model, cohort)
+                if covariates:
+                    found = [covariates.look_up(one.row["file"], one.header) for one in origins]
+                    inputs = replace(inputs, covariates=np.stack(found))
                 rows = [*_tabulate_answers(model, origins, inputs)]
                 result.rows += rows
                 result.keep_examples(rows if with_examples else (), inputs)
@@ -235,6 +251,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
 
     They are rounded as its training images were: to whole HU, or else to whole levels.
     """
+    read_covariates(model, None)  # a model that needs some is refused
     origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
     labels, form = np.zeros(len(pixels), np.int64), model.card["input"]
     cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
@@ -373,7 +390,9 @@ def _decode_slices(
                     row = {"file": str(file.path), "frame": entry.header.frame + 1}
                     row |= {"study": entry.header.study, "series": entry.header.series}
                     row |= {"patient": _name_patient(entry.header), "frames": entry.header.frames}
-                    origin = _Origin(row, partial(_restore_slice_boxes, entry.header, size))
+                    origin = _Origin(
+                        row, partial(_restore_slice_boxes, entry.header, size), entry.header
+                    )
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
 
@@ -405,7 +424,9 @@ def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
     decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = decoder.fit_box(hu, geometry)[None]
-        origin = _Origin(_name_volume(volume))
+        origin = _Origin(
+            _name_volume(volume), header=None if volume.nifti else volume.read_first_header()
+        )
         yield [origin], Cohort(box, np.zeros(1, np.int64), "HU", window)
 
 

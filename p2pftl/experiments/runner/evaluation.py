@@ -13,7 +13,9 @@ import numpy as np
 from p2pftl.core.intervals import Floats, Integers
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort, Sample
+from p2pftl.data.columns import name_subgroups
 from p2pftl.learning.interfaces import CurrentData, WrappingTask
+from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
 from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
 from p2pftl.policies.knowledge.lda import LdaTask
 from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
@@ -21,6 +23,8 @@ from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import ModelSource
 from p2pftl.simulation.worker import ModelQuery
+
+BASELINE_SHRINK = 0.01  # the inputs of a category add up to 1, so their covariance is singular
 
 
 def collect_answers(
@@ -135,6 +139,11 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
     pairs = {*zip(sites, subgroups["scanner"], strict=True)}
     if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
         del subgroups["scanner"]  # the same groups as the sites
+    order, has_patients = dict[str, list[str]](), plan.catalogue.group == "patient"
+    for place, column in enumerate(plan.scenario.evaluate.subgroups):
+        cells = [sample.subgroups[place] if sample.subgroups else "" for sample in samples]
+        kind = f"{column} (table)" if any(subgroups.get(column, ())) else column
+        subgroups[kind], order[kind] = name_subgroups(cells, keys, has_patients=has_patients)
     positive, is_assumed = plan.positive_class or (None, False)
     return HeldOutSet(
         _count_flow(plan),
@@ -143,11 +152,41 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         positive,
         is_assumed,
         owners,
-        plan.catalogue.group == "patient",
+        has_patients,
         plan.label_unit,
         plan.describe_pooling(),
         sites=sites,
+        columns=order,
+        covariate_baselines=_predict_from_covariates(plan),
     )
+
+
+def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
+    """Return the test probabilities [N, classes] by each covariate alone, and by all together.
+
+    Each is an LDA of the training cases: of all twins, or at a live site of its own.
+    """
+    inputs, shards = plan.scenario.columns.name_inputs(), plan.acquired_shards.values()
+    if not (inputs and plan.has_common_classifier and plan.test_samples):
+        return {}
+    train, labels = _stack_covariates(plan, [shard.train for shard in shards])
+    tests = [shard.test for shard in shards] if plan.scenario.at_site else [plan.test_samples]
+    test, classes = _stack_covariates(plan, tests)[0], len(plan.catalogue.classes)
+    names, predicted = [*dict.fromkeys(inputs)], {}
+    for chosen in (*([name] for name in names), names) if len({*labels}) > 1 else ():
+        used = np.isin(inputs, chosen)
+        statistics = compute_class_statistics(train[:, used], labels, classes)
+        weight, bias = fit_linear_discriminant(statistics, classes, BASELINE_SHRINK, "diagonal")
+        logits = test[:, used] @ weight.T + bias
+        predicted[" + ".join(chosen)] = np.exp(logits - np.logaddexp.reduce(logits, 1)[:, None])
+    return predicted
+
+
+def _stack_covariates(plan: Plan, parts: Sequence[Sequence[Sample]]) -> tuple[Floats, Integers]:
+    """Return the mean covariates [cases, K] and the labels [cases] of images or their bags."""
+    cases = [[part[row] for row in rows] for part in parts for rows in plan.group_cases(part)]
+    means = [np.mean([sample.covariates for sample in case], axis=0) for case in cases]
+    return np.array(means), np.array([case[0].label for case in cases])
 
 
 def _count_flow(plan: Plan) -> dict[str, Any]:

@@ -133,6 +133,13 @@ def _format_closing_lines(
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
     if classifier := document.get("evaluation", {}).get("classifier"):
         yield describe_rates(classifier)
+        for name, alone in classifier.get("covariates", {}).items():
+            if lead := alone["difference"]:
+                limits = "" if None in lead else f" ({lead[1]:+.3f} to {lead[2]:+.3f})"
+                yield (
+                    f"{name} alone: AUROC {alone['auroc'][0]:.3f}; lead of the model"
+                    f" {lead[0]:+.3f}{limits}"
+                )
     yield from describe_benefit(document)
     if (prior := document.get("own_prior")) and prior["with"]["rare_images"]:
         yield "own site without / with its prior: " + ", ".join(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -12,6 +13,7 @@ Floats = npt.NDArray[np.float64]
 
 MAX_AXES = 128
 WHITENING_POWER = 0.25  # of the eigenvalues; 0.5 would whiten fully, and amplify weak axes
+COVARIATE_LENGTH = 1.0  # of all covariates at the ends of their ranges; an image has about 1
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,17 +39,25 @@ def count_axes(width: int) -> int:
     return min(width, MAX_AXES)
 
 
-def fit_projection(public: Floats) -> Projection:
+def fit_projection(public: Floats, covariates: Sequence[str] = ()) -> Projection:
     """Return the leading principal axes of the standardised embeddings [images, width].
 
     The images are mapped to a root mean square length of 1.
+
+    Args:
+        covariates: the column of each input that follows an embedding; each keeps an axis
     """
     mean, deviation = public.mean(0), public.std(0)
     # An element that hardly varies in the public images may vary in the private ones.
     deviation = deviation + 0.1 * deviation.mean()
     values, vectors = np.linalg.eigh(np.atleast_2d(np.cov(((public - mean) / deviation).T)))
-    axes = count_axes(len(mean))
+    axes = count_axes(len(mean) + len(covariates)) - len(covariates)
     values = np.maximum(values[-axes:], 1e-6 * values[-1])
     matrix = vectors[:, -axes:] / values**WHITENING_POWER / deviation[:, None]
     length = np.sqrt(np.square((public - mean) @ matrix).sum(1).mean())
-    return Projection(mean, matrix / length)
+    count = len(covariates)
+    matrix = np.pad(matrix / length, (0, count))
+    matrix[len(mean) :, axes:] = (
+        np.eye(count) * COVARIATE_LENGTH / max(len({*covariates}), 1) ** 0.5
+    )
+    return Projection(np.pad(mean, (0, count)), matrix)

@@ -15,6 +15,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.learning.config import Compute, CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.backbones import build_seeded_backbone
+from p2pftl.learning.networks.covariates import widen_head
 from p2pftl.learning.networks.custom_model import (
     build_custom_module,
     choose_normalisation,
@@ -172,6 +173,8 @@ class NetworkBuilder:
         preprocess = self._add_windows(module.float(), preprocess)
         if margin := self.spec.count_margin(self.example.shape[-1]):
             preprocess = nn.Sequential(CentreCrop(margin), preprocess or nn.Identity())
+        if self.spec.covariates:
+            widen_head(module, self.spec.covariate_width)
         structure = self._prepare_module(module, preprocess, select, name)
         network = FlatModule(module, structure, compute, preprocess, select)
         if isinstance(module, GroupedNetwork):

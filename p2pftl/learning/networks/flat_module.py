@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.config import Compute
+from p2pftl.learning.networks.covariates import WithCovariates, attach_covariates, split_covariates
 from p2pftl.learning.networks.precision import autocast_compute
 from p2pftl.learning.networks.structure import GroupedNetwork, SelectOutputs, Structure
 
@@ -72,6 +73,7 @@ class FlatModule:
             in two parts; else None
         parameters: weights and norm parameters of the vector by name
         statistics: names of the running means and variances in the vector
+        covariates: number of the channels that `forward_from` passes straight to the head
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class FlatModule:
             select: picks from its outputs
         """
         self.module, self.compute = module, compute
+        self.covariates = module.covariates if isinstance(module, GroupedNetwork) else 0
         self.device = torch.device(compute.device)
         self.layout = structure.layout.keep(structure.trained or structure.layout.names)
         self.head = module.get_submodule(structure.head)
@@ -135,13 +138,15 @@ class FlatModule:
 
     def forward_from(self, values: Tensor, depth: int) -> Any:
         """Return the output for features of `forward_until(inputs, depth)`, or inputs (depth 0)."""
+        values, covariates = split_covariates(values, self.covariates)
         values = values if depth else self.prepare_input(values)
         if isinstance(self.module, GroupedNetwork):
             head = self.layout.depth - 1
             with autocast_compute(self.compute):
                 values = self.module.forward_groups(values, depth, head)
             # The head computes in 32 bits: logits with 8 bits would tie, and spoil the AUROC.
-            return self.module.forward_groups(values.float(), head, head + 1)
+            values = attach_covariates(values.float(), covariates)
+            return self.module.forward_groups(values, head, head + 1)
         with autocast_compute(self.compute):
             outputs: Any = self.tail(values) if depth and self.tail else self.module(values)
         outputs = outputs if depth or self._select is None else self._select(outputs)
@@ -185,6 +190,8 @@ class FlatModule:
             )
         for parameter in self.parameters.values():
             parameter.requires_grad_()
+        if self.covariates and isinstance(self.module, GroupedNetwork):
+            return WithCovariates(self.preprocess, self.module).eval()
         parts = [self.preprocess, self.module, self._select and Apply(self._select)]
         layers = [part for part in parts if part is not None]
         return (nn.Sequential(*layers) if len(layers) > 1 else self.module).eval()

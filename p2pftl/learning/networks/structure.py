@@ -51,12 +51,18 @@ class GroupedNetwork(nn.Module):
     Attributes:
         groups: prefixes of the names in each layer group, input first, head last; the longest
             prefix of a name decides
+        covariates: number of further inputs of the head; `forward` is for trials, and gives it 0
     """
 
     groups: tuple[tuple[str, ...], ...]
+    covariates = 0
 
     def forward(self, images: Tensor) -> Tensor:
-        return self.forward_groups(images, 0, len(self.groups))
+        end = len(self.groups)
+        if not self.covariates:
+            return self.forward_groups(images, 0, end)
+        features = nn.functional.pad(self.forward_groups(images, 0, end - 1), (0, self.covariates))
+        return self.forward_groups(features, end - 1, end)
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
         """Run the layer groups start..stop-1; both must be cuts, see `nearest_cut`."""

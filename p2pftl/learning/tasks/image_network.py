@@ -11,6 +11,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.metrics import join_batches, pool_outputs
 from p2pftl.learning.networks.backbones import build_backbone
+from p2pftl.learning.networks.covariates import attach_covariates
 
 
 def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
@@ -24,10 +25,15 @@ def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
     return build_backbone(spec, outputs)
 
 
+def read_inputs(cohort: Cohort, rows: slice) -> Tensor:
+    """Return some images as a network takes them, with their covariates if they have any."""
+    return attach_covariates(torch.from_numpy(cohort.images(rows)), cohort.get_covariates(rows))
+
+
 def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
     """Return the output of a network for all images of a cohort, [N, outputs]."""
-    batches = map(cohort.images, cohort.split_for_inference())
-    return join_batches((network(torch.from_numpy(batch)) for batch in batches), len(cohort))
+    batches = (read_inputs(cohort, rows) for rows in cohort.split_for_inference())
+    return join_batches(map(network, batches), len(cohort))
 
 
 def compute_case_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:

@@ -47,6 +47,8 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "model.embedding": _FOR_CLASSIFIERS,
     "model.windows": "this task chooses the channels of its input itself",
     "model.crop": "this task needs the whole image",
+    "model.covariates": "this task has no head for the whole image",
+    "evaluate.subgroups": _FOR_CLASSIFIERS,
     "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
     "compute.precision=bf16": _FOR_CLASSIFIERS,
     "training.views": _FOR_CLASSIFIERS,

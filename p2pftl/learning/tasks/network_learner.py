@@ -138,7 +138,8 @@ def _identify_code(policy: NetworkPolicy, model: ModelSpec) -> str:
     """Return all that builds a network, except for its weights and the places of files."""
     network_file = model.file if isinstance(model, CustomModelSpec) else None
     files = network_file, get_policy_file(type(policy).__module__)
-    ignored = ("weights", "head", "sha256", "file", "config_file", "config_sha256", "revision")
+    ignored = {"weights", "head", "sha256", "file", "config_file", "config_sha256", "revision"}
+    ignored.add("covariates")  # they pass by the frozen layers
     names = (item.name for item in fields(model) if item.compare and item.name not in ignored)
     settings = [getattr(model, name) for name in names]
     return repr([__version__, settings, [file.sha256 for file in files if file]])

@@ -18,6 +18,7 @@ from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.feature_cache import CachedFeatures, View
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.metrics import compute_log_priors
+from p2pftl.learning.networks.covariates import attach_covariates
 from p2pftl.learning.networks.deep_supervision import compute_mean_loss
 from p2pftl.learning.tasks.interfaces import NetworkPolicy
 from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
@@ -79,6 +80,8 @@ class NetworkObjective(Objective):
             inputs, targets = batch.inputs, batch.targets
             if (augment := self.recipe.augment) is not None:
                 inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
+            if self.network.covariates:
+                inputs = attach_covariates(inputs, self.cohort.covariates[rows])
             inputs = layers.compute(inputs) if self._augments else layers.look_up(inputs)
         return Batch(inputs, move_tensors(targets, self.network.device), layers.depth)
 

@@ -33,6 +33,8 @@ def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
     """Return the probe images, [PROBE_COUNT, ...] from 0 to 1: a bright spot in noise each."""
     import torch
 
+    from p2pftl.learning.networks.covariates import attach_covariates
+
     shape = policy.make_example(data).shape[1:]
     generator = np.random.RandomState(0)  # numpy promises to keep this stream, and no other
     axes = np.meshgrid(*(np.linspace(0, 1, side) for side in shape[1:]), indexing="ij", sparse=True)
@@ -41,7 +43,9 @@ def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
         distance = sum((axis - generator.uniform(0.25, 0.75)) ** 2 for axis in axes)
         spot = np.exp(-distance / (0.08 * number) ** 2)
         images.append(0.5 * spot + 0.5 * number / PROBE_COUNT * generator.random_sample(shape))
-    return torch.from_numpy(np.stack(images).astype(np.float32))
+    probes = torch.from_numpy(np.stack(images).astype(np.float32))
+    covariates = generator.random_sample((PROBE_COUNT, data.model.covariate_width))
+    return attach_covariates(probes, covariates.astype(np.float32))
 
 
 def record_answers(

@@ -34,7 +34,7 @@ _DICOM_LABELS = {
     "kernel": "the DICOM attribute ConvolutionKernel",
     "kernel_group": "the DICOM attribute ConvolutionKernel",
 }
-_TABLE = "a table's columns file, patient, split and scanner"
+_TABLE = "a table's columns file, patient, split, site and scanner"
 _HEADERS = "DICOM headers (patient ID, UIDs, geometry, scanner, protocol)"
 _ORDERING_DATA: dict[type, str] = {
     Images: f"names of files and folders; {_TABLE}",
@@ -58,6 +58,11 @@ def describe_data(federation: Federation) -> tuple[str, ...]:
     """Return what is learnt from a site's data, what else is read, and all keys of `data`."""
     source, names = federation.scenario.data.source, _join(federation.catalogue.classes)
     lines = [f"learns from the pixels and {_describe_labels(source, names)}"]
+    columns = federation.scenario.columns
+    if columns.covariates:
+        lines.append(f"also learns from these columns of your table: {_join(columns.covariates)}")
+    if columns.subgroups:
+        lines.append(f"for your own report only, the columns: {_join(columns.subgroups)}")
     if ordering := _ORDERING_DATA.get(type(source)):
         lines.append(f"to choose, group and split the images: {ordering}")
     keys = dump_sections(federation.scenario, ["data"])["data"]

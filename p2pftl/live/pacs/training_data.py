@@ -17,7 +17,7 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Catalogue, DataSource, Identity, Shard
+from p2pftl.data.cohort import Catalogue, DataSource, Identity, Shard, SiteSource
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts
 from p2pftl.data.manifest import NOT_IN_TABLE
 from p2pftl.data.patients import make_identity
@@ -71,6 +71,10 @@ def check_source(source: DataSource) -> None:
     if not (is_plain or isinstance(source, LabelledVolumes | Volumes)):
         problem = "the federation's data source cannot be filled with received studies"
         fix = "it must be dicom (without label and block), labelled_volumes or volumes"
+        raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)
+    if isinstance(source, SiteSource) and source.columns.covariates:
+        problem = "the federation's model needs covariates, and a study arrives without them"
+        fix = "give this twin a folder and a table (path, manifest) instead of a scanner"
         raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)
 
 

@@ -181,7 +181,7 @@ class LdaHead(ParameterExtension):
         if self.privacy:
             return PrivateLdaTask(task, self, layout, projection=setup.projection)
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
-        is_normalised = spec.embedding == "all" and not spec.volume_slices
+        is_normalised = spec.embedding == "all" and not (spec.volume_slices or spec.covariates)
         return LdaTask(
             task,
             self,

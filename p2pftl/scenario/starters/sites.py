@@ -80,7 +80,9 @@ def _make_twins(samples: Sequence[Sample], kind: str) -> SiteTwins:
 
 def _name_twin(text: str, kind: str, taken: Collection[str]) -> str:
     """Return the allowed and free name that is nearest to `text`."""
-    letters = "".join(c for c in unicodedata.normalize("NFKD", text) if not unicodedata.combining(c))
+    letters = "".join(
+        c for c in unicodedata.normalize("NFKD", text) if not unicodedata.combining(c)
+    )
     stem = re.sub(r"[^A-Za-z0-9._-]+", "-", letters)[:_NAME_LENGTH].strip("._-") or kind
     used = {CLOUD, *map(str.casefold, taken)}
     names = (stem, *(f"{stem}-{number}" for number in range(2, len(used) + 2)))

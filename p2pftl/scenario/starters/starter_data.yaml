@@ -14,4 +14,4 @@ $data
 
 $learning
 
-local_baseline: true    # also train every twin on its own data only, and report the difference
+${subgroups}local_baseline: true    # also train every twin on its own data only, and report the difference

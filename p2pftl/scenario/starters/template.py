@@ -19,8 +19,10 @@ from p2pftl.core.utils.optional import format_install_command, list_missing_pack
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import is_folder
 from p2pftl.data.recognition import RecognisedData, recognise_data
+from p2pftl.data.tables import read_table
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
+from p2pftl.scenario.starters.column_hints import suggest_columns
 from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 
 PATIENTS_PER_TWIN = 8
@@ -182,13 +184,16 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     if data.use == "images" and not data.has_patients:
         lines.append(_BLOCK_HINT)
     is_segmented = data.use == "volumes"
+    manifest = None if is_segmented else data.keys.get("manifest")
+    covariates, subgroups = suggest_columns(read_table(str(manifest))) if manifest else ("", "")
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
         rounds=20 if is_segmented else 3,
         method=_choose_method(data),
         twins=_render_twins(data, sites),
         data="\n".join(lines),
-        learning=_SEGMENTATION if is_segmented else _render_classifier(data),
+        learning=_SEGMENTATION if is_segmented else _render_classifier(data, covariates),
+        subgroups=subgroups,
     )
 
 
@@ -210,11 +215,11 @@ def _render_twins(data: RecognisedData, sites: SiteTwins) -> str:
     return textwrap.fill(names, 100, subsequent_indent=" " * 10, break_on_hyphens=False)
 
 
-def _render_classifier(data: RecognisedData) -> str:
+def _render_classifier(data: RecognisedData, covariates: str) -> str:
     is_volume = data.use == "labelled_volumes"
     has_hounsfield_units = data.use != "images" and "window" not in data.keys
     return Template(_read_template("starter_classifier.yaml").rstrip()).substitute(
-        model_keys=_VOLUME_SIZE * is_volume + _WINDOWS * has_hounsfield_units,
+        model_keys=_VOLUME_SIZE * is_volume + _WINDOWS * has_hounsfield_units + covariates,
         small_images="" if is_volume else ", data.size: 64,",
         batch=4 if is_volume else 16,
         from_scratch="lr: 0.001, batch: 4, epochs: 1"

@@ -137,3 +137,18 @@ def test_messages_of_secure_aggregation_have_words(desk: Path, method: str) -> N
     shown = read_consent(desk)["leaves"]
     assert "masked" in shown
     assert "whatever the code" not in shown
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"evaluate": {"subgroups": ["hiv"]}},
+        {"model": {"covariates": {"hiv": {"range": [0, 1]}}}},
+        {"model": {"crop": 0.5}},
+    ],
+    ids=str,
+)
+def test_columns_and_crop_need_consent(desk: Path, keys: dict[str, Any]) -> None:
+    make(desk)
+    forge(desk, keys)
+    assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)

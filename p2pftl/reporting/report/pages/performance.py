@@ -81,11 +81,27 @@ def tabulate_classes(run: RunRecord) -> Table:
     return Table(["class", *(f">{title}" for title in titles)], rows)
 
 
+def tabulate_covariates(run: RunRecord) -> Table:
+    """Return the AUROC of the model, and that of its covariates without the image."""
+    rows = [["the model", make_cell(run.classifier["by_image"]["auroc"], AUROC), ""]]
+    rows += [
+        [
+            f"{name} alone",
+            make_cell(one["auroc"], AUROC),
+            make_cell(one["difference"], AUROC, "+"),
+        ]
+        for name, one in run.classifier["covariates"].items()
+    ]
+    return Table(["", ">AUROC", ">lead of the model"], rows)
+
+
 def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
     """Yield a table for each kind of subgroup, without rows if it is not known."""
     counted = [f">{run.facts.group}s"] * (run.facts.group != "image")
-    for kind in ("site", "scanner", "vendor", "kernel"):
-        groups = run.classifier["subgroups"].get(kind, {})
+    columns = run.classifier.get("columns", {})
+    for kind in dict.fromkeys(("site", "scanner", "vendor", "kernel", *columns)):
+        found = run.classifier["subgroups"].get(kind, {})
+        groups = {name: found[name] for name in columns.get(kind, found) if name in found}
         headings = [kind, *counted, f">{pluralize(run.unit)}: {' / '.join(run.classes)}"]
         headings += [f">{metric.title}" for metric in _SUBGROUP_METRICS]
         rows = [

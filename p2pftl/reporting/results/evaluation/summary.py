@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 import numpy as np
 
@@ -48,6 +48,8 @@ class HeldOutSet:
         unit: what stands in the place of an image where labels belong to bags, such as "study"
         pooling: what such a one is judged by, in words
         sites: the twin whose site each image is from, "" for none
+        columns: those kinds of `subgroups` that are columns of the table -> their groups in order
+        covariate_baselines: covariates -> the probabilities [N, classes] by them alone
     """
 
     flow: Mapping[str, object]
@@ -60,6 +62,8 @@ class HeldOutSet:
     unit: str = "image"
     pooling: str = ""
     sites: Sequence[str] = ()
+    columns: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
+    covariate_baselines: Mapping[str, Floats] = field(default_factory=dict, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -124,6 +128,12 @@ def summarize_evaluation(
     if answers := run.join():
         classes = state.plan.classes if state.plan else ()
         classifier = summary["classifier"] = _summarize_classifier(run, answers, classes)
+        if run.test.columns:
+            classifier["columns"] = run.test.columns
+        if alone := run.test.covariate_baselines:
+            classifier["covariates"] = {
+                name: _compare_auroc(answers, alone[name]) for name in alone
+            }
         if local := baseline and baseline[0].join():
             classifier["local_baseline"] = _compare_classifiers(answers, local, classes)
         if sites := _compare_within_sites(run, baseline[0].twins if baseline else {}):
@@ -194,6 +204,13 @@ def _compare_classifiers(
         "difference": _list_intervals(differences),
         "classes": _describe_classes(local, classes),
     }
+
+
+def _compare_auroc(answers: ScoredPredictions, baseline: Floats) -> dict[str, object]:
+    """Return the AUROC of other probabilities [N, classes], and the model's paired lead."""
+    other = replace(answers, probabilities=baseline[None], thresholds=answers.thresholds[:1])
+    own, auroc = answers.score()["auroc"], other.score()["auroc"]
+    return _list_intervals({"auroc": auroc, "difference": own - auroc if own and auroc else None})
 
 
 def _describe(answers: ScoredPredictions) -> dict[str, object]:

@@ -1,0 +1,72 @@
+"""Find the covariates of new images in a table, for `predict --table`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError, UsageError
+from p2pftl.data.columns import Columns
+from p2pftl.data.dicom.folder import choose_issuer_line
+from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.manifest import ManifestRow, parse_manifest
+from p2pftl.data.tables import read_table
+from p2pftl.experiments.inference.trained_model import TrainedModel
+
+
+@dataclass(frozen=True, repr=False)
+class CovariateTable:
+    """The lines of a table, by file or DICOM id and then by issuer."""
+
+    name: str
+    id_field: str
+    lines: dict[str, dict[str, ManifestRow]]
+    notes: Sequence[str]
+
+    def look_up(self, file: str, header: SliceHeader | None) -> npt.NDArray[np.float32]:
+        """Return the covariates [K] of an image or volume, or raise E353 if no line names it."""
+        path = Path(os.path.abspath(file))
+        keys = [getattr(header, self.id_field, "")] if self.id_field else [path, *path.parents]
+        for key in map(str, keys):
+            if row := choose_issuer_line(self.lines.get(key, {}), header.issuer if header else ""):
+                return np.array(row.covariates, np.float32)
+        fix = "add one, with empty cells for unknown values; files count from the table's folder"
+        problem = "has no line for one of the images"
+        raise DataError(codes.INVALID_COVARIATE, problem, where=self.name, fix=fix)
+
+
+def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable | None:
+    """Read the covariates that a model needs; None if it needs none.
+
+    Raises:
+        P2pftlError: E620 if the table is missing or of no use, and those of `read_manifest`
+    """
+    covariates, where = model.data.model.covariates, str(model.path)
+    if table is None:
+        if not covariates:
+            return None
+        problem = f"it needs {', '.join(covariates)} beside each image"
+        fix = f"give files, and as --table a CSV table with the columns file,{','.join(covariates)}"
+        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
+    if not covariates:
+        problem, fix = "it takes no covariates", "leave out --table"
+        raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
+    manifest = parse_manifest(
+        read_table(str(table)),
+        os.path.abspath(table.expanduser().parent),
+        (),
+        allow_ids=True,
+        at_site=False,
+        further=Columns(covariates),
+        has_labels=False,
+    )
+    lines: dict[str, dict[str, ManifestRow]] = {}
+    for row in manifest.rows:
+        lines.setdefault(row.id or str(row.file), {})[row.issuer] = row
+    return CovariateTable(str(table), manifest.id_field, lines, [*map(str, manifest.findings)])

@@ -1,0 +1,69 @@
+"""Give the head of a network further inputs, such as the age of a patient.
+
+They travel as constant channels behind those of the images or features. So a batch stays one
+tensor, for DP-SGD, distillation and every task.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import pad
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.learning.networks.structure import GroupedNetwork
+
+
+def attach_covariates(
+    values: Tensor, covariates: Tensor | npt.NDArray[np.float32] | None
+) -> Tensor:
+    """Return images or features [B, C, ...] with covariates [B, K] as [B, C + K, ...]."""
+    if covariates is None:
+        return values
+    extra = covariates if isinstance(covariates, Tensor) else torch.tensor(covariates)
+    extra = extra.to(values.device)[(..., *[None] * (values.dim() - 2))]
+    return torch.cat((values, extra.expand(-1, -1, *values.shape[2:])), 1)
+
+
+def split_covariates(values: Tensor, count: int) -> tuple[Tensor, Tensor | None]:
+    """Undo `attach_covariates` for `count` covariates."""
+    if not count:
+        return values, None
+    return values[:, :-count], values[:, -count:, ..., None].flatten(2)[..., 0]
+
+
+def widen_head(network: nn.Module, count: int) -> None:
+    """Let the head take `count` covariates, whose weights start at 0.
+
+    Raises:
+        ScenarioError: E128 unless the network declares a head that is one linear layer
+    """
+    paths = network.groups[-1] if isinstance(network, GroupedNetwork) else ()
+    head = network.get_submodule(paths[0]) if len(paths) == 1 else None
+    if not (isinstance(head, nn.Linear) and isinstance(network, GroupedNetwork)):
+        problem = "the head of this network takes no further inputs"
+        fix = "use a model of timm or the hub, or a built-in one with embedding: all"
+        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="model.covariates", fix=fix)
+    head.weight = nn.Parameter(pad(head.weight.detach(), (0, count)))
+    head.in_features += count
+    network.covariates = count
+
+
+class WithCovariates(nn.Module):
+    """A saved network. It takes images and covariates [B, K], or both as one tensor."""
+
+    def __init__(self, preprocess: nn.Module | None, network: GroupedNetwork) -> None:
+        super().__init__()
+        self.preprocess, self.network = preprocess or nn.Identity(), network
+
+    def forward(self, images: Tensor, covariates: Tensor | None = None) -> Tensor:
+        count, head = self.network.covariates, len(self.network.groups) - 1
+        if covariates is None:
+            if images.shape[1] != 1 + count:
+                raise ValueError(f"this network needs images and covariates [B, {count}]")
+            images, covariates = split_covariates(images, count)
+        features = self.network.forward_groups(self.preprocess(images), 0, head)
+        return self.network.forward_groups(attach_covariates(features, covariates), head, head + 1)

@@ -1,0 +1,44 @@
+"""Suggest subgroups and covariates in a starter, from the columns of the user's table."""
+
+from __future__ import annotations
+
+import math
+import re
+
+from p2pftl.data.columns import MAX_LEVELS, is_missing, parse_numbers, read_cell
+from p2pftl.data.manifest import is_reserved_column
+from p2pftl.data.tables import Table
+
+MAX_SUBGROUPS = 8
+# Other columns may restate the label, as a radiologist's score does.
+_CLINICAL = re.compile(r"(^|_)(age|diameter|size|volume|weight|bmi|years)(_|$)")
+
+
+def suggest_columns(table: Table) -> tuple[str, str]:
+    """Return commented lines for `model.covariates` and `evaluate.subgroups`, without any cell."""
+    ranges, subgroups = [], list[str]()
+    for name in table.columns:
+        if is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
+            continue
+        cells = {read_cell(table, line, name) for _, line in table.lines}
+        cells = {cell for cell in cells if not is_missing(cell)}
+        numbers = parse_numbers(cells)
+        if _CLINICAL.search(name) and len(numbers) == len(cells) > MAX_LEVELS:
+            ranges.append(f"{name}: {_suggest_scale(min(numbers), max(numbers))}")
+            subgroups.insert(0, name)
+        elif name not in ("site", "scanner") and 1 < len(cells) <= len(table.lines) / 2:
+            subgroups.append(name)
+    covariates = ", ".join(ranges) or "COLUMN: {range: [0, 100]}"
+    lines = (
+        f"  # covariates: {{{covariates}}}    # columns as further inputs of the head\n",
+        f"# evaluate: {{subgroups: [{', '.join(subgroups[:MAX_SUBGROUPS])}]}}"
+        "    # report the results by these columns\n",
+    )
+    return lines if subgroups else ("", "")
+
+
+def _suggest_scale(low: float, high: float) -> str:
+    """Return a range that is rounded outwards to one digit, since its ends are patients' values."""
+    steps = [10 ** math.floor(math.log10(abs(end) or 1)) for end in (low, high)]
+    low, high = math.floor(low / steps[0]) * steps[0], math.ceil(high / steps[1]) * steps[1]
+    return f"{{range: [{low:.12g}, {high:.12g}]{', log: true' * (0 < 10 * low < high)}}}"
