@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, ClassVar, final
 
 from annotated_types import Ge, Le
@@ -58,6 +58,8 @@ class Transfer(Component, ABC):
 
     Attributes:
         fixed: True if `shared` is the same in every round
+        trains_only_head: True if the features never change
+        is_standardised: see `Head`, also for `min_patients`
 
     Example:
         >>> from dataclasses import dataclass
@@ -74,6 +76,13 @@ class Transfer(Component, ABC):
     """
 
     fixed: ClassVar[bool] = True
+    trains_only_head: ClassVar[bool] = False
+    is_standardised: bool = False
+    min_patients: int = 1
+
+    def with_standardisation(self, *, is_allowed: bool) -> Transfer:
+        """Return the policy for a scenario that allows standardised features, or does not."""
+        return self
 
     @abstractmethod
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
@@ -136,7 +145,22 @@ class PartialTransfer(Transfer):
 
 @dataclass(frozen=True)
 class Head(PartialTransfer):
-    """Train and share only the head; the features do not change (linear probe)."""
+    """Train and share only the head; the features do not change (linear probe).
+
+    Attributes:
+        standardise: whether a trained linear head on a pretrained backbone gets features that are
+            standardised with the twins' mean and variance. Never with privacy or a given head
+        is_standardised: whether the scenario allows that; not a key of the file
+        min_patients: fewest patients in that mean, a live site's limit; not a key of the file
+    """
+
+    standardise: bool = True
+    is_standardised: bool = field(default=False, metadata={"key": False})
+    min_patients: int = field(default=1, metadata={"key": False})
+    trains_only_head: ClassVar[bool] = True
+
+    def with_standardisation(self, *, is_allowed: bool) -> Head:
+        return replace(self, is_standardised=self.standardise and is_allowed)
 
     def select(self, layout: ParameterLayout) -> Iterable[str]:
         return ()

@@ -13,6 +13,7 @@ from p2pftl.core.params import count_elements
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.learning.config import PretrainedSpec
+from p2pftl.learning.standardisation import DISCLOSURE, find_standardised_head
 from p2pftl.live.membership.consent import LOCAL_KEYS
 from p2pftl.live.membership.descriptions import describe_data, describe_network, is_body_shared
 from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, Outline
@@ -119,17 +120,19 @@ def outline_plan(plan: Plan) -> Outline:
         messages=tuple(sorted(settings.codecs)),
         has_private_statistics=scenario.releases_private_statistics,
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
-        disclosure=_describe_disclosure(scenario),
+        disclosure=_describe_disclosure(plan),
         secure_sum=secure.k if secure else None,
         new_studies=scenario.live.new_studies,
     )
 
 
-def _describe_disclosure(scenario: Scenario) -> tuple[str, ...]:
+def _describe_disclosure(plan: Plan) -> tuple[str, ...]:
     """Return what the policies say that they reveal, for the operator's consent."""
+    scenario = plan.scenario
     is_plain = not (scenario.secure_aggregation or scenario.privacy)
     policies = scenario.knowledge, scenario.exchange if is_plain else None
-    return tuple(policy.disclosure for policy in policies if policy and policy.disclosure)
+    texts = [policy.disclosure for policy in policies if policy and policy.disclosure]
+    return (*texts, DISCLOSURE) if find_standardised_head(plan.layout) else tuple(texts)
 
 
 def make_live_factory(
@@ -144,18 +147,21 @@ def make_live_factory(
 
     Args:
         site: folder of the site, which then holds the cached features
-        min_patients: the site's own limit for class statistics, see `SiteLimits`
+        min_patients: the site's own limit for statistics, see `SiteLimits`
     """
     knowledge: Any = plan.settings.knowledge
     if knowledge and knowledge.min_patients is not None and knowledge.min_patients < min_patients:
         knowledge = replace(knowledge, min_patients=min_patients)
+    transfer: Any = plan.scenario.transfer
+    if transfer.is_standardised:
+        transfer = replace(transfer, min_patients=min_patients)
     factory = plan.make_participant_factory(previews, keys)
     cache = "" if site is None else str(site.absolute() / SITE_CACHE)
     feature_cache = replace(factory.scenario.feature_cache, site_folder=cache)
     settings = replace(factory.settings, encrypt=True, knowledge=knowledge)
     return replace(
         factory,
-        scenario=replace(factory.scenario, feature_cache=feature_cache),
+        scenario=replace(factory.scenario, feature_cache=feature_cache, transfer=transfer),
         settings=replace(settings, rounds=outline.max_rounds, cycle=outline.cycle),
         round_trip=outline.deadline / ROUND_TRIPS_PER_DEADLINE,
     )

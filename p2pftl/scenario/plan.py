@@ -203,6 +203,8 @@ class Plan(Federation):
         }
         if extra_parameters := self.layout.size - layout.size:
             facts["behind"] = extra_parameters
+        if scenario.trains_linear_probe:
+            facts["is_linear_probe"] = True
         return facts
 
     def _describe_data(self) -> DataFacts:

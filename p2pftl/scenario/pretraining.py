@@ -19,6 +19,7 @@ from p2pftl.data.sources.domains import Domains
 from p2pftl.data.sources.medmnist import MedMnist
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, find_feature_folder
 from p2pftl.learning.networks.pretrained.hub import pin_model
+from p2pftl.learning.standardisation import find_standardised_head
 from p2pftl.learning.transfer import PartialTransfer
 from p2pftl.scenario.schema import Scenario
 
@@ -146,6 +147,8 @@ def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
             yield f"{model.backbone} starts from random weights; model.weights: DEFAULT is ImageNet"
         elif isinstance(scenario.transfer, PartialTransfer) and layout.frozen:
             yield f"the frozen layers are random; for pretrained ones use model: {EXAMPLE_MODEL}"
+    if scenario.transfer.is_standardised and not find_standardised_head(layout):
+        yield "the features are not standardised, because the head is not one plain linear layer"
     if isinstance(model, PretrainedSpec) and model.size and model.size > size:
         yield (
             f"images are enlarged from data.size {size} to the model's {model.size} pixels;"

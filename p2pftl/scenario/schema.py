@@ -25,6 +25,7 @@ from p2pftl.learning.config import Compute, CustomModelSpec, FeatureCache, Model
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.tasks.interfaces import TaskPolicy
+from p2pftl.learning.tasks.target_task import TargetTask
 from p2pftl.learning.tasks.thresholds import find_negative_class
 from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
@@ -261,6 +262,22 @@ class Scenario:
         if self.knowledge is not None:
             privacy = self.privacy if self.sends_statistics_once else None
             object.__setattr__(self, "knowledge", self.knowledge.with_privacy(privacy))
+        if self.transfer.trains_only_head:
+            # No noise would cover the statistics, and a given head expects the plain features.
+            is_barred = self.privacy or self.model.head or (self.source and self.source.head)
+            is_allowed = self.trains_linear_probe and not is_barred
+            transfer = self.transfer.with_standardisation(is_allowed=is_allowed)
+            object.__setattr__(self, "transfer", transfer)
+
+    @property
+    def trains_linear_probe(self) -> bool:
+        """Whether only a head for whole images is trained, by gradients, on pretrained features."""
+        return (
+            self.transfer.trains_only_head
+            and (self.model.is_pretrained or self.source is not None)
+            and (self.task.is_classifier or isinstance(self.task, TargetTask))
+            and not (self.knowledge and self.knowledge.has_closed_form_head)
+        )
 
     def build_scanner(self, twin: str) -> AcquisitionSettings:
         """Return the scanner of a twin, which knows the added kernels."""

@@ -72,6 +72,7 @@ class ModelFacts(TypedDict, total=False):
         digest: digest of the parameter layout
         weights: where the initial weights come from; None for the seed or the source task
         behind: number of extra parameters of the knowledge policy
+        is_linear_probe: whether only a head is trained on pretrained features, and should converge
     """
 
     backbone: str
@@ -83,6 +84,7 @@ class ModelFacts(TypedDict, total=False):
     weights: str | None
     notes: Sequence[str]
     behind: int
+    is_linear_probe: bool
 
 
 class DataFacts(TypedDict, total=False):

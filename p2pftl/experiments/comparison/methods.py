@@ -9,7 +9,15 @@ from pathlib import Path
 from p2pftl.experiments.comparison.bounds import BOUNDS, make_bound
 from p2pftl.experiments.comparison.run_matrix import Variant, load_point
 from p2pftl.scenario.methods import METHODS, find_method, list_unequal_settings
+from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
+
+UNTIL_CONVERGED = {
+    "rounds": 200,
+    "evaluate": {"every": 5},
+    "stop": {"metric": "loss", "patience": 3, "min_delta": 0.001},
+}
+FIXED_ROUNDS = 30  # where no validation patient may end the run
 
 
 def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Variant]:
@@ -26,7 +34,7 @@ def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Varian
     for name in chosen:
         find_method(name, "--methods")
     scenarios = {
-        name: load_point(file, settings, method=name)
+        name: _load_method(file, settings, name)
         for name in [name for name in chosen if name not in BOUNDS] or chosen
     }
     first = next(iter(scenarios.values()))
@@ -40,3 +48,22 @@ def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Varian
         replace(row, caveats=list_unequal_settings(dump_method(row.scenario), dump_method(first)))
         for row in rows
     ]
+
+
+def _load_method(file: Path, settings: Sequence[str], name: str) -> Scenario:
+    """Return the scenario with a method; a rival of `gossip_lda` trains its head to convergence.
+
+    With the closed-form head it would be the same classifier, and with its few rounds a weak one.
+    """
+    scenario = load_point(file, settings, method=name)
+    is_rival = name not in (*BOUNDS, "gossip_lda") and scenario.transfer.trains_only_head
+    if not is_rival or "knowledge=lda" in settings:
+        return scenario
+    if not load_point(file, settings).sends_statistics_once:
+        return scenario
+    keys: dict[str, object] = {} if "knowledge" in METHODS[name].keys else {"knowledge": None}
+    if scenario.training.loss == "cross_entropy" and not scenario.privacy:
+        keys["training"] = {"loss": "balanced"}  # equal priors, as those of the closed-form head
+    can_stop = not (scenario.privacy or scenario.fine_tune)
+    keys |= UNTIL_CONVERGED if can_stop else {"rounds": max(scenario.rounds, FIXED_ROUNDS)}
+    return load_point(file, settings, method=name, **keys)

@@ -201,14 +201,17 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     return variants
 
 
-def load_point(file: Path, settings: Sequence[str], method: str | None = None) -> Scenario:
+def load_point(
+    file: Path, settings: Sequence[str], method: str | None = None, **keys: object
+) -> Scenario:
     """Return the scenario of one row of a comparison, without the variants of the file.
 
     Args:
         settings: changes as KEY=VALUE; with `method`, only those that leave it intact apply
+        keys: further keys for `method`; `settings` go before them
     """
     settings = [text for text in settings if not text.startswith("variants")]
-    variants = {} if method is None else {method: {"method": method}}
+    variants = {} if method is None else {method: {"method": method, **keys}}
     place = f"method {method}"
     document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
     scenario, switched = load_with_variants(file, settings, document=document)

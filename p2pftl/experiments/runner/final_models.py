@@ -25,6 +25,7 @@ from p2pftl.learning.networks.model_file import (
     hash_tensors,
     name_backbone_file,
 )
+from p2pftl.learning.standardisation import find_standardised_head, fold_standardisation
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.model_info import read_constants
 from p2pftl.learning.tasks.out_of_distribution import record_reference
@@ -180,6 +181,8 @@ def store_frozen_layers(
 def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Vector]:
     """Return the parameters `names` of a model, with the head that the twin is scored with."""
     tensors = plan.layout.unflatten(_attach_class_head(plan, vector))
+    if head := find_standardised_head(plan.layout):
+        tensors = fold_standardisation(tensors, head)
     return {name: tensors[name] for name in tensors if name in names}
 
 

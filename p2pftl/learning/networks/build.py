@@ -27,6 +27,7 @@ from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
 from p2pftl.learning.networks.inputs import CentreCrop, Normalise, Windows
 from p2pftl.learning.networks.precision import resolve_compute
 from p2pftl.learning.networks.pretrained.network import build_pretrained_network
+from p2pftl.learning.networks.standardised_head import standardise_head
 from p2pftl.learning.networks.structure import (
     GroupedNetwork,
     SelectOutputs,
@@ -232,6 +233,8 @@ class NetworkBuilder:
             # Libraries draw different numbers of values for their layers.
             torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "added layers"))
             if transfer.add_layers(module, structure.layout, inputs):
+                structure = find_structure()
+            if transfer.is_standardised and standardise_head(module, structure.layout, inputs):
                 structure = find_structure()
             (phase,) = transfer.plan(0, structure.layout).phases
             return replace(structure, trained=phase.trained)

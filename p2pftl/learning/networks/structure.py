@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
 from p2pftl.core.params import ParameterLayout, TensorKind
+from p2pftl.learning.standardisation import STATISTICS
 
 MAX_GROUPS = 6
 """Most layer groups that a network is divided into by itself."""
@@ -372,7 +373,7 @@ def _list_kinds(
     for name, buffer in module.named_buffers():
         path = name.rpartition(".")[0]
         varies = name in changed or (path in norms and fixed_modes.get(path, True))
-        if varies and buffer.is_floating_point():
+        if (varies or name.endswith(STATISTICS)) and buffer.is_floating_point():
             kinds[name] = "statistic"
     return kinds
 

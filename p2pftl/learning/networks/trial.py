@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from p2pftl.learning.networks.deep_supervision import get_answer
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork, iterate_tensors, sum_outputs
+from p2pftl.learning.standardisation import STATISTICS
 
 
 @torch.enable_grad()
@@ -39,7 +40,9 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
         return None
     in_tail = {id(parameter) for parameter in tail.parameters()}
     if not example.is_floating_point() or any(
-        id(network.parameters.get(name)) not in in_tail for name in head_names
+        id(network.parameters.get(name)) not in in_tail
+        for name in head_names
+        if not name.endswith(STATISTICS)
     ):
         return None
     noise = draw_noise(example)

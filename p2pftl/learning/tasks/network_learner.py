@@ -44,6 +44,8 @@ from p2pftl.learning.interfaces import (
 )
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
+from p2pftl.learning.standardisation import MEAN, MIN_SHARE, SHARE, VARIANCE, find_standardised_head
 from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
 from p2pftl.learning.tasks.local_task import LocalTask
@@ -131,6 +133,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         "extra_metrics": setup.extra_metrics,
         "preview_path": setup.preview_path,
         "last_round": setup.last_round,
+        "ledger": setup.ledger,
     }
 
 
@@ -154,6 +157,7 @@ class NetworkLearner(LocalTask):
         knowledge: how the twin learns from received models; needs `peer_model`
         peer_model: second network, for a received model; shared too
         preview_path: file for a picture of results in test data, None for no picture
+        ledger: knows the patients of the statistics that the twin has released
     """
 
     model: FlatModule
@@ -165,6 +169,7 @@ class NetworkLearner(LocalTask):
     extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     preview_path: Path | None = None
     last_round: int = 0
+    ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
 
     @cached_property
     def cache(self) -> CachedFeatures:
@@ -186,6 +191,7 @@ class NetworkLearner(LocalTask):
             DataError: E304 if there are no training data
         """
         if not teachers or self.knowledge is None or self.peer_model is None:
+            vector = self.measure_features(vector, round, data)
             return super().train_locally(vector, round, data, optimizer_state)
         student = self.make_student(vector, round, data, self.peer_model)
         plan, loss = self.training_plan(round), self.knowledge.build_loss(student, teachers)
@@ -213,7 +219,24 @@ class NetworkLearner(LocalTask):
             cache = self.cache if network is self.model else CachedFeatures(network, NO_CACHE)
             return _choose_objective(cohort)(cache, self.policy, cohort, recipe, key)
 
+        vector = self.measure_features(vector, round, data)
         return Student(self.model, peer_model, vector, cohort, recipe, key, make_objective)
+
+    def measure_features(self, vector: Vector, round: int, data: CurrentData) -> Vector:
+        """Return `vector` with the twin's statistics, if its standardised head has none yet."""
+        head, cohort = find_standardised_head(self.layout), self.cohort("train", data)
+        if head is None or not len(cohort):
+            return vector
+        tensors = self.layout.unflatten(vector)
+        if tensors[head + SHARE][0] > MIN_SHARE:
+            return vector
+        everyone = np.ones(len(cohort), np.bool_)
+        rows = self.ledger.select_exact(cohort, everyone, self.transfer.min_patients)
+        if rows.sum() < 2:
+            return vector
+        features = self.embed_images(vector, cohort, round)[rows, : len(tensors[head + MEAN])]
+        own = {MEAN: features.mean(0), VARIANCE: features.var(0), SHARE: np.ones(1)}
+        return self.layout.flatten(tensors | {head + k: own[k].astype(np.float32) for k in own})
 
     def count_frozen(self, round: int) -> int:
         """Return the number of layer groups at the input whose output is worth caching."""

@@ -10,6 +10,7 @@ from functools import partial
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.learning.standardisation import find_standardised_head
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import has_ledger, open_transaction
@@ -101,7 +102,9 @@ def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:
         return
     if math.isfinite(limits.epsilon_budget):
         limit = "a privacy budget for each patient"
-    elif limits.min_patients > 1 and knowledge and knowledge.min_patients is not None:
+    elif limits.min_patients > 1 and (
+        (knowledge and knowledge.min_patients is not None) or find_standardised_head(plan.layout)
+    ):
         limit = "limits.min_patients"
     else:
         return

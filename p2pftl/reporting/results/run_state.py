@@ -21,7 +21,7 @@ from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.reporting.results.secure_aggregation import SecureSums
 from p2pftl.reporting.results.suspicion import SuspicionTracker
-from p2pftl.reporting.results.validation import judge_validation
+from p2pftl.reporting.results.validation import judge_convergence, judge_validation
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 # duplicate, older incarnation, late: normal in a network, so they are counted but not announced
@@ -320,12 +320,21 @@ class RunState:
         is_final = bool(self.records.last)
         return judge_validation(self._validation, self.metrics.leading, samples, is_final=is_final)
 
+    def judge_convergence(self) -> str:
+        """Return a warning if a head on frozen features was still improving, else ""."""
+        if self.early_stop or not self.facts.model.get("is_linear_probe"):
+            return ""
+        metric = self.metrics["loss"] if "loss" in self.metrics.keys else self.metrics.leading
+        return judge_convergence(self._validation, metric)
+
     def list_warnings(self) -> list[str]:
         """Return the warnings about attacks, robust rules, and a short run that learnt nothing."""
         warnings = list(self.facts.robustness.get("warnings", ()))
         problem, degrades = self.judge_validation()
         if problem and not degrades:
             warnings.append(f"{problem}; the run may be too short")
+        elif unfinished := self.judge_convergence():
+            warnings.append(unfinished)
         if counts := self.accepted_nobody:
             twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
             warnings.append(

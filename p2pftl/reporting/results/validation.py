@@ -18,6 +18,9 @@ CHANCE_SKILL, USEFUL_SKILL = 0.1, 0.5
 CHANCE_MARGIN = 0.01
 COLLAPSED_SHARE, MIN_FALL = 2 / 3, 0.2
 COLLAPSED_ERROR_FACTOR = 3.0
+CONVERGED_LOSS = 0.05  # leaves nothing to gain
+# A late gain counts from 2 % of the score; in a slow run from 0.2 %, if it is a tenth of all gain.
+CLEAR_GAIN, LEAST_GAIN, LATE_SHARE = 0.02, 0.002, 0.1
 
 Scores = Mapping[str, Mapping[str, Any]]
 """The validation metrics of one round, by twin."""
@@ -70,6 +73,29 @@ def judge_validation(
         degrades = is_final or last + 1 >= MIN_ROUNDS
         return "the models are no better than chance on the validation data", degrades
     return "", False
+
+
+def judge_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
+    """Say if the last quarter of the rounds still improved a validation metric; else return ""."""
+    last = max(history, default=0)
+    twins = [name for name, own in history.get(last, {}).items() if own.get(metric.key) is not None]
+    means = {
+        round: fmean(scores[name][metric.key] for name in twins)
+        for round, scores in history.items()
+        if twins and all(scores.get(name, {}).get(metric.key) is not None for name in twins)
+    }
+    earlier = [mean for round, mean in means.items() if round + 1 <= 0.75 * (last + 1)]
+    if not earlier or (metric.key == "loss" and means[last] < CONVERGED_LOSS):
+        return ""
+    best = metric.best(earlier)
+    margin = LATE_SHARE * abs(means[last] - means[min(means)])
+    margin = min(max(margin, LEAST_GAIN * abs(best)), CLEAR_GAIN * abs(best))
+    if not metric.is_better(means[last], best, margin):
+        return ""
+    return (
+        f"the head has not converged: validation {metric.title} still went from {best:.3g} to"
+        f" {means[last]:.3g} in the last rounds; raise rounds"
+    )
 
 
 def estimate_skill(confusions: Sequence[Sequence[Sequence[int]]]) -> Skill | None:

@@ -97,6 +97,7 @@ class RunResult:
         partial_scores: metrics that are reported by part and patient, the means over the twins
         suspects: participants that were suspected of attacks
         epsilon: the most that a twin spent with DP-SGD, 0 without
+        is_unconverged: whether its trained head was still improving at the end
         data_notes: what the data source left out, changed or guessed
         group: what the split keeps together: "patient", "block" or "image"
         unit: what is scored, and what `test_images` counts: "image", or such as "study"
@@ -119,6 +120,7 @@ class RunResult:
     partial_scores: Mapping[str, PartialScores] = field(default_factory=dict)
     suspects: frozenset[str] = frozenset()
     epsilon: float = 0.0
+    is_unconverged: bool = False
     data_notes: tuple[str, ...] = ()
     group: str = "patient"
     unit: str = "image"
@@ -231,6 +233,7 @@ def collect_run_result(
         partial_scores=average_twins(test_scores, facts.data.get("test_patients", ())),
         suspects=frozenset(record.state.suspicion.suspects),
         epsilon=record.state.epsilon,
+        is_unconverged=bool(record.state.judge_convergence()),
         data_notes=tuple(summary.get("data_notes", ())),
         group=facts.group,
     )

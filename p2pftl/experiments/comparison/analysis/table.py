@@ -153,6 +153,11 @@ class ComparisonResults:
         """Return what a reader must know of the numbers: notes on the data, and a single seed."""
         first_runs = (self.list_runs(row.name)[0] for row in self.finished_variants)
         caveats = list(dict.fromkeys(note for run in first_runs for note in run.data_notes))
+        caveats += [
+            f"{row.name} had not converged in {count} of its runs: it needs more rounds"
+            for row in self.finished_variants
+            if (count := sum(run.is_unconverged for run in self.list_runs(row.name)))
+        ]
         if self.folds:
             scope = (
                 "intervals over patients cover other test patients of these sites, not other"

@@ -1,0 +1,48 @@
+"""A linear head that standardises its features; see `learning.standardisation`."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from p2pftl.core.params import ParameterLayout
+from p2pftl.learning.networks.structure import GroupedNetwork
+from p2pftl.learning.standardisation import STATISTICS, compute_scaling
+
+
+class StandardisedLinear(nn.Linear):
+    """Takes over a linear layer. Its last inputs, the covariates, have their scale already."""
+
+    def __init__(self, layer: nn.Linear, covariates: int) -> None:
+        super().__init__(layer.in_features, layer.out_features, device="meta")
+        self.weight, self.bias, self.width = (
+            layer.weight,
+            layer.bias,
+            layer.in_features - covariates,
+        )
+        for name, size in zip(STATISTICS, (self.width, self.width, 1), strict=True):
+            self.register_buffer(name, torch.zeros(size))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        mean, factor = compute_scaling(*map(self.get_buffer, STATISTICS))
+        parts = (inputs[:, : self.width] - mean) * factor, inputs[:, self.width :]
+        return nn.functional.linear(torch.cat(parts, 1), self.weight, self.bias)
+
+
+@torch.no_grad()
+def standardise_head(network: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
+    """Replace a head that is one linear layer on a vector, and return whether it is one."""
+    names = layout.names_in_groups(layout.depth - 1)
+    path = names[0].rpartition(".")[0]
+    head = network.get_submodule(path)
+    if type(head) is not nn.Linear or names != (f"{path}.weight", f"{path}.bias"):
+        return False
+    shapes: list[object] = []
+    with head.register_forward_pre_hook(lambda _, given: shapes.extend(x.shape for x in given)):
+        network.eval()(example)
+    places = sum(part is head for _, part in network.named_modules(remove_duplicate=False))
+    if shapes != [(len(example), head.in_features)] or places > 1:
+        return False
+    covariates = network.covariates if isinstance(network, GroupedNetwork) else 0
+    network.set_submodule(path, StandardisedLinear(head, covariates))
+    return True

@@ -1,0 +1,140 @@
+"""Trained heads on frozen features: standardisation, convergence and fair comparisons."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import yaml
+from PIL import Image
+from safetensors.numpy import load_file, save_file
+
+import p2pftl
+from p2pftl.experiments.comparison.methods import load_methods
+from p2pftl.learning.config import CLASSIFICATION_METRICS, ModelSpec
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.standardisation import (
+    DISCLOSURE,
+    LENGTH,
+    STATISTICS,
+    compute_scaling,
+    find_standardised_head,
+)
+from p2pftl.live.live_scenario import make_live_factory, outline_plan
+from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.reporting.results.validation import judge_convergence
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.plan import compile_plan
+from p2pftl.twin.security.keys import KeyStore
+
+
+@pytest.fixture(scope="module")
+def file(tmp_path_factory):
+    """A scenario whose classes differ by far less than the features' mean."""
+    folder, generator = tmp_path_factory.mktemp("probe"), np.random.default_rng(0)
+    for k in range(80):
+        (place := folder / "data" / "ab"[k % 2]).mkdir(parents=True, exist_ok=True)
+        pixels = generator.integers(200, 204, (16, 16), np.uint8) + 2 * (k % 2)
+        Image.fromarray(pixels).save(place / f"{k}.png")
+    network = build_model(ModelSpec(image_size=16), 2, 0)
+    save_file(network.layout.unflatten(network.to_vector()), folder / "w.safetensors")
+    values = {"seed": 1, "rounds": 3, "topology": {"use": "ring", "twins": 3}, "transfer": "head"}
+    values["data"] = {"use": "images", "path": "data", "size": 16}
+    (folder / "s.yaml").write_text(yaml.dump(values | {"model": {"weights": "w.safetensors"}}))
+    return folder / "s.yaml"
+
+
+def build_tasks(plan, min_patients=1):
+    keys = KeyStore.generate(plan.names)
+    factory = make_live_factory(plan, keys, outline_plan(plan), min_patients=min_patients)
+    return [factory.build_task(name, factory.read_cohorts(name)) for name in plan.shards]
+
+
+def get_statistics(task, vector):
+    return [task.layout.unflatten(vector)[f"head.{name}"] for name in STATISTICS]
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({"method": name} for name in ("fedavg", "gossip", "gossip_exact", "local", "pooled")),
+        *({"method": name} for name in ("scaffold", "def_kt", "fedavgm", "gossip_robust")),
+        {"method": "fedavg", "secure_aggregation": {}},
+    ],
+    ids=str,
+)
+def test_standardised_head_learns_and_is_saved_as_a_plain_one(file, tmp_path, settings):
+    run = p2pftl.run(file, out=tmp_path, quiet=True, report=False, **settings)
+    assert run.summary["mean"]["accuracy"] > 0.9
+    answers = run.twin(run.twins[0]).predict(file.parent / "data/b")  # checked against the run
+    assert (answers["prediction"] == "b").mean() > 0.9
+    saved = load_file(tmp_path / "models" / f"{run.twins[0]}.safetensors")
+    assert not any(name.endswith(STATISTICS) for name in saved)
+
+
+def test_plain_features_learn_less_and_a_slow_run_is_flagged(file, tmp_path):
+    options = {"quiet": True, "report": False}
+    plain = p2pftl.run(file, out=tmp_path / "a", transfer={"standardise": False}, **options)
+    assert plain.summary["mean"]["loss"] > 0.6
+    slow = p2pftl.run(file, out=tmp_path / "b", training={"lr": 0.002}, **options)
+    state = load_run(slow.path).state
+    assert state.judge_convergence() in state.list_warnings()
+
+
+def test_mean_of_models_standardises_all_images_even_with_an_untrained_twin(file):
+    tasks = build_tasks(compile_plan(load_scenario(file)))
+    vectors = [task.train_locally(task.start, 0, CurrentData(), None).vector for task in tasks]
+    merged = np.average([*vectors, tasks[0].start], 0, [*(task.samples for task in tasks), 50])
+    mean, factor = compute_scaling(*get_statistics(tasks[0], merged))
+    features = np.concatenate([t.embed_images(t.start, t.cohorts["train"], 0) for t in tasks])
+    np.testing.assert_allclose(mean, features.mean(0), atol=1e-6)
+    varying = np.mean(features.var(0) > 0)
+    assert np.linalg.norm(features.std(0) * factor) == pytest.approx(LENGTH * varying**0.5, 0.15)
+
+
+def test_site_shows_no_single_patient_to_a_peer_that_resets_the_statistics(file):
+    plan = compile_plan(load_scenario(file))
+    assert DISCLOSURE in outline_plan(plan).disclosure
+    task = build_tasks(plan, min_patients=10)[0]
+
+    def ask(patients):
+        data = replace(
+            CurrentData(), cohorts={"train": task.cohorts["train"].select(range(patients))}
+        )
+        return get_statistics(task, task.train_locally(task.start, 0, data, None).vector)[0]
+
+    assert not ask(9).any()
+    assert ask(15).any()
+    np.testing.assert_array_equal(ask(15), ask(16))
+
+
+@pytest.mark.parametrize("setting", ["privacy={epsilon: 8}", "model.head=true", "knowledge=lda"])
+def test_private_given_and_closed_form_heads_hold_no_statistics(file, setting):
+    assert find_standardised_head(compile_plan(load_scenario(file, [setting])).layout) is None
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_flagged"),
+    [([0.7, 0.6, 0.5], True), ([0.7, 0.5, 0.499], False), ([0.4, 0.9, 0.5], False), ([], False)],
+)
+def test_convergence_is_judged_by_the_last_rounds(losses, is_flagged):
+    history = {round: {"a": {"loss": loss}} for round, loss in enumerate(losses)}
+    assert bool(judge_convergence(history, CLASSIFICATION_METRICS["loss"])) == is_flagged
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ([], (True, 200, True)),
+        (["rounds=3", "stop=null"], (True, 3, False)),
+        (["privacy={epsilon: 8}"], (True, 30, False)),
+        (["knowledge=lda"], (False, 3, False)),
+    ],
+)
+def test_rival_of_the_closed_form_head_is_trained_until_it_converges(file, settings, expected):
+    rows = load_methods(file, ["method=gossip_lda", *settings], "gossip_lda,fedavg,local")
+    lda, fedavg, local = (
+        (r.scenario.trains_linear_probe, r.scenario.rounds, bool(r.scenario.stop)) for r in rows
+    )
+    assert (lda, fedavg, local) == ((False, 3, False), expected, lda)
