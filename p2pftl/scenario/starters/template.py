@@ -18,11 +18,11 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import format_install_command, list_missing_packages
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import is_folder
-from p2pftl.data.recognition import RecognisedData, recognise_data
 from p2pftl.data.tables import read_table
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.starters.column_hints import suggest_columns
+from p2pftl.scenario.starters.recognition import RecognisedData, recognise_data
 from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 
 PATIENTS_PER_TWIN = 8
