@@ -14,7 +14,7 @@ from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
 from p2pftl.data.findings import Finding
 from p2pftl.data.patients import merge_keys
 from p2pftl.data.shards import MIN_TRAINING_IMAGES, check_one_part_each
-from p2pftl.data.split import group_by_patient
+from p2pftl.data.split import group_by_patient, majority_label
 
 _PARTS = ("train", "val", "test")
 
@@ -81,7 +81,13 @@ def list_site_samples(source: DataSource, seed: int) -> Catalogue:
 
 
 def split_site(
-    catalogue: Catalogue, key: bytes, test: float, validation: float, earlier: Mapping[str, str]
+    catalogue: Catalogue,
+    key: bytes,
+    test: float,
+    validation: float,
+    earlier: Mapping[str, str],
+    *,
+    is_stratified: bool = False,
 ) -> tuple[Shard, dict[str, str]]:
     """Divide the samples of one site so that what was trained on never gets into the test set.
 
@@ -94,6 +100,8 @@ def split_site(
         test: expected fraction of the patients for the test set
         validation: expected fraction of the other patients for validation
         earlier: the record that the last call returned; empty at first
+        is_stratified: whether a first split follows the fractions in each class. One patient can
+            then move another out of training, which differential privacy does not allow for
 
     Returns:
         The shard, and the record: keyed hash of each patient and image so far -> its part.
@@ -130,6 +138,9 @@ def split_site(
         known = {record[mark] for row in rows for mark in marks[row] if mark in record}
         part = next((p for p in _PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
         groups.append(_Group(rows, draw, part, not known))
+    if is_stratified and all(group.is_new for group in groups):
+        labels = [majority_label([samples[row] for row in group.rows]) for group in groups]
+        _stratify(groups, labels, ((1 - test) * (1 - validation), (1 - test) * validation, test))
     _fill_parts(groups, test > 0, validation > 0)
     for group in groups:
         for row in group.rows:
@@ -175,6 +186,15 @@ def _link_rows(
         if not parts[row]:
             groups[roots[patient]].append(row)
     return list(groups.values())
+
+
+def _stratify(groups: Sequence[_Group], labels: Sequence[int], shares: Sequence[float]) -> None:
+    """Give the groups of each class, in random order, to the part that is most below its share."""
+    owed = dict.fromkeys(_PARTS, 0.0)
+    for _, group in sorted(zip(labels, groups, strict=True), key=lambda one: (one[0], one[1].draw)):
+        owed = {part: owed[part] + share for part, share in zip(_PARTS, shares, strict=True)}
+        group.part = max(owed, key=owed.__getitem__)
+        owed[group.part] -= 1
 
 
 def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bool) -> None:

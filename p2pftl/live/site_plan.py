@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -36,6 +36,7 @@ DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels", "folds", "fold")
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10
+LOW_TRAINING_SHARE = 0.8  # of the expected one
 
 
 @dataclass(frozen=True)
@@ -246,9 +247,24 @@ def _list_twin(
         problem = f"has {len(shard.train):,} training images, and its card allows {most:,}"
         fix = "raise max_samples in site.yaml, and send the organiser a new card (p2pftl site card)"
         raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+    notes = [
+        str(Finding(codes.TOO_FEW_PATIENTS, one))
+        for one in _judge_split(scenario, catalogue, shard)
+    ]
+    catalogue = replace(catalogue, notes=(*catalogue.notes, *notes))
+    return build_site_federation(scenario, catalogue, {name: shard})
+
+
+def _judge_split(scenario: Scenario, catalogue: Catalogue, shard: Shard) -> Iterator[str]:
+    """Yield what an operator should know of the sizes of the parts."""
     if (tested := len({sample.patient for sample in shard.test})) < FEW_TEST_PATIENTS:
         count = format_count(tested, f"test {catalogue.group}")
-        problem = f"only {count}: its scores are very uncertain"
-        note = str(Finding(codes.TOO_FEW_PATIENTS, problem))
-        catalogue = replace(catalogue, notes=(*catalogue.notes, note))
-    return build_site_federation(scenario, catalogue, {name: shard})
+        yield f"only {count}: its scores are very uncertain"
+    data, total = scenario.data, len(catalogue.samples)
+    expected = (1 - data.test) * (1 - data.validation) * total
+    is_drawn = not any(sample.split for sample in catalogue.samples)
+    if is_drawn and len(shard.train) < LOW_TRAINING_SHARE * expected:
+        yield (
+            f"trains on only {len(shard.train):,} of {total:,} images, not about {expected:,.0f}:"
+            " each patient's part is drawn once, and kept"
+        )

@@ -36,7 +36,14 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
             raise CheckpointError(
                 codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
             ) from None
-        shard, record = split_site(catalogue, site.secret, data.test, data.validation, earlier)
+        shard, record = split_site(
+            catalogue,
+            site.secret,
+            data.test,
+            data.validation,
+            earlier,
+            is_stratified=not scenario.privacy,
+        )
         if keep and record != earlier:
             write_atomically(file, json.dumps(record), mode=0o600, durable=True)
     return replace(shard, own_test=())

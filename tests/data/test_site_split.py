@@ -71,6 +71,16 @@ def test_shares_are_as_asked_and_depend_on_the_key() -> None:
         split_site(catalogue, b"other", 0.2, 0.25, record)
 
 
+def test_stratified_first_split_has_the_shares_and_is_kept() -> None:
+    few, more = (make_catalogue((k, k) for k in range(count)) for count in (26, 40))
+    for key in (b"%d" % number for number in range(20)):
+        shard, record = split_site(few, key, 0.2, 0.2, {}, is_stratified=True)
+        assert [*map(len, list_parts(shard))] == [17, 4, 5]
+        assert sum(sample.label for sample in shard.test) in (2, 3)
+        later, _ = split_site(more, key, 0.2, 0.2, record, is_stratified=True)
+        assert all(map(set.issubset, list_parts(shard), list_parts(later)))
+
+
 def test_new_patients_move_nobody_even_without_the_record() -> None:
     few, more = (
         list_parts(
