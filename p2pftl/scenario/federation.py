@@ -303,6 +303,23 @@ class Federation:
         """Return the rows of each bag; an image that is in none stands alone."""
         return group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
 
+    def find_origin(self, twin: str, sample: Sample) -> str:
+        """Return the site or scanner that a model could recognise in an image; "" if unknown."""
+        if isinstance(self.scenario.data.split, ScannerSplit):
+            return twin
+        if self.catalogue.synthetic:  # twins without settings have equal scanners
+            return twin if twin in self.scenario.twins else "other twins"
+        return sample.site or sample.scanner
+
+    def count_labels_by_origin(self) -> dict[str, list[int]]:
+        """Return the twins' cases of each class by `find_origin`; empty for other tasks."""
+        counts: dict[str, list[int]] = {}
+        for twin, shard in self.acquired_shards.items() if self.has_common_classifier else ():
+            for case in self.list_cases((*shard.train, *shard.validation, *shard.own_test)):
+                origin = self.find_origin(twin, case)
+                counts.setdefault(origin, [0] * len(self.catalogue.classes))[case.label] += 1
+        return counts
+
     @property
     def threshold_rule(self) -> ThresholdRule | None:
         """How the twins of a binary classifier choose their thresholds; else None."""

@@ -226,6 +226,8 @@ class Plan(Federation):
         facts["test"] = len(self.test_cases)
         if has_common_test:
             facts["tests"] = self._count_test_patients()
+        if has_common_test and len(by_origin := self.count_labels_by_origin()) > 1:
+            facts["site_labels"] = by_origin
         if self.tested_site:
             facts["tested_site"] = self.tested_site
         return facts | self._describe_test_images()

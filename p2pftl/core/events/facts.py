@@ -97,6 +97,7 @@ class DataFacts(TypedDict, total=False):
         pooling: what each is judged by, in words
         test: number of common test images, or of `unit`
         tests: "own" or "left_out" -> site -> number of test patients
+        site_labels: site or scanner -> its cases of each class, if there are several
         tested_site: the site without a twin whose patients are the common test set
         test_patients: a number for each common test image, as in `test_labels` and `test_sites`
     """
@@ -113,6 +114,7 @@ class DataFacts(TypedDict, total=False):
     pooling: str
     test: int
     tests: Mapping[str, Mapping[str, int]]
+    site_labels: Mapping[str, Sequence[int]]
     tested_site: str
     test_patients: Sequence[int]
     test_labels: Sequence[int]

@@ -156,6 +156,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         plan.label_unit,
         plan.describe_pooling(),
         sites=sites,
+        origins=[*map(plan.find_origin, sites, samples)],
         columns=order,
         covariate_baselines=_predict_from_covariates(plan),
     )

@@ -18,6 +18,7 @@ from p2pftl.experiments.runner.run_pass import PassOutcome
 from p2pftl.reporting.report.narrative import describe_rates, describe_site_scores
 from p2pftl.reporting.report.pages.benefit import describe_benefit
 from p2pftl.reporting.results import summary
+from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
@@ -165,6 +166,8 @@ def _format_closing_lines(
     warnings = outcome.summary.last_state.list_warnings()
     facts = outcome.summary.last_state.facts
     warnings += [*facts.model.get("notes", ()), *list_noise_warnings(facts)]
+    if confounding := document.get("evaluation", {}).get("confounding"):
+        warnings += SiteConfounding(**confounding).list_warnings()
     notes = (
         *document["data_notes"],
         early_stop,

@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 
 from p2pftl.core.metrics import MetricSet
+from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.event_log import EVENTS_FILE, compute_event_digest, read_events
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
 from p2pftl.reporting.results.plan_facts import PlanFacts
@@ -80,6 +81,11 @@ class RunRecord:
         """The entry `evaluation.benefit` of the summary; empty if it has none."""
         entry: SummaryDict = self.summary.get("evaluation", {}).get("benefit", {})
         return entry
+
+    @property
+    def confounding(self) -> SiteConfounding | None:
+        entry = self.summary.get("evaluation", {}).get("confounding")
+        return SiteConfounding(**entry) if entry else None
 
     @cached_property
     def listed_twins(self) -> list[str]:

@@ -47,6 +47,7 @@ def join_folds(folds: Sequence[RunResult]) -> RunResult:
             if all(key in fold.partial_scores for fold in folds)
         },
         suspects=frozenset().union(*(fold.suspects for fold in folds)),
+        is_unconverged=any(fold.is_unconverged for fold in folds),
         epsilon=max(fold.epsilon for fold in folds),
     )
     values: dict[str, float | None] = {}

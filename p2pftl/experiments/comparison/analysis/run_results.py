@@ -98,7 +98,7 @@ class RunResult:
         suspects: participants that were suspected of attacks
         epsilon: the most that a twin spent with DP-SGD, 0 without
         is_unconverged: whether its trained head was still improving at the end
-        data_notes: what the data source left out, changed or guessed
+        data_notes: what the data source left out, changed or guessed, and whether sites confound
         group: what the split keeps together: "patient", "block" or "image"
         unit: what is scored, and what `test_images` counts: "image", or such as "study"
         fold_values: of a cross-validation, the `values` of each fold; else empty
@@ -210,6 +210,7 @@ def collect_run_result(
         "virtual_seconds": summary["virtual_seconds"],
         "visits": sum(training.samples for training in history.trainings),
     }
+    confounded = record.confounding.list_warnings() if record.confounding else ()
     evaluations = {}
     for key in record.metrics.keys:
         curves = history.test_scores.get(key, {}) | history.attacker_scores.get(key, {})
@@ -234,7 +235,7 @@ def collect_run_result(
         suspects=frozenset(record.state.suspicion.suspects),
         epsilon=record.state.epsilon,
         is_unconverged=bool(record.state.judge_convergence()),
-        data_notes=tuple(summary.get("data_notes", ())),
+        data_notes=(*summary.get("data_notes", ()), *confounded),
         group=facts.group,
     )
 

@@ -215,6 +215,7 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
     yield from state.records.list_findings()
     yield from state.list_warnings()
     yield from list_noise_warnings(run.facts)
+    yield from run.confounding.list_warnings() if run.confounding else ()
 
 
 def _list_limits(run: RunRecord) -> Iterator[str]:

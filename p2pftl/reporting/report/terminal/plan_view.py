@@ -12,6 +12,7 @@ from rich.text import Text
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.events.facts import SourceFacts, TopologyFacts
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
+from p2pftl.reporting.results.evaluation.confounding import assess_sites
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -68,6 +69,8 @@ def print_plan(
     ):
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.robustness.get("warnings", ()))
+    if confounding := assess_sites(facts.data.get("site_labels", {})):
+        warnings += confounding.list_warnings()
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
 
@@ -108,6 +111,8 @@ def _list_overview(
         yield "labels", f"of {cases}; each is judged by {facts.data['pooling']}"
     if tests := format_test_sets(facts.data):
         yield "tests", tests
+    if confounding := assess_sites(facts.data.get("site_labels", {})):
+        yield "sites", confounding.describe("is measured by the run")
     yield "model", _describe_model(facts)
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
     yield "policies", policies

@@ -25,6 +25,11 @@ from p2pftl.reporting.results.evaluation.benefit import (
     estimate_site_aurocs,
     summarize_benefit,
 )
+from p2pftl.reporting.results.evaluation.confounding import (
+    MIN_PATIENTS,
+    assess_sites,
+    measure_site_share,
+)
 from p2pftl.reporting.results.evaluation.partial_scores import average_twins
 from p2pftl.reporting.results.evaluation.predictions import Estimates, ScoredPredictions
 from p2pftl.reporting.results.run_state import RunState
@@ -48,6 +53,7 @@ class HeldOutSet:
         unit: what stands in the place of an image where labels belong to bags, such as "study"
         pooling: what such a one is judged by, in words
         sites: the twin whose site each image is from, "" for none
+        origins: the true site or scanner of each image, as far as it is known
         columns: those kinds of `subgroups` that are columns of the table -> their groups in order
         covariate_baselines: covariates -> the probabilities [N, classes] by them alone
     """
@@ -62,6 +68,7 @@ class HeldOutSet:
     unit: str = "image"
     pooling: str = ""
     sites: Sequence[str] = ()
+    origins: Sequence[str] = ()
     columns: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
     covariate_baselines: Mapping[str, Floats] = field(default_factory=dict, kw_only=True)
 
@@ -138,11 +145,24 @@ def summarize_evaluation(
             classifier["local_baseline"] = _compare_classifiers(answers, local, classes)
         if sites := _compare_within_sites(run, baseline[0].twins if baseline else {}):
             summary["benefit"] = summarize_benefit("auroc", sites, state.records.choices)
+        labels = state.facts.data.get("site_labels")
+        if found := labels and assess_sites(labels, _measure_site_share(run)):
+            summary["confounding"] = asdict(found)
     elif leading := _estimate_leading_metric(run.test, state):
         local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
         margin = (leading - local_value).interval if local_value else None
         summary["leading"] = {"value": leading.interval, "margin": margin}
     return summary
+
+
+def _measure_site_share(run: RunAnswers) -> float | None:
+    """Return the site share of the shared model: the mean of the twins' logits."""
+    origins, sites = np.unique(run.test.origins, return_inverse=True)
+    if len(origins) < 2 or len(np.unique(run.test.patients)) < MIN_PATIENTS:
+        return None
+    twins = [*run.twins.values()]
+    logits = np.mean([twin.heads.get(SHARED, twin.logits) for twin in twins], 0)
+    return measure_site_share(logits, twins[0].labels, sites)
 
 
 def _compare_within_sites(
