@@ -15,7 +15,7 @@ from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.lda.class_statistics import get_last_weight_shape
 from p2pftl.learning.lda.projection import count_axes
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
-from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_rows
+from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_privacy_units
 from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.simulated_network import SimulatedNetwork
@@ -86,7 +86,7 @@ def _choose_mechanism(
     privacy: Privacy, name: str, shard: Shard, batch: int, steps: int
 ) -> GaussianMechanism:
     """Return the mechanism whose steps have `batch` images on average."""
-    units, rate = group_rows(shard.train, privacy.unit), min(1.0, batch / len(shard.train))
+    units, rate = group_privacy_units(shard.train, privacy.unit), min(1.0, batch / len(shard.train))
     _check_delta(privacy, name, len(units))
     noise = privacy.noise or find_noise(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:
@@ -122,7 +122,7 @@ def describe_release(federation: Federation, layout: ParameterLayout) -> StoredF
         return {}
     (noise, epsilon), twins = privacy.plan_release(), dict[str, TwinPrivacyFacts]()
     for name, shard in federation.shards.items():
-        units = len(group_rows(shard.train, privacy.unit))
+        units = len(group_privacy_units(shard.train, privacy.unit))
         _check_delta(privacy, name, units)
         twins[name] = {
             "units": units, "sampling_rate": 1.0, "noise": noise, "steps": 1, "epsilon": epsilon,

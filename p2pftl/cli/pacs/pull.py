@@ -17,6 +17,8 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
+    from p2pftl.data.dicom.folder import DicomSource
+    from p2pftl.live.pacs.settings import PacsSettings
     from p2pftl.live.membership.site import Site
     from p2pftl.live.pacs.pull.cohort import CohortLine
 
@@ -41,43 +43,47 @@ def pull(
     federation: Which = None,
 ) -> int:
     """Fetch studies from the archive, to learn from them. The node may be running."""
-    from p2pftl.data.dicom.folder import DicomSource
-    from p2pftl.live.admission import find_run_folder
-    from p2pftl.live.pacs.intake.service import check_intake, check_writable
+    from p2pftl.live.pacs.intake.service import check_writable
     from p2pftl.live.pacs.pull.cohort import read_cohort
     from p2pftl.live.pacs.pull.feeder import Feeder
     from p2pftl.live.pacs.pull.puller import Puller
-    from p2pftl.live.site_plan import restore_source
     from p2pftl.reporting.report.terminal.progress_bar import ProgressBar
 
     if not rate > 0:
         raise UsageError(codes.INVALID_OPTIONS, "--rate is not above 0", fix="for example 30")
-    site, consent = find_federation(folder, federation)
-    settings = site.config.pacs
-    if settings is None or settings.archive is None:
-        problem, fix = "this site has no archive", "add to pacs: archive: {at: AE@HOST:PORT}"
-        raise UsageError(codes.INVALID_SITE, problem, where=str(folder / "site.yaml"), fix=fix)
-    twin, source = _choose_twin(site, twin), restore_source(find_run_folder(site, consent.terms))
-    check_intake(settings, source)
-    assert isinstance(source, DicomSource)
+    site, settings, source = _open_site(folder, federation)
+    twin = _choose_twin(site, twin)
     lines, report = read_cohort(cohort, source), cohort.with_name(f"{cohort.stem}.missing.csv")
     check_writable(cohort.absolute().parent)
-    # The node reads pacs.labels; here a missing table would look like a fault of the cohort.
-    feeder = Feeder(
-        replace(settings, labels=None), site.config.scanners, site.open_store, source, _say
-    )
+    feeder = Feeder(settings, site.config.scanners, site.open_store, source, _say)
     with feeder, closing(ProgressBar()) as bar:
         report.unlink(missing_ok=True)
         puller = Puller(settings, source, feeder, twin, rate, _say)
         problems = puller.pull(lines, lambda done: bar.show_progress("pulling", done, len(lines)))
     here = f"{len(lines) - len(problems)} of {format_count(len(lines), 'line')} of the cohort"
     print_text(f"{here} complete; studies fetched in this run: {puller.fetched}")
-    if not problems:
-        return 0
-    _report_problems(report, problems)
-    if not twin and "unusable" in problems.values():
-        print_text("studies of other scanners are dropped unless --twin says who gets them")
-    return DEGRADED_EXIT_CODE
+    if problems:
+        _report_problems(report, problems, twin)
+    return DEGRADED_EXIT_CODE if problems else 0
+
+
+def _open_site(folder: Path, federation: Which) -> tuple[Site, PacsSettings, DicomSource]:
+    """Return a site that can pull, its settings for that, and the federation's data source."""
+    from p2pftl.data.dicom.folder import DicomSource
+    from p2pftl.live.admission import find_run_folder
+    from p2pftl.live.pacs.intake.service import check_intake
+    from p2pftl.live.site_plan import restore_source
+
+    site, consent = find_federation(folder, federation)
+    settings = site.config.pacs
+    if settings is None or settings.archive is None:
+        problem, fix = "this site has no archive", "add to pacs: archive: {at: AE@HOST:PORT}"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(folder / "site.yaml"), fix=fix)
+    source = restore_source(find_run_folder(site, consent.terms))
+    check_intake(settings, source)
+    assert isinstance(source, DicomSource)
+    # The node reads pacs.labels; here a missing table would look like a fault of the cohort.
+    return site, replace(settings, labels=None), source
 
 
 def _choose_twin(site: Site, named: str | None) -> str:
@@ -88,7 +94,7 @@ def _choose_twin(site: Site, named: str | None) -> str:
     return named or (twins[0] if len(twins) == 1 else "")
 
 
-def _report_problems(report: Path, problems: Mapping[CohortLine, str]) -> None:
+def _report_problems(report: Path, problems: Mapping[CohortLine, str], twin: str) -> None:
     from p2pftl.live.pacs.pull.cohort import write_missing
     from p2pftl.live.pacs.pull.puller import PROBLEMS
 
@@ -96,6 +102,8 @@ def _report_problems(report: Path, problems: Mapping[CohortLine, str]) -> None:
         print_text(f"{count:>6}  {PROBLEMS[problem]}")
     write_missing(report, {line: PROBLEMS[problem] for line, problem in problems.items()})
     print_text(f"{report} lists them; the same command tries them again")
+    if not twin and "unusable" in problems.values():
+        print_text("studies of other scanners are dropped unless --twin says who gets them")
 
 
 def _say(line: str, tone: str) -> None:

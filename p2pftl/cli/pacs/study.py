@@ -19,7 +19,7 @@ def study(
     resend: Annotated[bool, option("--resend", help="Send its answers again.")] = False,
 ) -> int:
     """Ask for an accession number or a study's UID, and say what became of that study."""
-    from p2pftl.live.pacs.study_history import describe_study, find_studies, resend_answers
+    from p2pftl.live.pacs.study_history import describe_study, find_study_keys, resend_answers
 
     site = open_receiving_site(folder)
     are_answers_on = bool(site.config.pacs and site.config.pacs.answers)
@@ -30,7 +30,7 @@ def study(
         problem, fix = "no study was named", "type its accession number or UID, or pipe it in"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     with closing(site.open_store()) as store:
-        studies = find_studies(store, name)
+        studies = find_study_keys(store, name)
         for number, key in enumerate(studies, 1):
             lines = [f"study {number} of {len(studies)} with this number"] * (len(studies) > 1)
             lines += describe_study(store, key, are_answers_on=are_answers_on)

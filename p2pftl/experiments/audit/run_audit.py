@@ -42,7 +42,7 @@ from p2pftl.experiments.audit.statistics import (
 )
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
-from p2pftl.learning.privacy.settings import Privacy, group_rows
+from p2pftl.learning.privacy.settings import Privacy, group_privacy_units
 from p2pftl.learning.tasks.local_task import LocalTask
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.results.audit import AUDIT_FILE
@@ -131,7 +131,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         if not isinstance(task, LocalTask):
             problem, fix = "the task has no loss for one image", "derive it from NetworkTask"
             raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)
-        patients = group_rows(samples, "patient")
+        patients = group_privacy_units(samples, "patient")
         is_member = np.array([rows[0] < len(shard.train) for rows in patients])
         labels = np.array([samples[rows[0]].label for rows in patients])
         mechanism = plan.privacy[name].mechanism if plan.privacy else None

@@ -22,9 +22,9 @@ from p2pftl.learning.lda.class_statistics import (
     compute_class_statistics,
     fit_linear_discriminant,
 )
+from p2pftl.learning.privacy.ledger import RowMask
 
 PASSES = 4
-RowMask = npt.NDArray[np.bool_]
 
 
 def select_key_slices(logits: Floats, labels: Rows, bags: Bags) -> RowMask:

@@ -13,6 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.requirements import Component, Conflict
 from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.data.bags import group_rows
 from p2pftl.data.cohort import Sample
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import TrainingConfig
@@ -148,12 +149,10 @@ class GaussianMechanism:
         return self.privacy.epsilon is None or self.compute_epsilon(steps) <= self.privacy.epsilon
 
 
-def group_rows(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
+def group_privacy_units(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
     """Return the positions in `samples` of each unit, in the order of their first samples."""
-    rows: dict[str | int, list[int]] = {}
-    for row, sample in enumerate(samples):
-        rows.setdefault(sample.patient if unit == "patient" else row, []).append(row)
-    return tuple(map(tuple, rows.values()))
+    keys = [sample.patient for sample in samples] if unit == "patient" else range(len(samples))
+    return tuple(tuple(rows.tolist()) for rows in group_rows(keys))
 
 
 def count_steps(images: int, recipe: TrainingConfig, plan: TrainingPlan) -> int:

@@ -43,7 +43,7 @@ FROM labelled LEFT JOIN pulls ON pulls.series = key LEFT JOIN transfers ON trans
 WHERE labelled.study = ? ORDER BY arrived"""
 
 
-def find_studies(store: StudyStore, name: str) -> list[str]:
+def find_study_keys(store: StudyStore, name: str) -> list[str]:
     """Return the keys of the studies that have this AccessionNumber or StudyInstanceUID.
 
     Raises:

@@ -75,7 +75,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
             and store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study)
         ]
         rows = _select_series(
-            store, patient, _find_studies(store, (e.keys for e in queued if e.twin))
+            store, patient, _collect_studies(store, (e.keys for e in queued if e.twin))
         )
         # a kill can leave the copy of a queued object without its row
         series = {row["key"] for row in rows} | {e.keys.series for e in queued if e.twin}
@@ -102,7 +102,7 @@ def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
     """
     if not store.is_withdrawn(keys.patient, keys.series, keys.study):
         return False
-    studies = _find_studies(store, [keys])
+    studies = _collect_studies(store, [keys])
     sql = "SELECT key FROM series WHERE study = ?"
     if not (series := {row[0] for study in studies for row in store.query(sql, study)}):
         return False
@@ -113,7 +113,7 @@ def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
     return True
 
 
-def _find_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
+def _collect_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
     """Return the studies that images name, and those in which the index has them."""
     sql = "SELECT study FROM instances JOIN series ON series = series.key WHERE instances.key = ?"
     sql += " UNION SELECT ?"
