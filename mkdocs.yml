@@ -66,6 +66,7 @@ nav:
           - how-to/evaluate.md
           - how-to/joining.md
           - how-to/predict.md
+          - how-to/external-validation.md
           - how-to/compare.md
           - how-to/trackers.md
       - In a hospital:

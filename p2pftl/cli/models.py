@@ -80,14 +80,7 @@ def predict(
     trained, masks = load_model(model, trust), out.with_name(f"{out.stem}-masks")
     page = CasePage(trained) if explain else None
     page_file = out.with_name(f"{out.stem}-cases.html")
-    outputs = (out, masks, page_file) if page else (out, masks)
-    if taken := [path for path in outputs if path.exists() and not force]:
-        raise UsageError(
-            codes.OUTPUT_EXISTS,
-            "exists",
-            where=str(taken[0]),
-            fix="choose another --out, or --force",
-        )
+    _check_are_free([out, masks, page_file] if page else [out, masks], force)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         predictions = predict_files(
@@ -111,6 +104,54 @@ def predict(
         page.write(page_file, {"answers": predictions.examples}, images=predictions.images)
         print_text(f"page {page_file} (it shows patients' images)")
     return 0
+
+
+def evaluate(
+    model: Annotated[
+        Path, typer.Argument(metavar="MODEL", help="Such as RUN/models/ct-01.safetensors.")
+    ],
+    data: Annotated[
+        Path,
+        typer.Argument(
+            metavar="DATA", help="A folder, table, COCO file or scenario; a run for its test set."
+        ),
+    ],
+    out: Annotated[
+        Path, typer.Option(metavar="FILE", help="The report; its figures go to a .json beside it.")
+    ] = Path("evaluation.html"),
+    subgroups: Annotated[
+        list[str] | None,
+        option("--subgroup", metavar="COLUMN", help="Also score by this column. Repeatable."),
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the results.")] = False,
+    trust: Trust = False,
+) -> int:
+    """Validate a trained model on labelled data, and write a report with confidence intervals."""
+    page = out if out.suffix == ".html" else Path(f"{out}.html")
+    figures = page.with_suffix(".json")
+    _check_are_free([page, figures], force)
+    from p2pftl.experiments.inference.trained_model import load_model, make_write_error
+    from p2pftl.experiments.validation.evaluation import evaluate_model
+    from p2pftl.reporting.report.pages import evaluation_report
+    from p2pftl.reporting.results.summary import serialize_summary
+
+    document = evaluate_model(load_model(model, trust), data, subgroups or ())
+    for line in evaluation_report.describe_evaluation(document):
+        print_text(line)
+    try:
+        page.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(figures, serialize_summary(document), mode=0o600)
+        write_atomically(page, evaluation_report.render_evaluation_report(document), mode=0o600)
+    except OSError as error:
+        raise make_write_error(page, error) from None
+    print_text(f"report {page}, figures {figures}")
+    return 0
+
+
+def _check_are_free(outputs: list[Path], force: bool) -> None:
+    if taken := [path for path in outputs if path.exists() and not force]:
+        fix = "choose another --out, or --force"
+        raise UsageError(codes.OUTPUT_EXISTS, "exists", where=str(taken[0]), fix=fix)
 
 
 def export(

@@ -12,19 +12,24 @@ It does not cover other training patients, other hospitals or the choice of sett
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import NormalDist, fmean, stdev
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.utils.rng import make_generator
+
 CONFIDENCE_LEVEL = 0.95
 DIGITS = 6
+JACKKNIFE_GROUPS = 20
 _PRIOR_ERRORS = 0.2  # chosen by simulation, for coverage with 10 to 100 patients
 _UNSEEN_PATIENTS = 0.5  # for whom only one of two models is right
 _Z = NormalDist().inv_cdf(0.5 + CONFIDENCE_LEVEL / 2)
 
+Key = TypeVar("Key")
 Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
@@ -167,6 +172,30 @@ def estimate_mean_auroc(
     return average_estimates(
         [estimate_auroc(compute_log_odds(logits, k), labels == k, patients, folds) for k in judged]
     )
+
+
+def estimate_by_jackknife(
+    measure: Callable[[Bools], Mapping[Key, float]], patients: Integers
+) -> dict[Key, Estimate | None]:
+    """Return an estimate of each score by the delete-a-group jackknife (Kott 2001).
+
+    A score that is undefined without some group of patients has no limits.
+
+    Args:
+        measure: returns the scores that are defined for the selected images
+        patients: a number for each patient, [images]
+    """
+    numbers = np.unique(patients, return_inverse=True)[1]
+    # shuffled, as the order of patients can follow their classes
+    groups = make_generator(0, "jackknife").permutation(len({*numbers}))[numbers] % JACKKNIFE_GROUPS
+    whole, count = measure(np.ones(len(patients), bool)), len({*groups})
+    parts = [measure(groups != group) for group in range(count)] if count > 1 else [whole]
+    estimates: dict[Key, Estimate | None] = {}
+    for key, value in whole.items():
+        values = np.array([part.get(key, np.nan) for part in parts])
+        influence = (values.mean() - values) * (1 - 1 / len(parts))
+        estimates[key] = Estimate(value, np.nan_to_num(influence), count)
+    return estimates
 
 
 def compute_log_odds(logits: Floats, label: int) -> Floats:

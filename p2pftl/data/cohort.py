@@ -255,11 +255,17 @@ class Cohort:
 
 def attach_bags(cohort: Cohort, samples: Sequence[Sample], pooling: Pooling | None) -> Cohort:
     """Return the cohort of some samples with their bags, if they have any and the task pools."""
+    bags = list_bags(samples, pooling)
+    return replace(cohort, bags=bags) if bags else cohort
+
+
+def list_bags(samples: Sequence[Sample], pooling: Pooling | None) -> Bags | None:
+    """Return the bags of some samples; None if they have none, or the task does not pool."""
     places = [sample.place for sample in samples if sample.place]
     if pooling is None or not places:
-        return cohort
+        return None
     keys, series = np.array([(place.bag, place.series) for place in places], np.int64).T
-    return replace(cohort, bags=Bags(places[0].unit, keys, series, pooling))
+    return Bags(places[0].unit, keys, series, pooling)
 
 
 def stack_targets(samples: Sequence[Sample]) -> npt.NDArray[np.float64]:

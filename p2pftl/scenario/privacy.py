@@ -15,7 +15,12 @@ from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.lda.class_statistics import get_last_weight_shape
 from p2pftl.learning.lda.projection import count_axes
 from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
-from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy, count_steps, group_privacy_units
+from p2pftl.learning.privacy.settings import (
+    GaussianMechanism,
+    Privacy,
+    count_steps,
+    group_privacy_units,
+)
 from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.simulated_network import SimulatedNetwork

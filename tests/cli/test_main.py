@@ -94,7 +94,7 @@ def test_validate_says_which_seed_it_chose(scenario: Path) -> None:
         (["validate", "FILE", "--seed", "abc"], "Invalid value for '--seed'"),
         (["validate", "FILE", "--seed", "-1"], "Invalid value for '--seed'"),
         (["validate"], "Missing argument 'FILE'"),
-        (["validat", "FILE"], "Did you mean 'validate'?"),
+        (["validat", "FILE"], "Did you mean 'validate'"),
         (["run", "FILE", "--exectuor", "local"], "executor"),
         (["run", "FILE", "--executor", "spark"], "Invalid value for '--executor'"),
         (["run", "FILE", "--workers", "0"], "Invalid value for '--workers'"),

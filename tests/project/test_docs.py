@@ -77,7 +77,7 @@ SHORTENED = {
 }
 SLOW_PAGES = (
     *("attacks", "compare", "monitor-scanner", "predict", "privacy", "python", "resume"),
-    *("run-folder", "segment"),
+    *("external-validation", "run-folder", "segment"),
 )
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
@@ -207,7 +207,7 @@ def run_tutorial(desk: Path) -> None:
     ],
 )
 def test_every_command_and_snippet_of_a_page_runs(page: str, desk: Path, examples: None) -> None:
-    if page == "docs/how-to/predict.md":
+    if page in ("docs/how-to/predict.md", "docs/how-to/external-validation.md"):
         run_tutorial(desk)
     for command in commands(page):
         carry_out(command)

@@ -18,9 +18,9 @@ from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
     from p2pftl.data.dicom.folder import DicomSource
-    from p2pftl.live.pacs.settings import PacsSettings
     from p2pftl.live.membership.site import Site
     from p2pftl.live.pacs.pull.cohort import CohortLine
+    from p2pftl.live.pacs.settings import PacsSettings
 
 
 def pull(

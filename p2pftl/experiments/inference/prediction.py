@@ -190,7 +190,7 @@ def predict_files(
     by = choose_level(model, by)
     images, result = model.card["input"], Predictions()
     size = images.get("read_size") or images["size"]
-    result.notes += [*model.list_notes(), *_check_dataset_range(model), *_check_level(model, by)]
+    result.notes += [*model.list_notes(), *check_dataset_range(model), *_check_level(model, by)]
     if covariates := read_covariates(model, table):
         result.notes += covariates.notes
     with torch.no_grad():
@@ -199,7 +199,7 @@ def predict_files(
                 _write_masks(model, path, masks, result)
         else:
             for origins, cohort in _read_inputs(paths, images | {"size": size}, by, result.notes):
-                inputs = _prepare_input(model, cohort)
+                inputs = prepare_input(model, cohort)
                 if covariates:
                     found = [covariates.look_up(one.row["file"], one.header) for one in origins]
                     inputs = replace(inputs, covariates=np.stack(found))
@@ -234,7 +234,7 @@ def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
         )
 
 
-def _check_dataset_range(model: TrainedModel) -> list[str]:
+def check_dataset_range(model: TrainedModel) -> list[str]:
     """Return a note if a model was trained on datasets; raise E620 if these were normalised."""
     channels = model.card["input"].get("dataset_range") or ()
     if any(channel != [0, 1] for channel in channels):
@@ -259,7 +259,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
         centre, width = form["window"]
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
         cohort = Cohort(hu, labels, "HU", (centre, width))
-    rows = _tabulate_answers(model, origins, _prepare_input(model, cohort))
+    rows = _tabulate_answers(model, origins, prepare_input(model, cohort))
     result = Predictions([*rows], model.list_notes())
     _report_familiarity(model, result)
     result.notes += _check_level(model, "image")
@@ -267,7 +267,8 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
     return result
 
 
-def _prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
+def prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
+    """Return images as the network takes them; that of several domains takes grey ones."""
     if not model.card["input"].get("read_size"):
         return cohort
     return Cohort(convert_to_grey(cohort, model.data.size), cohort.labels, "grey")

@@ -35,10 +35,7 @@ def score_model(
     """
     import torch
 
-    task: Any = model.task
-    # such as the scale of a regression, which a run measures and the card records
-    names = {field.name for field in fields(task)} & model.card["outputs"].keys()
-    task = replace(task, **{name: model.card["outputs"][name] for name in names})
+    task = restore_task(model)
     cohort = attach_bags(cohort, samples, model.pooling)
     threshold, is_finite = model.card.get("threshold"), True
 
@@ -60,6 +57,13 @@ def score_model(
         evidence = _test_against_chance(task, network, cohort, samples, scores)
     score = scores.get(task.metrics.leading.key)
     return float(score) if score is not None and math.isfinite(score) else None, evidence
+
+
+def restore_task(model: TrainedModel) -> Any:
+    """Return a model's task with what its run has measured, such as the scale of a regression."""
+    task: Any = model.task
+    names = {field.name for field in fields(task)} & model.card["outputs"].keys()
+    return replace(task, **{name: model.card["outputs"][name] for name in names})
 
 
 def _remember(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:

@@ -90,6 +90,12 @@ class TrainedModel:
         return self.task.is_classifier
 
     @property
+    def answers_classes(self) -> bool:
+        """Whether it is a classifier, or an encoder with a classifier's head."""
+        has_head = "features" in self.task.output_names and bool(self.data.classes)
+        return self.is_classifier or has_head
+
+    @property
     def label_unit(self) -> Unit:
         """What the labels that it has learnt from, and its threshold, belong to."""
         unit: Unit = self.card.get("pooling", {}).get("unit", "image")

@@ -121,6 +121,31 @@ def _compute_probabilities(
     return probabilities.numpy(), np.array(labels)
 
 
+def list_subgroups(
+    samples: Sequence[Sample],
+    sites: list[str],
+    patients: Sequence[str],
+    columns: Sequence[str],
+    *,
+    has_patients: bool,
+) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
+    """Return `subgroups` and `columns` of a `HeldOutSet`; the site and patient are by sample."""
+    subgroups = {"site": sites}
+    acquisitions = [sample.acquisition for sample in samples]
+    subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
+    subgroups["kernel"] = acquisitions  # its name means something only with the vendor
+    subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
+    pairs = {*zip(sites, subgroups["scanner"], strict=True)}
+    if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
+        del subgroups["scanner"]  # the same groups as the sites
+    order = {}
+    for place, column in enumerate(columns):
+        cells = [sample.subgroups[place] if sample.subgroups else "" for sample in samples]
+        kind = f"{column} (table)" if any(subgroups.get(column, ())) else column
+        subgroups[kind], order[kind] = name_subgroups(cells, patients, has_patients=has_patients)
+    return {kind: names for kind, names in subgroups.items() if any(names)}, order
+
+
 def describe_test_set(plan: Plan) -> HeldOutSet:
     """Return patients and subgroups of the test images, and how all images were divided."""
     tests = {name: plan.list_cases(shard.test) for name, shard in plan.acquired_shards.items()}
@@ -131,24 +156,13 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
         own = {s.patient: name for name, one in plan.acquired_shards.items() for s in one.own_test}
         sites = [own.get(sample.patient, plan.tested_site) for sample in samples]
     keys = [f"{site} {sample.patient}" for site, sample in zip(sites, samples, strict=True)]
-    subgroups = {"site": sites}
-    acquisitions = [sample.acquisition for sample in samples]
-    subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
-    subgroups["kernel"] = acquisitions  # its name means something only with the vendor
-    subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
-    pairs = {*zip(sites, subgroups["scanner"], strict=True)}
-    if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
-        del subgroups["scanner"]  # the same groups as the sites
-    order, has_patients = dict[str, list[str]](), plan.catalogue.group == "patient"
-    for place, column in enumerate(plan.scenario.evaluate.subgroups):
-        cells = [sample.subgroups[place] if sample.subgroups else "" for sample in samples]
-        kind = f"{column} (table)" if any(subgroups.get(column, ())) else column
-        subgroups[kind], order[kind] = name_subgroups(cells, keys, has_patients=has_patients)
+    has_patients, columns = plan.catalogue.group == "patient", plan.scenario.evaluate.subgroups
+    subgroups, order = list_subgroups(samples, sites, keys, columns, has_patients=has_patients)
     positive, is_assumed = plan.positive_class or (None, False)
     return HeldOutSet(
         _count_flow(plan),
         np.unique(keys, return_inverse=True)[1],
-        {kind: names for kind, names in subgroups.items() if any(names)},
+        subgroups,
         positive,
         is_assumed,
         owners,

@@ -12,7 +12,6 @@ from __future__ import annotations
 from contextlib import suppress
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Floats, Rows

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, ClassVar
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar
 
+from p2pftl.core.intervals import Floats
 from p2pftl.core.metrics import ImageMetric
 from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.config import Compute
+from p2pftl.learning.tasks.estimates import AnsweredCases, Scores
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     DataKind,
@@ -18,6 +20,8 @@ from p2pftl.learning.tasks.interfaces import (
 )
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from p2pftl.learning.interfaces import Task
     from p2pftl.learning.networks.flat_module import FlatModule
 
@@ -42,6 +46,14 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
     def accepts_metric(self, metric: ImageMetric) -> bool:
         lists_answers = type(self).list_answers is not NetworkPolicy.list_answers
         return lists_answers and not metric.for_classifiers
+
+    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+        """Return the metrics of `score` with intervals; without this, `score` is resampled."""
+        raise NotImplementedError
+
+    def measure_cases(self, network: Callable[[Tensor], Tensor], cohort: Any) -> Floats:
+        """Return what `estimate_scores` needs of each case, [N, ...], unless the task pools."""
+        raise NotImplementedError
 
     def get_layout(self, data: DataShape) -> ParameterLayout:
         return self.build_inference_network(data, 0).layout

@@ -108,7 +108,7 @@ def recognise_data(folder: Path) -> RecognisedData:
     tables = _list_tables(files)
     if slices or niftis:
         for table in tables:
-            if table.parent == root and {"image", "mask"} <= set(_read_columns(table)):
+            if table.parent == root and {"image", "mask"} <= set(read_columns(table)):
                 return _describe_masks(root, "named in a table", table)
     if niftis and _has_masks_by_patient(base := _skip_wrappers(root, [*niftis, *slices])):
         return _describe_masks(base, "in a folder per patient")
@@ -227,7 +227,8 @@ def _list_tables(files: Sequence[Path]) -> list[Path]:
     return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
 
-def _read_columns(table: Path) -> tuple[str, ...]:
+def read_columns(table: Path) -> tuple[str, ...]:
+    """Return the columns of a table; none if it cannot be read."""
     with suppress(DataError):
         return read_table(str(table)).columns
     return ()
@@ -251,7 +252,7 @@ def _find_label_table(
     for table in tables:
         if table.parent in places and not data.path.is_relative_to(table.parent):
             continue  # it is that of a part of the images
-        columns = _read_columns(table)
+        columns = read_columns(table)
         for base in dict.fromkeys((root, data.path, table.parent)) if "label" in columns else ():
             try:
                 manifest = read_manifest(str(table), str(base), allow_ids=bool(headers))

@@ -15,9 +15,11 @@ from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.intervals import estimate_auroc, estimate_share
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import KEY_SHARE, Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
+from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, average_parts, resample_scores
 from p2pftl.learning.tasks.interfaces import AnswerKind
 from p2pftl.learning.tasks.target_task import TargetTask
 
@@ -86,6 +88,23 @@ class Multilabel(TargetTask):
 
         logits = compute_case_answers(network, cohort).numpy()
         return compute_label_metrics(logits, cohort.targets[cohort.case_rows], cohort.target_names)
+
+    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+        """Return the metrics of `score`, and sensitivity and specificity at one half."""
+        from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
+
+        logits, truth, patients, names = cases
+        scores = resample_scores(
+            lambda k: compute_label_metrics(logits[k].astype(np.float32), truth[k], names), patients
+        )
+        for name, own, labels in zip(names, logits.T, truth.T, strict=True):
+            known, has, lacks = np.isfinite(labels), 1.0 * (labels == 1), 1.0 * (labels == 0)
+            scores["auroc", name] = estimate_auroc(
+                own[None, known], has[known] > 0, patients[known]
+            )
+            scores["sensitivity", name] = estimate_share(has * (own > 0), has, patients)
+            scores["specificity", name] = estimate_share(lacks * (own <= 0), lacks, patients)
+        return average_parts(scores, ("auroc", "sensitivity", "specificity"), names)
 
     def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
         """Return the probability of each label."""

@@ -15,9 +15,11 @@ from annotated_types import Gt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.core.intervals import Bools
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
+from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, resample_scores
 from p2pftl.learning.tasks.interfaces import AnswerKind, RowIndices, TwinSetup
 from p2pftl.learning.tasks.target_task import TargetTask
 
@@ -114,6 +116,22 @@ class Regression(TargetTask):
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> Mapping[str, float | None]:
         return compute_errors(*self.list_answers(network, cohort))
+
+    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+        """Return the metrics of `score`, and the bias: the mean of estimate minus truth."""
+        assert self.mean is not None
+        assert self.deviation is not None
+        known = np.isfinite(cases.targets[:, 0])
+        values, answers = (
+            cases.targets[known, 0],
+            cases.results[known, 0] * self.deviation + self.mean,
+        )
+
+        def score(kept: Bools) -> Mapping[str, float | None]:
+            bias = (answers - values)[kept].mean() if kept.any() else None
+            return compute_errors(values[kept], answers[kept]) | {"bias": bias}
+
+        return resample_scores(score, cases.patients[known])
 
     def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
         """Return the estimate, in the unit of the training values."""

@@ -43,16 +43,7 @@ def compute_segmentation_metrics(
 
         A value without any voxel to judge is None.
     """
-    shape = len(cohort), len(cohort.structures)
-    dice, distance = np.full(shape, np.nan), np.full(shape, np.nan)
-    lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
-    for row, answer in zip(range(len(cohort)), answers, strict=True):
-        original = cohort.get_original(row)
-        for number, box, true, predicted in pair_masks(cohort, row, answer):
-            at = row, number - 1
-            dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
-            distance[at] = compute_hd95(true, predicted, original.geometry, box)
-            lesions[at], found[at], false[at] = match_lesions(true, predicted)
+    dice, distance, lesions, found, false = measure_volumes(cohort, answers)
     totals = np.nansum(lesions, 0)
     sensitivity = np.nansum(found, 0, keepdims=True) / np.where(totals, totals, np.nan)
     by_patient = {"dice": dice, "hd95": distance}
@@ -69,6 +60,26 @@ def compute_segmentation_metrics(
                 for name, column in columns.items()
             }
     return scores
+
+
+def measure_volumes(
+    cohort: VolumeCohort, answers: Iterable[StructureMask]
+) -> npt.NDArray[np.float64]:
+    """Return Dice, HD95 in mm and the counts of `match_lesions`, [5, volumes, structures].
+
+    What cannot be judged is NaN.
+    """
+    shape = len(cohort), len(cohort.structures)
+    dice, distance = np.full(shape, np.nan), np.full(shape, np.nan)
+    lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
+    for row, answer in zip(range(len(cohort)), answers, strict=True):
+        original = cohort.get_original(row)
+        for number, box, true, predicted in pair_masks(cohort, row, answer):
+            at = row, number - 1
+            dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
+            distance[at] = compute_hd95(true, predicted, original.geometry, box)
+            lesions[at], found[at], false[at] = match_lesions(true, predicted)
+    return np.stack([dice, distance, lesions, found, false])
 
 
 def pair_masks(

@@ -16,8 +16,10 @@ from annotated_types import Ge, Interval, Le, MultipleOf
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.core.intervals import Floats, estimate_mean, estimate_share
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, average_parts
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     Batch,
@@ -201,6 +203,22 @@ class Segmentation(NetworkTask):
         from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 
         return compute_segmentation_metrics(cohort, self._segment(network, cohort))
+
+    def measure_cases(self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort) -> Floats:
+        """Return the quantities of `measure_volumes`, [volumes, 5, structures]."""
+        from p2pftl.learning.tasks.segmentation.metrics import measure_volumes
+
+        return measure_volumes(cohort, self._segment(network, cohort)).swapaxes(0, 1)
+
+    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+        scores = Scores()
+        for name, measured in zip(cases.classes, cases.results.T, strict=True):
+            dice, distance, lesions, found, false = measured
+            for key, own in {"dice": dice, "hd95": distance, "false_positives": false}.items():
+                scores[key, name] = estimate_mean(own, cases.patients, ~np.isnan(own))
+            hits, trials = np.nan_to_num([found, lesions])
+            scores["lesion_sensitivity", name] = estimate_share(hits, trials, cases.patients)
+        return average_parts(scores, SEGMENTATION_METRICS.keys, cases.classes)
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort

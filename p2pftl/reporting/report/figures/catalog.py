@@ -57,6 +57,12 @@ def list_run_figures(run: RunRecord) -> dict[str, Figure]:
     return collect_figures((group, note) for group in charts)
 
 
+def list_test_figures(run: RunRecord) -> dict[str, Figure]:
+    """Return the figures that show the final models on the test set."""
+    charts = [list_classifier_charts(run.classifier)] if run.classifier else []
+    return collect_figures((group, "") for group in (_list_final_results(run), *charts))
+
+
 def _list_scanner_figures(run: RunRecord) -> dict[str, Figure]:
     # in a run the scanners are simulated, even if the images are real
     note = ", ".join(_list_notes(run, "simulated scanner"))

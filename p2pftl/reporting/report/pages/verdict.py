@@ -54,7 +54,7 @@ class RunAssessment:
 
 def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     """Return the verdict on a run."""
-    judge = _judge_classifier if run.classifier else _judge_leading_metric
+    judge = judge_classifier if run.classifier else _judge_leading_metric
     quality, comparison, figures = judge(run)
     faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
     if audit:
@@ -81,20 +81,22 @@ def format_limits(interval: Interval, metric: Metric = _SHARE, sign: str = "") -
     return " to ".join(format_value(end, metric, sign).split()[0] for end in interval[1:])
 
 
-def _make_figure(name: str, interval: Interval, metric: Metric, sign: str = "") -> KeyFigure:
+def make_key_figure(name: str, interval: Interval, metric: Metric, sign: str = "") -> KeyFigure:
+    """Return a value with its interval; `sign` is as for `format_value`."""
     limits = format_limits(interval, metric, sign)
     value = format_value(interval[0] if interval else None, metric, sign)
     return KeyFigure(name, value, limits and f"95 % CI {limits}")
 
 
-def _judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+    """Return a sentence on its quality, one on local training, and its key figures."""
     classifier = run.classifier
     scores, positive = classifier["by_image"], classifier["positive_class"]
     mean = "" if positive is not None else "mean "
     figures = [
-        _make_figure(f"{mean}sensitivity", scores["sensitivity"], _SHARE),
-        _make_figure(f"{mean}specificity", scores["specificity"], _SHARE),
-        _make_figure(f"{mean}AUROC", scores["auroc"], AUROC),
+        make_key_figure(f"{mean}sensitivity", scores["sensitivity"], _SHARE),
+        make_key_figure(f"{mean}specificity", scores["specificity"], _SHARE),
+        make_key_figure(f"{mean}AUROC", scores["auroc"], AUROC),
     ]
     difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
     comparison = _describe_margin(run, AUROC, difference)
@@ -103,9 +105,9 @@ def _judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     if within.get("difference") and (not difference or within["patients"] >= FEW_TEST_PATIENTS):
         difference, comparison = within["difference"], _describe_benefit(run, AUROC)
     if difference:
-        figures.append(_make_figure("AUROC gain over local", difference, AUROC, "+"))
+        figures.append(make_key_figure("AUROC gain over local", difference, AUROC, "+"))
     else:
-        figures.append(_make_figure("accuracy", scores["accuracy"], _SHARE))
+        figures.append(make_key_figure("accuracy", scores["accuracy"], _SHARE))
     return _describe_classifier(run), comparison, figures
 
 
@@ -120,7 +122,7 @@ def _describe_classifier(run: RunRecord) -> str:
         tested += f" of {format_count(scores['patients'], 'patient')}"
     tested += " of this site" * bool(run.site)
     models = {row.model for row in run.state.honest_rows}
-    who = "the model" if len(models) == 1 else "a twin's model, on average,"
+    who = "the model" if len(models) <= 1 else "a twin's model, on average,"
     if positive is None or not scores["auroc"]:
         weakest, entry = min(
             classifier["classes"].items(), key=lambda item: (item[1]["sensitivity"] or [1])[0]
@@ -146,15 +148,15 @@ def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     summary, (lead, *others) = run.summary, run.metrics.headline
     estimated = summary.get("evaluation", {}).get("leading", {})
     value, local = summary["mean"].get(lead.key), summary.get("local_baseline")
-    figures = [_make_figure(f"test {lead.title}", estimated.get("value") or [value, None], lead)]
+    figures = [make_key_figure(f"test {lead.title}", estimated.get("value") or [value, None], lead)]
     figures += [
-        _make_figure(metric.title, [summary["mean"].get(metric.key), None], metric)
+        make_key_figure(metric.title, [summary["mean"].get(metric.key), None], metric)
         for metric in others
     ]
     margin = estimated.get("margin")
     if local and run.facts.has_partners and local["margin"].get(lead.key) is not None:
         margin = margin or [local["margin"][lead.key], None, None]
-        figures.append(_make_figure(f"{lead.title} against local", margin, lead, "+"))
+        figures.append(make_key_figure(f"{lead.title} against local", margin, lead, "+"))
     return _describe_mean(run), _describe_margin(run, lead, margin), figures * (value is not None)
 
 
@@ -218,12 +220,8 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
     yield from run.confounding.list_warnings() if run.confounding else ()
 
 
-def _list_limits(run: RunRecord) -> Iterator[str]:
-    test, group = run.summary.get("evaluation", {}).get("flow", {}).get("test"), run.facts.group
-    for metric in run.metrics.leading_on_all_tests:
-        is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
-        if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
-            yield f"{metric.heading}: {format_value(value, metric)}."
+def list_classifier_limits(run: RunRecord) -> Iterator[str]:
+    """Yield what the test of a classifier does not show; nothing for another task."""
     if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
         scores = run.classifier["by_image"]
         if (scores["accuracy"][1] or 0) <= max(scores["labels"]) / scores["images"]:
@@ -233,6 +231,15 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     counts = run.classifier.get("by_image", {}).get("labels", ())
     if missing := [name for name, count in zip(run.classes, counts, strict=False) if not count]:
         yield f"No test {run.unit} is of {join_names(missing)}."
+
+
+def _list_limits(run: RunRecord) -> Iterator[str]:
+    test, group = run.summary.get("evaluation", {}).get("flow", {}).get("test"), run.facts.group
+    for metric in run.metrics.leading_on_all_tests:
+        is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
+        if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
+            yield f"{metric.heading}: {format_value(value, metric)}."
+    yield from list_classifier_limits(run)
     state, honest = run.state, run.state.honest_rows
     if state.status and (early := sum(row.round < state.rounds for row in honest)):
         yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."

@@ -134,7 +134,7 @@ def summarize_evaluation(
         summary |= {"unit": run.test.unit, "pooling": run.test.pooling}
     if answers := run.join():
         classes = state.plan.classes if state.plan else ()
-        classifier = summary["classifier"] = _summarize_classifier(run, answers, classes)
+        classifier = summary["classifier"] = summarize_classifier(run, answers, classes)
         if run.test.columns:
             classifier["columns"] = run.test.columns
         if alone := run.test.covariate_baselines:
@@ -181,9 +181,10 @@ def _compare_within_sites(
     return estimates
 
 
-def _summarize_classifier(
+def summarize_classifier(
     run: RunAnswers, answers: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, object]:
+    """Return the entry `evaluation.classifier` for the joined `answers` of a run."""
     positive, patients = answers.positive, answers.pool_patients()
     thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
     # A block is of one class by construction, so its mean would make use of the labels.
@@ -257,10 +258,15 @@ def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dic
     return described
 
 
+def list_largest_subgroups(names: Sequence[str]) -> list[str]:
+    """Return the subgroups that are reported, sorted, from that of each image."""
+    return sorted(name for name, _ in Counter(filter(None, names)).most_common(MAX_SUBGROUPS))
+
+
 def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dict[str, object]:
-    largest = Counter(filter(None, names)).most_common(MAX_SUBGROUPS)
+    largest = list_largest_subgroups(names)
     of_image = np.array(names)
-    return {name: _describe(answers.select(of_image == name)) for name, _ in sorted(largest)}
+    return {name: _describe(answers.select(of_image == name)) for name in largest}
 
 
 def _list_intervals(estimates: Estimates) -> dict[str, object]:

@@ -1,0 +1,160 @@
+"""Evaluate a model file on labelled data (docs/how-to/external-validation.md)."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pftl import __version__
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.data.bags import Rows
+from p2pftl.experiments.inference.prediction import check_dataset_range
+from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.experiments.runner.evaluation import list_subgroups
+from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
+from p2pftl.experiments.validation.scorers import Answers
+from p2pftl.learning.tasks.estimates import Scores
+from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
+from p2pftl.reporting.results.evaluation.summary import (
+    MAX_SUBGROUPS,
+    HeldOutSet,
+    RunAnswers,
+    TwinAnswers,
+    list_largest_subgroups,
+    summarize_classifier,
+)
+
+_FURTHER_METRICS = (
+    Metric("sensitivity", description="mean over the labels, at a probability of one half"),
+    Metric("specificity", description="mean over the labels, at a probability of one half"),
+    Metric("bias", is_share=False, description="mean of the estimates minus the true values"),
+)
+
+
+def evaluate_model(
+    model: TrainedModel, path: Path, subgroups: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Score a model as it answers in `predict`, and return the content of evaluation.json.
+
+    Nothing is fitted to the data: preprocessing, pooling and threshold are the model's.
+
+    Args:
+        path: a folder that `p2pftl new --data` recognises; a table, COCO or .npz file; a scenario,
+            for its data; or the folder of a run, for its test set
+        subgroups: columns of the data's table; by default those that a scenario names
+
+    Raises:
+        P2pftlError: E3xx if the data cannot be read or do not fit the model, E620 if the model
+            cannot be scored
+    """
+    caveats = [*model.card["caveats"], *check_dataset_range(model)]
+    with tempfile.TemporaryDirectory() as scratch:
+        data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
+        answers = Answers(data)
+        scores = (_score_classifier if model.answers_classes else _score_task)(data, answers)
+    pooling = data.bags.pooling.describe(model.data.classes) if data.bags else ""
+    return {
+        "version": __version__,
+        "model": {key: model.card[key] for key in ("run", "twin", "digest", "synthetic")},
+        "classes": model.data.classes,
+        "data": _describe_data(data) | {"unfamiliar": answers.unfamiliar},
+        "data_notes": data.catalogue.notes,
+        "caveats": caveats,
+        "warnings": [*_list_warnings(data, answers)],
+        "evaluation": {"unit": data.unit, "pooling": pooling, **scores},
+    }
+
+
+def _describe_data(data: LabelledData) -> dict[str, object]:
+    return {
+        "use": get_policy_name(data.source),
+        "synthetic": data.catalogue.synthetic,
+        "selection": data.selection,
+        "group": data.catalogue.group,
+        "are_volumes": bool(data.source.has_masks or data.source.volume_slices),
+        "images": len(data.samples),
+        "cases": len(data.cases),
+        "patients": len(np.unique(data.patients)),
+        "unused": len(data.catalogue.samples) - len(data.samples),
+    }
+
+
+def _list_warnings(data: LabelledData, answers: Answers) -> Iterator[str]:
+    if answers.unfamiliar:
+        yield f"{answers.unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
+    if (data.unit == "image") != ((learnt := data.model.label_unit) == "image"):
+        yield f"the model has learnt from labels by {learnt}, and these are by {data.unit}"
+
+
+def _describe_cases(data: LabelledData) -> HeldOutSet:
+    sites, patients = [case.site for case in data.cases], [case.patient for case in data.cases]
+    named = data.catalogue.group == "patient"
+    groups, order = list_subgroups(
+        data.cases, sites, patients, data.columns.subgroups, has_patients=named
+    )
+    return HeldOutSet({}, data.patients, groups, has_patients=named, unit=data.unit, columns=order)
+
+
+def _score_classifier(data: LabelledData, answers: Answers) -> dict[str, object]:
+    card, classes, positive, threshold = data.model.card, data.model.data.classes, None, None
+    if stored := card.get("threshold"):
+        positive = stored["positive"]
+        threshold = Threshold(**{field.name: stored[field.name] for field in fields(Threshold)})
+    elif len(classes) == 2:
+        positive = find_positive_class(classes, None)[0]
+        threshold = Threshold(DEFAULT_THRESHOLD, "fixed")
+    test = replace(_describe_cases(data), positive=positive)
+    own = TwinAnswers(answers.compute_probabilities(), data.labels, threshold)
+    run = RunAnswers(test, {card["twin"]: own})
+    joined = run.join()
+    assert joined is not None
+    columns = {"columns": test.columns} if test.columns else {}
+    return {"classifier": summarize_classifier(run, joined, classes) | columns}
+
+
+def _score_task(data: LabelledData, answers: Answers) -> dict[str, object]:
+    score, everything = answers.make_scorer(), np.arange(len(data.cases))
+    whole, own = score(everything), data.model.task.metrics
+    further = [one for one in _FURTHER_METRICS if (one.key, "") in whole and one.key not in own]
+    metrics, test = MetricSet((*own, *further)), _describe_cases(data)
+
+    def describe(rows: Rows) -> dict[str, object]:
+        counts = {"cases": len(rows), "patients": len(np.unique(data.patients[rows]))}
+        return counts | _list_intervals(
+            whole if len(rows) == len(everything) else score(rows), metrics
+        )
+
+    parts = {part: None for key, part in whole if part and key in metrics}
+    return {
+        "metrics": metrics.to_list(),
+        "scores": describe(everything),
+        "parts": {part: _list_intervals(whole, metrics, part) for part in parts},
+        "subgroups": {
+            kind: {
+                name: describe(np.flatnonzero(np.array(names) == name))
+                for name in test.columns.get(kind, ())[:MAX_SUBGROUPS]
+                or list_largest_subgroups(names)
+            }
+            for kind, names in test.subgroups.items()
+        },
+    }
+
+
+def _list_intervals(scores: Scores, metrics: MetricSet, part: str = "") -> dict[str, object]:
+    """Return value and limits of each metric, within the range that it can have."""
+    intervals: dict[str, object] = dict.fromkeys(metrics.keys)
+    for metric in metrics:
+        if estimate := scores.get((metric.key, part)):
+            value, low, high = estimate.interval
+            if low is not None and high is not None:
+                is_error = not metric.higher_is_better and value >= 0
+                low = max(low, 0.0) if metric.is_share or is_error else low
+                high = min(high, 1.0) if metric.is_share or metric.key == "r2" else high
+            intervals[metric.key] = value, low, high
+    return intervals

@@ -1,0 +1,245 @@
+"""Read labelled data with a model's preprocessing, and match their classes to its by name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.data.bags import Bags, Rows, Unit, number_keys
+from p2pftl.data.cache.progress import report_progress
+from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.cohort import (
+    Catalogue,
+    DataSource,
+    Sample,
+    SiteSource,
+    attach_bags,
+    list_bags,
+)
+from p2pftl.data.columns import Columns
+from p2pftl.data.dicom.folder import DicomSource
+from p2pftl.data.dicom.series_choice import SeriesChoice
+from p2pftl.data.sources.boxes import CocoBoxes
+from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.npz import Npz
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.data.volumes.scales import HU
+from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.experiments.runner.restored_plan import restore_plan
+from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
+from p2pftl.experiments.validation.recognised_source import recognise_source
+from p2pftl.reporting.results.event_log import EVENTS_FILE
+from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.schema import Scenario
+
+
+@dataclass(frozen=True)
+class LabelledData:
+    """The samples on which a model is evaluated.
+
+    Attributes:
+        selection: which part of the catalogue the samples are, in words; "" for all
+
+    Raises:
+        DataError: E346 if they are not what the model answers for
+    """
+
+    model: TrainedModel
+    source: DataSource
+    catalogue: Catalogue
+    columns: Columns
+    samples: Sequence[Sample]
+    selection: str = ""
+
+    def __post_init__(self) -> None:
+        images, catalogue = self.model.card["input"], self.catalogue
+        own, theirs = self.model.data.classes, catalogue.classes
+        found = catalogue.input_facts.get("scale", HU) if catalogue.unit == "HU" else "grey"
+        wanted = images.get("scale", HU) if images["unit"] == "HU" else "grey"
+        if catalogue.classes_by_twin:
+            raise _refuse("these are several domains", "give the data of one")
+        if found != wanted:
+            problem = f"the images have {found} values, and the model takes {wanted} values"
+            raise _refuse(problem, "give files of the kind that it has learnt from")
+        if self.model.answers_classes:
+            fits = bool((self.labels >= 0).all())
+        else:
+            first = int(self.source.has_boxes)  # each source has its own name for the background
+            fits = _simplify(theirs[first:]) == _simplify(own[first:])
+        if not fits:
+            problem = f"the data have {join_names(theirs)}, and the model {join_names(own)}"
+            raise _refuse(problem, "name the labels as the model does, and leave out the others")
+        named, sample = [*self.columns.covariates, *self.columns.subgroups], self.samples[0]
+        if named and not (sample.covariates or sample.subgroups):
+            raise _refuse(f"no table of labels gives {join_names(named)}", "give such a table")
+        self.model.task.check_data(catalogue)
+
+    @cached_property
+    def bags(self) -> Bags | None:
+        return list_bags(self.samples, self.model.pooling)
+
+    @property
+    def unit(self) -> Unit:
+        """What is scored."""
+        return self.bags.unit if self.bags else "image"
+
+    @cached_property
+    def cases(self) -> Sequence[Sample]:
+        """The samples that are scored: all, or the first of each bag."""
+        return [self.samples[row] for row in self.bags.first_rows] if self.bags else self.samples
+
+    @cached_property
+    def patients(self) -> Rows:
+        """A number for the patient of each case, [cases]."""
+        return number_keys(case.patient for case in self.cases)
+
+    @cached_property
+    def labels(self) -> Rows:
+        """The class of each case by the model's numbers, [cases]; -1 if the model lacks it."""
+        own = self.model.data.classes
+        numbers = {name: k for names in (_simplify(own), own) for k, name in enumerate(names)}
+        found = [
+            numbers.get(name, numbers.get(simplify_spelling(name), -1))
+            for name in self.catalogue.classes
+        ]
+        return np.array([found[case.label] for case in self.cases], np.int64)
+
+    def read(self, samples: Sequence[Sample]) -> Any:
+        """Return the cohort of some samples, as the model takes it."""
+        images = self.model.card["input"]
+        cohort: Any = self.source.read(samples)
+        if images["window"]:
+            cohort = replace(cohort, window=tuple(images["window"]))
+        if isinstance(cohort, VolumeCohort):
+            return replace(cohort, nested=images.get("nested", {}))
+        return attach_bags(cohort, samples, self.model.pooling)
+
+
+def list_labelled_data(
+    model: TrainedModel, path: Path, scratch: Path, subgroups: tuple[str, ...]
+) -> LabelledData:
+    """List the data at `path`; see `evaluate_model` for what it can be.
+
+    Args:
+        scratch: private folder that lasts as long as the data are read
+
+    Raises:
+        P2pftlError: E346 if they do not fit the model, and the errors of their source
+    """
+    is_run, scenario = (path / SCENARIO_FILE).is_file() and (path / EVENTS_FILE).is_file(), None
+    if is_run or path.suffix.lower() in (".yaml", ".yml"):
+        scenario = restore_plan(path).scenario if is_run else load_scenario(path)
+        subgroups = subgroups or scenario.evaluate.subgroups
+    columns = Columns(model.data.model.covariates, subgroups)
+    # Synthetic images exist only once they have been dealt to twins.
+    if scenario and (is_run or not isinstance(scenario.data.source, SiteSource)):
+        made = _prepare_federation(model, scenario, columns)
+        source, catalogue = made.scenario.data.source, made.catalogue
+        if is_run:
+            return LabelledData(
+                model, source, catalogue, columns, made.test_samples, "the run's test set"
+            )
+        shards = made.acquired_shards.values()
+        samples = [sample for shard in shards for sample in (*shard.train, *shard.validation)]
+        samples += [*made.test_samples, *made.left_out_samples]
+    else:
+        source = scenario.data.source if scenario else recognise_source(model, path, scratch)
+        source = _declare_classes(model, _apply_preprocessing(model, source), columns)
+        catalogue = source.list_samples({}, 0)
+        samples = [*catalogue.samples]
+    marked = [sample for sample in samples if sample.split == "test"]
+    if 0 < len(marked) < len(samples):
+        return LabelledData(
+            model, source, catalogue, columns, marked, "the part that is marked as test"
+        )
+    return LabelledData(model, source, catalogue, columns, samples)
+
+
+def _prepare_federation(model: TrainedModel, scenario: Scenario, columns: Columns) -> Federation:
+    data = replace(scenario.data, source=_apply_preprocessing(model, scenario.data.source))
+    network = replace(scenario.model, covariates=dict(columns.covariates))
+    section = replace(scenario.evaluate, subgroups=columns.subgroups)
+    federation = build_federation(replace(scenario, data=data, model=network, evaluate=section))
+    return federation.prepare_data(partial(report_progress, "preparing images"))
+
+
+def _apply_preprocessing(model: TrainedModel, source: Any) -> DataSource:
+    """Return the source with the settings that the model's card stores under `input`."""
+    images = model.card["input"]
+    keys = {key: images.get(key) for key in ("window", "spacing", "slices", "stretch")}
+    keys["size"] = images.get("read_size") or images["size"]
+    if source.is_grey and (deep := images["deep_range"]) and tuple(deep) != Images().deep_range:
+        keys["window"] = (deep[0] + deep[1]) / 2, deep[1] - deep[0]
+    if isinstance(source, DicomSource):  # a hospital may have to name its series otherwise
+        keys["assume_hu"] = images.get("assume_hu")
+        keys["kernels"] = images.get("kernels", {}) | source.kernels
+        if images.get("series") and not source.series:
+            keys["series"] = SeriesChoice(**images["series"])
+    changes = {
+        field.name: tuple(value) if isinstance(value, list) else value
+        for field in fields(source)
+        if (value := keys.get(field.name)) is not None
+    }
+    adapted: DataSource = replace(source, **changes)
+    _check_kind(model, adapted, keys["size"])
+    return adapted
+
+
+def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> None:
+    kind = "volume_" * bool(source.volume_slices) + ("targets" if source.targets else "labels")
+    kind = "masks" if source.has_masks else "boxes" if source.has_boxes else kind
+    fix = "give data of the kind that it has learnt from"
+    if kind not in model.task.data_kinds:
+        found, wanted = kind.removeprefix("volume_"), model.task.data_kinds[0]
+        raise _refuse(f"the data have {found}, and the model needs {wanted}", fix)
+    shape = source.volume_slices, source.size
+    if not source.has_masks and shape != (own := (model.card["input"]["slices"] or 0, size)):
+        found, taken = (f"{k or 1} x {side} x {side}" for k, side in (shape, own))
+        raise _refuse(f"the data give {found} pixels, and the model takes {taken}", fix)
+
+
+def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> DataSource:
+    """Return a source of files with the model's classes, of which the data may lack some."""
+    names = model.data.classes
+    keys: dict[str, object] = {"at_site": True}
+    if isinstance(source, Volumes):
+        given = dict(zip(_simplify([*source.structures]), source.structures.values(), strict=True))
+        complete = _simplify(source.complete)
+        keys = {
+            "structures": {n: given.get(simplify_spelling(n), _match_name(n)) for n in names},
+            "complete": tuple(name for name in names if simplify_spelling(name) in complete),
+        }
+    elif isinstance(source, CocoBoxes):
+        keys["classes"] = names[1:]
+    elif isinstance(source, Npz):  # its labels are numbers, so names must keep their order
+        keys = {}
+    elif source.targets:
+        keys["targets"] = names
+    elif not source.get_declared_classes():
+        keys[source.classes_key] = names
+    declared: DataSource = replace(source, columns=columns, **keys)
+    return declared
+
+
+def _match_name(structure: str) -> str:
+    """Return the pattern of a structure; `p2pftl new` calls that of the number 1 "label 1"."""
+    return "(?i)" + re.escape(re.sub(r"^label (?=\d+$)", "", structure))
+
+
+def _simplify(names: Sequence[str]) -> list[str]:
+    return [*map(simplify_spelling, names)]
+
+
+def _refuse(problem: str, fix: str) -> DataError:
+    return DataError(codes.DATA_UNFIT_FOR_MODEL, problem, where="data", fix=fix)

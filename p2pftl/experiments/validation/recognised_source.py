@@ -1,0 +1,107 @@
+"""Choose the data source for a folder, table or COCO file on which a model is evaluated."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import fields
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.plugins.registry import find_policy
+from p2pftl.data.cohort import DataSource
+from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.reporting.results.table import Table
+from p2pftl.scenario.starters.recognition import read_columns, recognise_data
+
+_TABLE_SUFFIXES = (".csv", ".tsv")
+
+
+def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSource:
+    """Return the source that reads labelled data of the model's kind, with default settings.
+
+    Args:
+        scratch: private folder for a table of the labels that folder names give
+
+    Raises:
+        DataError: E301 if there are no such data, E333 if they have no labels
+    """
+    if not path.exists():
+        raise DataError(codes.DATA_NOT_FOUND, "no such folder or file", where=str(path))
+    use, targets = _choose_source(model), model.data.classes * bool(model.task.answer_kind)
+    if path.suffix.lower() == ".npz":
+        return _make_source("npz", {"path": path, "targets": targets})
+    if model.task.is_detector:
+        return _find_boxes(path, is_dicom=use == "dicom")
+    if table := _find_table(path, targets):
+        return _make_source(use, {"path": table.parent, "manifest": table, "targets": targets})
+    found = recognise_data(path)
+    if found.columns or targets:
+        columns = ",".join(("file", *targets)) if targets else found.columns
+        fix = f"put a table with the columns {columns} there, or give it as DATA"
+        raise DataError(
+            codes.INVALID_LABEL, "found no labels for this model", where=str(path), fix=fix
+        )
+    keys = {"path": found.path, **found.keys, "sites": ()}  # small sites count too
+    if found.table:
+        keys["manifest"] = table = scratch / "labels.csv"
+        text = Table([*found.table[0]], [[*row.values()] for row in found.table]).to_csv()
+        table.write_text(text, "utf-8", "surrogateescape")
+    are_volumes = (use, found.use) == ("labelled_volumes", "dicom")
+    return _make_source(use if are_volumes else found.use, keys)
+
+
+def _choose_source(model: TrainedModel) -> str:
+    images = model.card["input"]
+    if "masks" in model.task.data_kinds:
+        return "volumes"
+    if images["unit"] != "HU":
+        return "images"
+    return "labelled_volumes" if images["slices"] else "dicom"
+
+
+def _find_table(path: Path, targets: tuple[str, ...]) -> Path | None:
+    """Return `path` if it is a table, or else the table in it that has all `targets`."""
+    if path.suffix.lower() in _TABLE_SUFFIXES:
+        return path
+    tables = [file for suffix in _TABLE_SUFFIXES for file in path.glob(f"*{suffix}") if targets]
+    return _take_only([file for file in tables if {*targets} <= {*read_columns(file)}], path)
+
+
+def _find_boxes(path: Path, *, is_dicom: bool) -> DataSource:
+    if is_dicom:
+        if boxes := _take_only([*{file.parent for file in path.rglob("*.xml")}], path):
+            return _make_source("dicom_boxes", {"path": path, "boxes": boxes})
+    elif path.is_file():
+        return _make_source("coco_boxes", {"path": path.parent, "annotations": path})
+    elif file := _take_only([*filter(_is_coco, path.glob("*.json"))], path):
+        return _make_source("coco_boxes", {"path": path, "annotations": file})
+    wanted = "DICOM files with Pascal VOC files" if is_dicom else "pictures with a COCO file"
+    fix = f"this detector needs {wanted}; a scenario can name them in its section data"
+    raise DataError(codes.INVALID_LABEL, "found no boxes", where=str(path), fix=fix)
+
+
+def _is_coco(file: Path) -> bool:
+    with suppress(OSError, ValueError):
+        content = json.loads(file.read_bytes())
+        return isinstance(content, dict) and content.keys() >= {"images", "annotations"}
+    return False
+
+
+def _take_only(candidates: list[Path], folder: Path) -> Path | None:
+    if len(candidates) > 1:
+        problem, fix = f"holds {len(candidates)} sets of labels", "give one file, or a scenario"
+        raise DataError(codes.INVALID_LABEL, problem, where=str(folder), fix=fix)
+    return next(iter(candidates), None)
+
+
+def _make_source(use: str, keys: Mapping[str, object]) -> DataSource:
+    """Build a data source from those of the `keys` that it has."""
+    kind = find_policy("data", use)
+    known = {field.name: keys[field.name] for field in fields(kind) if field.name in keys}
+    known |= {key: str(value) for key, value in known.items() if isinstance(value, Path)}
+    known |= {key: tuple(value) for key, value in known.items() if isinstance(value, list)}
+    source: DataSource = kind(**known)
+    return source

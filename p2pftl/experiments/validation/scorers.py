@@ -1,0 +1,126 @@
+"""Let a model answer once, and score any part of the cases with intervals over patients."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.data.bags import Floats, Rows, number_keys
+from p2pftl.data.cache.progress import report_progress
+from p2pftl.data.cohort import stack_targets
+from p2pftl.experiments.inference.prediction import BATCH, answer_images, prepare_input
+from p2pftl.experiments.inference.scoring import restore_task
+from p2pftl.experiments.inference.series import OUTPUTS, UNFAMILIAR, Row
+from p2pftl.experiments.validation.labelled_data import LabelledData
+from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, resample_scores
+from p2pftl.learning.tasks.network_task import NetworkTask
+
+Scorer = Callable[[Rows], Scores]
+"""Scores the cases in some rows."""
+
+
+class Answers:
+    """The answers of a model for labelled data.
+
+    Attributes:
+        unfamiliar: number of images that are unlike the training images; None if not checked
+
+    Raises:
+        UsageError: E620 if the model's outputs are not finite, or its task has no scores
+    """
+
+    def __init__(self, data: LabelledData) -> None:
+        self._data, self._model, self._task = data, data.model, restore_task(data.model)
+        self._classes = data.model.data.classes
+        self.unfamiliar: int | None = None
+
+    def compute_probabilities(self) -> Floats:
+        """Return the probabilities of a classifier, [cases, classes]."""
+        keys = [f"p({name})" for name in self._classes]
+        if not self._model.pooling:
+            return self._check(np.array([[row[k] for k in keys] for row in self._answer_images()]))
+        columns = self._task.tabulate_outputs(self._compute_outputs(), self._model.card)
+        return np.array([columns[key] for key in keys]).T
+
+    def make_scorer(self) -> Scorer:
+        """Return the scorer of a model that is no classifier."""
+        if not isinstance(self._task, NetworkTask):
+            raise self._refuse("its task has no scores outside a run")
+        # A subclass that scores in its own way must not get the estimates of its base.
+        owner = next(kind for kind in type(self._task).__mro__ if "score" in vars(kind))
+        return self._score_by_case() if "estimate_scores" in vars(owner) else self._score_by_task()
+
+    def _score_by_case(self) -> Scorer:
+        task, data = self._task, self._data
+        if self._model.pooling:
+            results = self._compute_outputs()
+        else:
+            results = np.concatenate(
+                [task.measure_cases(self._answer, one) for one in self._read_batches(1)]
+            )
+        targets = stack_targets(data.cases)
+
+        def score(rows: Rows) -> Any:
+            patients = number_keys(data.patients[rows].tolist())
+            return task.estimate_scores(
+                AnsweredCases(results[rows], targets[rows], patients, self._classes)
+            )
+
+        return score
+
+    def _score_by_task(self) -> Scorer:
+        """Score any task by its own `score`; each input passes the network once."""
+        data, known = self._data, dict[bytes, Any]()
+
+        def answer(inputs: Tensor) -> Tensor:
+            keys = [hashlib.sha256(one.contiguous().numpy().data).digest() for one in inputs]
+            if not known.keys() >= {*keys}:
+                known.update(zip(keys, self._answer(inputs).numpy().copy(), strict=True))
+            return torch.from_numpy(np.stack([known[key] for key in keys]))
+
+        def measure(rows: Rows) -> Any:
+            images = np.flatnonzero(np.isin(data.bags.numbers, rows)) if data.bags else rows
+            return self._task.score(answer, data.read([data.samples[row] for row in images]))
+
+        return lambda rows: resample_scores(lambda kept: measure(rows[kept]), data.patients[rows])
+
+    def _compute_outputs(self) -> Floats:
+        """Return the network's outputs, pooled over each bag, [cases, K]."""
+        outputs = self._check(np.stack([row[OUTPUTS] for row in self._answer_images()]))
+        return self._data.bags.pool(outputs) if self._data.bags else outputs
+
+    def _answer_images(self) -> list[Row]:
+        model, rows = self._model, []
+        for cohort in self._read_batches(1 if self._data.source.volume_slices else BATCH):
+            rows += answer_images(model, prepare_input(model, cohort))
+        if UNFAMILIAR in rows[0]:
+            self.unfamiliar = sum(row[UNFAMILIAR] for row in rows)
+        return rows
+
+    def _read_batches(self, size: int) -> Iterator[Any]:
+        samples = self._data.samples
+        for start in range(0, len(samples), size):
+            yield self._data.read(samples[start : start + size])
+            report_progress("evaluating", min(start + size, len(samples)), len(samples))
+
+    def _answer(self, inputs: Tensor) -> Tensor:
+        with torch.no_grad():
+            outputs: Tensor = self._model.network(inputs)
+        self._check(outputs.numpy())
+        return outputs
+
+    def _check(self, outputs: Floats) -> Floats:
+        if not np.isfinite(outputs).all():
+            raise self._refuse("its outputs for these data are not numbers")
+        return outputs
+
+    def _refuse(self, problem: str) -> UsageError:
+        where, fix = str(self._model.path), "p2pftl predict shows its answers"
+        return UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)

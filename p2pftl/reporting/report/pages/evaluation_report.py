@@ -1,0 +1,134 @@
+"""The report of `p2pftl evaluate`, from the sections of a run's report that judge a model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from p2pftl.core.events import RunPlanned
+from p2pftl.core.metrics import Metric, MetricSet
+from p2pftl.core.utils.terminal_text import pluralize
+from p2pftl.reporting.report.figures.catalog import list_test_figures
+from p2pftl.reporting.report.narrative import describe_rates
+from p2pftl.reporting.report.page import render_page
+from p2pftl.reporting.report.pages import performance, verdict
+from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
+from p2pftl.reporting.results.finished_run import RunRecord
+from p2pftl.reporting.results.formatting import format_count, format_sentence
+from p2pftl.reporting.results.history import build_history
+from p2pftl.reporting.results.summary import SummaryDict
+from p2pftl.reporting.results.table import Table
+
+
+def render_evaluation_report(document: SummaryDict) -> str:
+    """Return the page for the content of evaluation.json."""
+    run = _make_record(document)
+    figures = list_test_figures(run)
+    return render_page(
+        "run/evaluation.html",
+        f"{run.title}: p2pftl evaluation",
+        run=run,
+        verdict=_judge_model(run),
+        tested=_count_data(run),
+        tables={} if run.classifier else _tabulate_task(run),
+        is_external=True,
+        has_models=False,
+        take_figure=figures.get,
+        max_subgroups=MAX_SUBGROUPS,
+        performance=performance,
+    )
+
+
+def describe_evaluation(document: SummaryDict) -> Iterator[str]:
+    """Yield the result as lines for the terminal."""
+    run, selection = _make_record(document), document["data"]["selection"]
+    yield f"data {_count_data(run)}" + f": {selection}" * bool(selection)
+    if run.classifier:
+        yield describe_rates(run.classifier)
+    else:
+        for name, value, detail in _list_key_figures(run):
+            yield f"{name} {value}" + f" ({detail})" * bool(detail)
+    yield from (f"note {note}" for note in (*document["data_notes"], *_list_limits(run)))
+    yield from (f"warning {warning}" for warning in document["warnings"])
+
+
+def _make_record(document: SummaryDict) -> RunRecord:
+    """Return an evaluation as the record of a run without twins or rounds."""
+    name, data = "Model {twin} of {run}".format_map(document["model"]), document["data"]
+    planned = RunPlanned(
+        t=0.0, name=name, seed=0, rounds=0, classes=tuple(document["classes"]),
+        synthetic=data["synthetic"], facts={"twins": {}, "data": data},
+    )  # fmt: skip
+    metrics = document["evaluation"].get("metrics") or MetricSet((verdict.AUROC,)).to_list()
+    summary = {**document, "name": name, "twins": {}, "metrics": metrics}
+    return RunRecord(Path(), summary, build_history([(0.0, planned)]))
+
+
+def _name_cases(run: RunRecord) -> str:
+    return "volume" if run.summary["data"]["are_volumes"] else run.unit
+
+
+def _count_data(run: RunRecord) -> str:
+    data = run.summary["data"]
+    text = format_count(data["images"], "volume" if data["are_volumes"] else "image")
+    text += f" in {format_count(data['cases'], run.unit)}" * (run.unit not in ("image", "patient"))
+    group = run.facts.group
+    return text + f" of {format_count(data['patients'], group)}" * (group != "image")
+
+
+def _list_key_figures(run: RunRecord) -> list[verdict.KeyFigure]:
+    scores = run.summary["evaluation"]["scores"]
+    return [verdict.make_key_figure(one.title, scores[one.key], one) for one in run.metrics]
+
+
+def _judge_model(run: RunRecord) -> verdict.RunAssessment:
+    if run.classifier:
+        quality, _, figures = verdict.judge_classifier(run)
+    else:
+        figures = _list_key_figures(run)
+        quality = f"On {_count_data(run)}, the model's {figures[0].name} is {figures[0].value}."
+    faults = [*map(format_sentence, run.summary["warnings"])]
+    return verdict.RunAssessment((quality, ""), figures[:4], faults, [*_list_limits(run)])
+
+
+def _list_limits(run: RunRecord) -> Iterator[str]:
+    data = run.summary["data"]
+    yield from verdict.list_classifier_limits(run)
+    if run.synthetic:
+        yield "The images are synthetic, so the figures say nothing about patients."
+    elif run.summary["model"]["synthetic"]:
+        yield "The model was trained on synthetic images."
+    if data["group"] != "patient":
+        yield "The data name no patients, so the intervals may be too narrow."
+    if data["patients"] < verdict.FEW_TEST_PATIENTS:
+        yield f"With {format_count(data['patients'], data['group'])} the figures are uncertain."
+    yield from map(format_sentence, run.summary["caveats"])
+    yield "Whether the model has learnt from any of these patients was not checked."
+
+
+def _tabulate_task(run: RunRecord) -> dict[str, list[Table]]:
+    """Return the tables of a model that is no classifier, by section."""
+    entry, metrics = run.summary["evaluation"], [*run.metrics]
+    counts = {"patients": pluralize(run.facts.group), "cases": pluralize(_name_cases(run))}
+    if run.facts.group in ("image", run.unit):
+        del counts["patients"]
+    rows = [[one.title, performance.make_cell(entry["scores"][one.key], one)] for one in metrics]
+    by_part = [one for one in metrics if any(own[one.key] for own in entry["parts"].values())]
+    return {
+        "scores": [Table(("", ">"), rows), _tabulate_groups("", entry["parts"], by_part, {})],
+        "subgroups": [
+            _tabulate_groups(kind, groups, run.metrics.headline, counts)
+            for kind, groups in entry["subgroups"].items()
+        ],
+    }
+
+
+def _tabulate_groups(
+    kind: str, groups: SummaryDict, metrics: Sequence[Metric], counts: Mapping[str, str]
+) -> Table:
+    rows = [
+        [name, *map(own.get, counts), *(performance.make_cell(own[m.key], m) for m in metrics)]
+        for name, own in groups.items()
+    ]
+    titles = (*counts.values(), *(metric.title for metric in metrics))
+    return Table([kind, *(f">{title}" for title in titles)], rows)
