@@ -64,6 +64,7 @@ nav:
           - how-to/cluster.md
       - Use the results:
           - how-to/evaluate.md
+          - how-to/compare-sites.md
           - how-to/joining.md
           - how-to/predict.md
           - how-to/external-validation.md

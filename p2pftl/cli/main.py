@@ -261,7 +261,11 @@ def plan(
 
     preview = preview_plan(scenario)
     print_plan(
-        preview.planned, method=preview.method, packing=preview.packing, security=preview.security
+        preview.planned,
+        method=preview.method,
+        packing=preview.packing,
+        security=preview.security,
+        profiles=preview.profiles,
     )
     if preview.cache:
         print_text(preview.cache)

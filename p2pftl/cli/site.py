@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from p2pftl.live.membership.consent import ConsentStore
     from p2pftl.live.membership.site import Site
     from p2pftl.live.node.view import NetworkView
+    from p2pftl.reporting.results.table import Table
 
 PANEL = "Live mode: real hospitals"
 DEFAULT_FOLDER = Path("site")
@@ -80,6 +81,9 @@ def init(
     share_scores: Annotated[
         bool, typer.Option("--share-scores", help="Show the other sites this site's test scores.")
     ] = False,
+    share_profile: Annotated[
+        bool, typer.Option("--share-profile", help="Show them rough counts of its patients.")
+    ] = False,
     allow_non_private: Annotated[
         bool,
         typer.Option("--allow-non-private", help="Allow federations without differential privacy."),
@@ -105,10 +109,17 @@ def init(
     if bool(scanners) != bool(callers):
         fix = "for example --scanner ct-01=CT01 --caller PACS"
         raise UsageError(codes.INVALID_OPTIONS, "--scanner and --caller need each other", fix=fix)
+    if share_profile and not allow_non_private:
+        problem, fix = "a profile has no differential privacy", "it needs --allow-non-private"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="--share-profile", fix=fix)
     if callers:
         settings["pacs"] = {"callers": callers, **DEFAULT_PACS}
     site = create_site(
-        folder, settings, share_scores=share_scores, allow_non_private=allow_non_private
+        folder,
+        settings,
+        share_scores=share_scores,
+        share_profile=share_profile,
+        allow_non_private=allow_non_private,
     )
     print_text(f"wrote {folder}: the private keys, and site.yaml with this site's limits")
     if site.config.twins and not allow_non_private:
@@ -162,6 +173,8 @@ def check(
     failed = []
     for finding in check_site(admit_site(file, folder, accept)):
         print_text(f"{finding.verdict:<7}{finding.subject}: {finding.text}")
+        for table in finding.tables:
+            _print_table(table)
         failed += [finding.subject] * (finding.verdict == "FAILED")
     if failed:
         problem = f"{format_count(len(failed), 'check')} failed: {', '.join(failed)}"
@@ -187,6 +200,7 @@ def status(
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.node.view import read_view
     from p2pftl.live.privacy.budget import describe_budget
+    from p2pftl.reporting.results.profiles import list_narrow_tables
 
     site, consent = find_federation(folder, federation)
     terms = consent.terms
@@ -195,6 +209,8 @@ def status(
         f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
     )
     _print_network(view, site.config.name, 0 if terms.outline.cycle else terms.outline.rounds)
+    for table in list_narrow_tables(view.profiles) if len(view.profiles) > 1 else ():
+        _print_table(table)
     if ProposalStore(site.folder, terms).is_pending() and not (
         view.is_current and PROPOSED in view.waiting
     ):
@@ -535,11 +551,16 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
 def _print_rows(
     rows: Sequence[Sequence[str]], *, has_header: bool = False, stderr: bool = False
 ) -> None:
-    from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Cell, Table
 
     cells = [[escape_control_characters(" ".join(cell.split())) for cell in row] for row in rows]
     headings = cells[0] if has_header else [""] * len(cells[0])
     lines = [[Cell(name, style="strong"), *rest] for name, *rest in cells[has_header:]]
+    _print_table(Table(headings, lines), stderr=stderr)
+
+
+def _print_table(table: "Table", *, stderr: bool = False) -> None:
+    from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
+
     console = TerminalConsole(stderr=stderr)
-    console.file.write(format_table(Table(headings, lines), console))
+    console.file.write(format_table(table, console))

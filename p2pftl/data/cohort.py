@@ -46,6 +46,8 @@ class Sample:
         split: "train", "val" or "test" if the data source fixes it, else ""
         targets: values of the columns that `Catalogue.classes` names instead of classes, None for
             an unknown one; empty if the image has a class
+        kernel: its cell of the table's column `kernel`, else ""
+        slice_mm: slice thickness as acquired, 0 if unknown
         acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
         place: its bag, if labels belong to series, studies or the like
         site: its cell of the table's column `site`, else ""
@@ -60,6 +62,8 @@ class Sample:
     scanner: str = ""
     split: str = ""
     targets: tuple[float | None, ...] = ()
+    kernel: str = field(default="", kw_only=True, compare=False, repr=False)
+    slice_mm: float = field(default=0.0, kw_only=True, compare=False, repr=False)
     acquisition: str = field(default="", kw_only=True, compare=False)
     place: BagPlace | None = field(default=None, kw_only=True, compare=False)
     site: str = field(default="", kw_only=True, compare=False)

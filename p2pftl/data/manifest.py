@@ -15,7 +15,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
-from p2pftl.data.columns import NO_COLUMNS, Columns, read_cell
+from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.tables import Table, read_table
@@ -51,7 +51,8 @@ class ManifestRow:
 
     Attributes:
         file: path of the image, or of a folder of images
-        patient, split, scanner, site: "" if the table has no such column
+        patient, split, scanner, site, kernel: "" if the table has no such column
+        slice_mm: its cell of that column, 0 if there is no number
         targets: numbers in the columns asked for, None where a cell is empty
         id: the DICOM id that the line names in place of a file, else ""
         bag: its cell of the column `study` or `series`, "" if the table has neither
@@ -69,6 +70,8 @@ class ManifestRow:
     id: str = field(default="", repr=False)
     bag: str = field(default="", repr=False)
     issuer: str = field(default="", repr=False)
+    kernel: str = ""
+    slice_mm: float = 0.0
     site: str = ""
     covariates: tuple[float, ...] = field(default=(), repr=False)
     subgroups: tuple[str, ...] = field(default=(), repr=False)
@@ -299,6 +302,8 @@ def _parse_manifest_row(
         cells.get("scanner", ""),
         tuple(_parse_number(cells[name], f"{where}: {name}") for name in targets),
         "" if key == "file" else cells[key],
+        kernel=cells.get("kernel", "")[:TEXT_CAP],
+        slice_mm=max([0.0, *parse_numbers([cells.get("slice_mm", "").replace(",", ".")])]),
         site=cells.get("site", "")[:TEXT_CAP],
     )
 

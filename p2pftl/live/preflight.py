@@ -8,8 +8,8 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from operator import call
 
@@ -22,14 +22,22 @@ from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.records import RELEASE
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import QUOTA_MESSAGES, RESERVED_BYTES
+from p2pftl.live.network.status import MAX_SWAP_BYTES, StatusBoard, Swap, TwinStatus
 from p2pftl.live.network.transport_state import STALL_SECONDS
+from p2pftl.live.node.append_log import SENT_STATUSES, AppendLog
 from p2pftl.live.pacs.answers.service import check_destination
 from p2pftl.live.pacs.intake.service import check_intake
 from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.privacy.budget import check_budget, describe_budget
+from p2pftl.live.privacy.shared_profile import share_profile
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.results.formatting import format_bytes, format_seconds
+from p2pftl.reporting.results.profiles import list_narrow_tables
+from p2pftl.reporting.results.table import Table
+from p2pftl.scenario.federation import profile_twins
 from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+from p2pftl.topology.graph import CLOUD
 from p2pftl.twin import io as protocol_io
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.twin import Twin
@@ -45,6 +53,7 @@ class Finding:
     subject: str
     text: str
     verdict: str = "ok"
+    tables: Sequence[Table] = ()
 
 
 def check_site(admission: Admission) -> Iterator[Finding]:
@@ -67,6 +76,7 @@ def check_site(admission: Admission) -> Iterator[Finding]:
             for name, twin_plan in plan.twins.items():
                 yield from _check_twin(admission, name, twin_plan)
             yield from _check_pacs(admission.site.config.pacs, plan.dataless)
+            yield from _compare_data(admission, plan.twins)
         if address := site.config.bind_address:
             yield _check_port("port", address, "the other sites", "listen")
     for card in admission.members.cards.values():
@@ -138,6 +148,53 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding
         yield Finding(
             name, f"{text}; a partner that is over {deadline:g} s faster does not wait", "note"
         )
+
+
+def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[Finding]:
+    """Swap data profiles with the nodes that run, and put them beside this site's."""
+    site, members, outline = admission.site, admission.members, admission.file.terms.outline
+    own = {name: TwinStatus(profile=share_profile(site, name, plans[name])) for name in plans}
+    board = StatusBoard(
+        site.config.name, site.keys.signing, members, outline.absent_after, own.copy
+    )
+    for card in [*members.cards.values()]:
+        if card.url and card.site != site.config.name:
+            with suppress(RequestFailed, ValueError):  # the check of its link tells
+                asyncio.run(_swap_profiles(admission, card, board, own))
+    profiles = board.list_profiles()
+    missing = ", ".join(sorted(members.seats.keys() - {*profiles, CLOUD}))
+    for plan in plans.values():
+        profiles |= profile_twins(plan)
+    if profiles:
+        text = f"no profile is shared of {missing}" if missing else "all twins share a profile"
+        yield Finding(
+            "sites' data", text, tables=list_narrow_tables(dict(sorted(profiles.items())))
+        )
+
+
+async def _swap_profiles(
+    admission: Admission, card: Card, board: StatusBoard, own: Mapping[str, TwinStatus]
+) -> None:
+    """Fetch a node's statuses. Leave this site's profiles there, unless that replaces a status."""
+    site, version = admission.site, admission.members.listed.version
+    remote = Remote(card, site.identity_file, admission.members.fingerprint, site.config.proxy)
+
+    async def send(swap: Swap) -> Swap:
+        body = swap.model_dump_json().encode()
+        reply = await remote.call("POST", "/status", STALL_SECONDS / 3, MAX_SWAP_BYTES, data=body)
+        return Swap.model_validate_json(reply)
+
+    try:
+        board.take_swap(await send(Swap(statuses={}, members_version=version)))
+        is_member = admission.members.cards.get(card.site) == card  # by the newest list
+        if is_member and not board.earlier and any(twin.profile for twin in own.values()):
+            log = AppendLog(admission.folder / SENT_STATUSES)
+            log.append_json(twins={name: own[name].model_dump(mode="json") for name in own})
+            with translate_disk_errors("the log of what was sent"):
+                log.flush()
+            await send(board.make_swap(version))
+    finally:
+        await remote.close()
 
 
 def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[Finding]:

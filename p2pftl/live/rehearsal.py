@@ -31,10 +31,12 @@ from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.node import Node, find_first_error
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
-from p2pftl.scenario.federation import build_federation
+from p2pftl.reporting.results.profiles import write_profiles
+from p2pftl.scenario.federation import build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
 
@@ -73,6 +75,8 @@ def rehearse(
                     stack.enter_context(view)
                 plan, hosts = _prepare(scenario, executor, view, interrupts, stack)
                 folder.write_scenario(dump_scenario(scenario), scenario.files)
+                with translate_disk_errors("the profiles"):
+                    write_profiles(folder.path, profile_twins(plan))
             except BaseException:
                 folder.discard()
                 raise

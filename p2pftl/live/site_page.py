@@ -20,6 +20,7 @@ from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.scanner import watch_pages
 from p2pftl.reporting.report.scanner.watch_pages import MAX_PAUSE_S, MAX_WRITING_SHARE, MIN_PAUSE_S
+from p2pftl.reporting.results.profiles import tabulate_profiles
 from p2pftl.reporting.results.table import Table
 from p2pftl.scanner.state.log import DeviceLog
 
@@ -115,6 +116,7 @@ class SitePage:
             outcomes=Table(("refused or set aside", ">objects"), [*overview.outcomes.items()]),
             models=[*self._list_models(overview)],
             peers=content.build_peer_table(view, config.name),
+            profiles=tabulate_profiles(view.profiles),
             answers=content.build_answer_table(overview.answers),
             log=content.build_log_table(log),
         )

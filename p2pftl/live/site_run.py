@@ -19,6 +19,7 @@ from p2pftl.core.events.facts import LiveFacts
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.log_file import LogFile
 from p2pftl.data.cache.progress import watch_progress
+from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.experiments.runner.event_sinks import OpenedSink, check_sinks
 from p2pftl.experiments.runner.finalize import (
     RunOutcome,
@@ -37,7 +38,7 @@ from p2pftl.live.membership.federation_file import Terms
 from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
-from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
+from p2pftl.live.node.append_log import SENT_STATUSES, AppendLog
 from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.network_view import view_network
@@ -48,6 +49,7 @@ from p2pftl.live.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.live.organiser import get_today
 from p2pftl.live.preflight import check_disk
 from p2pftl.live.privacy.budget import check_budget, make_ledger_opener
+from p2pftl.live.privacy.shared_profile import share_profile
 from p2pftl.live.received import ReceivingFactory
 from p2pftl.live.site_pacs import ANSWER_HOST, SitePacs
 from p2pftl.live.site_page import PAGE_FILE
@@ -55,6 +57,8 @@ from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE
+from p2pftl.reporting.results.profiles import Profiles, write_profiles
+from p2pftl.scenario.federation import profile_twins
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.key_files import KeyFolder
@@ -198,8 +202,12 @@ class _SiteRun:
             self._record,
             admission.proposals,
         )
+        self._own_profiles: dict[str, DataProfile] = {}
+        self._saved_profiles: Profiles = {}
+        for name in site.config.twins:
+            self._profile_data(name)
         self._remote_events = RemoteEventFeed(self.node, planned, journal.earlier)
-        self._sent_statuses = AppendLog(self.folder / SENT_FOLDER / "statuses.jsonl")
+        self._sent_statuses = AppendLog(self.folder / SENT_STATUSES)
         self._last_status: object = None
         self._saved_models: set[str] = set()  # of the twins that are done
         self._saved_rounds: dict[str, int] = {}
@@ -365,6 +373,7 @@ class _SiteRun:
         if received := await host.call("get_samples"):
             self.plan = self.plan.replace_samples(name, *received)
             self.results.replace_test_set(name, self.plan.whole)
+            await asyncio.to_thread(self._profile_data, name)
         plan = self.plan.twins[name]
         if not plan.shards[name].train:  # nothing here could describe or judge its model
             return
@@ -377,6 +386,16 @@ class _SiteRun:
         if received and self.pacs and plan.scenario.models == "all":
             file = self.folder / MODELS_FOLDER / f"{name}.safetensors"
             self.pacs.offer_model(name, file.absolute(), completed, plan)
+
+    def _profile_data(self, name: str) -> None:
+        """Profile a twin's data for this site, and for the others as far as the limits allow."""
+        assert self.plan is not None
+        plan, site = self.plan.twins[name], self.admission.site
+        try:
+            self._own_profiles |= profile_twins(plan)
+            self.node.hosted[name].accumulator.fields["profile"] = share_profile(site, name, plan)
+        except P2pftlError as error:  # as after a withdrawal just now; learning needs no profile
+            logger.warning("the data profile of %s was not renewed: %s", name, error.code)
 
     def _explain_waiting(self) -> str:
         node = self.node
@@ -398,7 +417,7 @@ class _SiteRun:
     def _save_state(self) -> None:
         """Reread the consent, and write the view of the network; a full disk only delays it."""
         node, self._saved_at = self.node, time.monotonic()
-        self.network = view_network(node, self._explain_waiting(), self.links)
+        self.network = view_network(node, self._explain_waiting(), self.links, self._own_profiles)
         if self.pacs:
             self.pacs.view = self.network
         twins = self.network.model_dump(mode="json")["sites"][node.site.config.name]["twins"]
@@ -410,6 +429,9 @@ class _SiteRun:
             self._sent_statuses.flush()
             node.save_statuses()
             write_atomically(self.folder / VIEW_FILE, self.network.model_dump_json())
+            if self.network.profiles != self._saved_profiles:
+                write_profiles(self.folder, self.network.profiles)
+                self._saved_profiles = self.network.profiles
 
     def _judge(self, error: Exception | None) -> PassOutcome:
         reasons, unfinished = list(self._find_rare_members()), self.node.presence.list_unfinished()

@@ -16,6 +16,13 @@ from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.sources.domains import Domains, make_twin_shards
+from p2pftl.data.sources.profiles import (
+    PROFILED_TWINS,
+    DataProfile,
+    average_histograms,
+    count_patients,
+    measure_histograms,
+)
 from p2pftl.data.split import ScannerSplit
 from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import DataShape
@@ -388,6 +395,29 @@ def build_federation(scenario: Scenario) -> Federation:
         left_out_shards=left_out_shards,
         tested_site=tested_site,
     ).check_operating_point()
+
+
+def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[str, DataProfile]:
+    """Return the exact profiles of the first PROFILED_TWINS twins that have data here.
+
+    A simulation leaves its test patients out. A live site counts all, as in what it shares.
+
+    Args:
+        with_pixels: whether to read images, for which the data must have been prepared
+    """
+    source, catalogue, profiles = federation.scenario.data.source, federation.catalogue, {}
+    is_simulated = catalogue.synthetic and catalogue.unit == "HU"
+    for name, shard in [*federation.acquired_shards.items()][:PROFILED_TWINS]:
+        samples = catalogue.samples if source.at_site else (*shard.train, *shard.validation)
+        classes = catalogue.classes_by_twin.get(name, catalogue.classes)
+        own = replace(catalogue, samples=samples, classes=classes)
+        if samples:
+            counts = count_patients(
+                source, own, federation.acquired_by[name] if is_simulated else None
+            )
+            shares = measure_histograms(source, samples if with_pixels else ())
+            profiles[name] = replace(counts, histogram=average_histograms(shares))
+    return profiles
 
 
 def drop_unused_settings(scenario: Scenario) -> Scenario:

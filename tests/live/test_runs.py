@@ -133,7 +133,9 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
 
 @pytest.mark.slow
 def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) -> None:
-    init_sites(tmp_path, "--share-scores")
+    init_sites(tmp_path, "--share-scores", "--share-profile", "--files-per-patient=1")
+    for file in tmp_path.glob("*th/site/site.yaml"):  # west has too few patients for a profile
+        file.write_text(file.read_text().replace("min_patients: 10", "min_patients: 5"))
     fingerprint = read_fingerprint(federate(tmp_path, rounds=3))
     command = [sys.executable, "-m", "p2pftl", "run", "../lung.federation", "--executor=local"]
     with ExitStack() as stack:
@@ -165,6 +167,9 @@ def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) 
         {n: twin["test"]["confusion"] for n, twin in s["sites"]["twins"].items()} for s in summaries
     ]
     assert scores == [scores[0]] * 3
+    for name, expected in {"north": [0, 5], "south": [5, 0], "west": [5, 5, 0]}.items():
+        profiles = json.loads(next(tmp_path.glob(f"{name}/site/*/profiles.json")).read_text())
+        assert [one["suppressed_below"] for one in profiles.values()] == expected
 
 
 @pytest.mark.parametrize(

@@ -278,6 +278,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         row=entry.row or NO_ROW,
         class_name=class_name,
         scanner=entry.header.scanner,
+        slice_mm=entry.header.thickness or 0.0,
         series=(entry.header.study, entry.header.series),
     )
 

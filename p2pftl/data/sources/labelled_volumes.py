@@ -165,6 +165,7 @@ class LabelledVolumes(VolumeSource):
             row=row,
             class_name=row.label,
             make_sample=partial(VolumeSample, files=files, checksum=facts.checksum),
+            slice_mm=float(np.median(facts.geometry.thicknesses)),
         )
 
     def _make_decoder(self) -> BoxDecoder:

@@ -46,6 +46,7 @@ class ListedItem:
     make_sample: Callable[..., Sample] = Sample
     series: tuple[Hashable, Hashable] = ("", "")
     place: BagPlace | None = None
+    slice_mm: float = 0.0
 
 
 def unify_labels(items: Sequence[ListedItem], source: SiteSource, unit: str) -> tuple[Finding, ...]:
@@ -173,6 +174,8 @@ def build_catalogue(
             item.row.scanner or item.scanner,
             item.row.split,
             item.row.targets,
+            kernel=item.row.kernel,
+            slice_mm=item.slice_mm or item.row.slice_mm,
             acquisition=item.scanner,
             place=item.place,
             site=item.row.site,

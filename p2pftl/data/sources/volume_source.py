@@ -77,6 +77,7 @@ def build_volume_catalogue(
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
         items[k].scanner = header.scanner
+        items[k].slice_mm = header.thickness or items[k].slice_mm
     unnamed = {} if are_named else headers
     patients, guesses = identify_patients([*unnamed.values()], [""] * len(unnamed))
     links = dict(zip(unnamed, patients, strict=True))

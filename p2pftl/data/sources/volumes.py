@@ -185,6 +185,7 @@ class Volumes(VolumeSource):
             names=(case.patient if is_named else name_by_path(case.image, self.path),),
             row=ManifestRow(case.where, case.image, "", split=case.split, scanner=case.site),
             make_sample=partial(make_sample, contoured=own.contoured, present=own.present),
+            slice_mm=float(np.median(own.facts.volume.geometry.thicknesses)),
         )
 
     def _list_cases(self) -> CaseList:

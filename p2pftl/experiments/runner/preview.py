@@ -10,10 +10,12 @@ from operator import call
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.data.cache import workers
+from p2pftl.data.cohort import SiteSource
 from p2pftl.experiments.runner.event_sinks import check_sinks
 from p2pftl.experiments.runner.run_pass import create_planned_event
 from p2pftl.experiments.runner.source_task import SourceStage
-from p2pftl.scenario.federation import build_federation
+from p2pftl.reporting.results.profiles import Profiles
+from p2pftl.scenario.federation import build_federation, profile_twins
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import add_network
 from p2pftl.scenario.pretraining import describe_cache
@@ -37,6 +39,7 @@ class PlanPreview:
     packing: str
     security: str
     cache: str
+    profiles: Profiles
 
 
 def preview_plan(scenario: Scenario) -> PlanPreview:
@@ -55,4 +58,6 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
     security = f"{scenario.security.describe()}; update filter {filters}"
     method = describe_method(dump_method(scenario))
     cache = describe_cache(scenario, plan.layout)
-    return PlanPreview(create_planned_event(plan), method, packing, security, cache)
+    # other sources may have to make their images first, which takes long
+    profiles = profile_twins(plan, with_pixels=isinstance(scenario.data.source, SiteSource))
+    return PlanPreview(create_planned_event(plan), method, packing, security, cache, profiles)

@@ -37,13 +37,15 @@ from p2pftl.experiments.runner.run_pass import PassOutcome, RunPass, create_plan
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
-from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.pretraining import describe_cache, pin_scenario
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation import processes
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
@@ -293,6 +295,8 @@ class _StageRunner:
             check_same_data(stage.folder.path, create_planned_event(plan))
         stage.write_scenario()
         stage.folder.remove_derived_files()
+        with translate_disk_errors("the profiles"):
+            write_profiles(stage.folder.path, profile_twins(plan))
         logs = DeviceLogWriter(stage.folder.path / TWINS_FOLDER)
         opened_sinks = [
             OpenedSink(sink, stage.folder.path / SINKS_FOLDER)

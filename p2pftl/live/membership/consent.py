@@ -362,7 +362,8 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
                 f" limits.min_patients ({site.config.limits.min_patients})"
             )
     if site.config.twins:
-        yield from list_outgoing_values(outline, site.config)
+        has_privacy = _look_up(file.scenario.value, "privacy") is not None
+        yield from list_outgoing_values(outline, site.config, has_privacy=has_privacy)
     else:
         yield "this site's status, and the encrypted messages that it keeps for others"
 

@@ -48,6 +48,16 @@ SCORE_VALUES = {
     "number of test images": ("images",),
 }
 """Words for the fields of `Scores`."""
+PROFILE_VALUES = {
+    "the number of patients": ("patients", "group", "suppressed_below"),
+    "also by class, and by the kernel and slice thickness in headers or in your table": (
+        "classes",
+        "kernels",
+        "thicknesses",
+    ),
+    "a histogram of intensities": ("histogram", "unit"),
+}
+"""Words for the fields of `DataProfile`."""
 MESSAGE_VALUES = {
     "the numbers above": ("update", "upload", "answer"),
     "sums and means of them, which travel on to all members": ("sum", "mean", "total"),
@@ -61,7 +71,9 @@ KEPT_AT_SITE = frozenset({"samples", "train", "busy_seconds", "model", "scores"}
 """Fields that hold a constant if only statistics with noise may leave."""
 
 
-def list_outgoing_values(outline: Outline, config: SiteConfig) -> Iterator[str]:
+def list_outgoing_values(
+    outline: Outline, config: SiteConfig, *, has_privacy: bool
+) -> Iterator[str]:
     """Yield what the messages and the status of a site with twins tell others."""
     kinds, is_private = {*outline.messages}, outline.has_private_statistics
     if outline.secure_sum:  # these hold no values then
@@ -85,6 +97,11 @@ def list_outgoing_values(outline: Outline, config: SiteConfig) -> Iterator[str]:
         yield f"to all members, of each scanner: {'; '.join(SCANNER_VALUES)}"
     shares = config.limits.share_scores and not is_private
     yield f"to all members: {'; '.join(SCORE_VALUES)}" if shares else "no scores on test patients"
+    if config.limits.shares_profile(has_privacy=has_privacy):
+        yield (
+            f"to all members, also by p2pftl site check: {'; '.join(PROFILE_VALUES)}. Counts get a"
+            f" little noise; none is of fewer than {config.limits.profile_patients} patients"
+        )
     if is_private:
         least = format_count(config.limits.find_min_patients(has_noise=True), "training patient")
         yield f"to all members: when a twin is ready, and whether it can release {least} or more"

@@ -37,6 +37,7 @@ from p2pftl.twin.security.keys import PrivateKeys
 SITE_FILE = "site.yaml"
 DEFAULT_MAX_SAMPLES = 100_000
 DEFAULT_EPSILON_BUDGET = 8.0
+MIN_PROFILE_PATIENTS = 5
 _LIMITS_TEXT = """\
 metrics_port: 0             # Prometheus metrics on 127.0.0.1; 0 for any free port, null for none
 limits:                     # no federation can lift these
@@ -47,6 +48,7 @@ limits:                     # no federation can lift these
   min_patients: 10          # fewest patients in class statistics, and in the difference of two
   batch_patients: 20        # new patients for which a scanner's twin waits, with privacy
   share_scores: {share_scores:<11} # whether the other sites see this site's test scores
+  share_profile: {share_profile:<10} # and rough counts of its patients; needs allow_non_private
 """
 
 
@@ -90,6 +92,7 @@ class SiteLimits:
         batch_patients: with private statistics, a twin takes its received studies in groups of at
             least so many new patients
         share_scores: whether the other sites see the test scores of this site
+        share_profile: whether they see a profile of its data, unless differential privacy applies
     """
 
     code: tuple[str, ...] = ()
@@ -100,11 +103,21 @@ class SiteLimits:
     min_patients: Annotated[int, Ge(1)] = 10
     batch_patients: Annotated[int, Ge(1)] = 20
     share_scores: bool = False
+    share_profile: bool = False
 
     @property
     def epsilon_budget(self) -> float:
         """The epsilon that a patient may lose in all; inf if nothing limits it."""
         return self.max_epsilon or (math.inf if self.allow_non_private else DEFAULT_EPSILON_BUDGET)
+
+    @property
+    def profile_patients(self) -> int:
+        """The fewest patients of a count in a shared profile."""
+        return max(self.min_patients, MIN_PROFILE_PATIENTS)
+
+    def shares_profile(self, *, has_privacy: bool) -> bool:
+        """Return whether a profile may leave: no budget and no federation's epsilon covers it."""
+        return self.share_profile and math.isinf(self.epsilon_budget) and not has_privacy
 
     def find_min_patients(self, *, has_noise: bool) -> int:
         """Return the fewest training patients of class statistics.
@@ -333,6 +346,7 @@ def create_site(
     settings: dict[str, object],
     *,
     share_scores: bool = False,
+    share_profile: bool = False,
     allow_non_private: bool = False,
 ) -> Site:
     """Create a site folder with new keys.
@@ -345,7 +359,9 @@ def create_site(
             be written
     """
     text = dump_yaml(settings) + _LIMITS_TEXT.format(
-        share_scores=str(share_scores).lower(), allow_non_private=str(allow_non_private).lower()
+        share_profile=str(share_profile).lower(),
+        share_scores=str(share_scores).lower(),
+        allow_non_private=str(allow_non_private).lower(),
     )
     site = Site(
         folder.absolute(),

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.live.membership.cards import Members
 from p2pftl.live.membership.records import Amount, Count, Name, Signed, StrictModel
 
@@ -54,6 +55,7 @@ class TwinStatus(StrictModel):
         steps: steps of DP-SGD spent
         model: hash of its final parameters
         scores: its last evaluations, if the site shares them
+        profile: of its data, if the site shares it
     """
 
     state: TwinState = "starting"
@@ -72,6 +74,7 @@ class TwinStatus(StrictModel):
     epsilon: Amount = 0.0
     model: Annotated[str, Field(pattern="^[0-9a-f]{0,16}$")] = ""
     scores: Annotated[tuple[Scores, ...], Field(max_length=16)] = ()
+    profile: DataProfile | None = None
 
 
 class SiteStatus(StrictModel):
@@ -175,6 +178,11 @@ class StatusBoard:
         card = self.members.find_owner(name)
         status = self.get_status(card.site) if card else None
         return status.twins.get(name) if status else None
+
+    def list_profiles(self) -> dict[str, DataProfile]:
+        """Return the data profiles that members have shared, by twin."""
+        twins = {name: self.get_twin(name) for name in sorted(self.members.seats)}
+        return {name: twin.profile for name, twin in twins.items() if twin and twin.profile}
 
     def measure_age(self, site: str) -> float | None:
         """Return the seconds since a site made its newest status, None if there is none."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from p2pftl.core.utils.atomic_write import make_private_folder
 
 SENT_FOLDER = "sent"
+SENT_STATUSES = Path(SENT_FOLDER, "statuses.jsonl")
 
 
 class AppendLog:

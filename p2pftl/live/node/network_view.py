@@ -9,9 +9,12 @@ import psutil
 from p2pftl.live.node.node import Node
 from p2pftl.live.node.remote_events import RAN_TWICE, explain_absence
 from p2pftl.live.node.view import NetworkView, SiteView
+from p2pftl.reporting.results.profiles import Profiles
 
 
-def view_network(node: Node, waiting: str, links: dict[str, str]) -> NetworkView:
+def view_network(
+    node: Node, waiting: str, links: dict[str, str], own_profiles: Profiles | None = None
+) -> NetworkView:
     """Return all members as a node sees them now; for the arguments see `NetworkView`."""
     names, process = {node.site.config.name: None, **node.members.cards}, psutil.Process()
     return NetworkView(
@@ -21,6 +24,7 @@ def view_network(node: Node, waiting: str, links: dict[str, str]) -> NetworkView
         sites={name: _view_site(node, name) for name in names},
         pending=tuple(node.members.pending),
         links=links,
+        profiles={**node.board.list_profiles(), **(own_profiles or {})},
     )
 
 

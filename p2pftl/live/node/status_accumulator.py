@@ -64,7 +64,7 @@ class StatusAccumulator:
         """Return the status, with the `others` of its fields that no event gives."""
         fields = self.fields | others
         if self.is_private:
-            fields |= {"train": 0, "busy_seconds": 0.0, "model": "", "scores": ()}
+            fields |= {"train": 0, "busy_seconds": 0.0, "model": "", "scores": (), "profile": None}
         return TwinStatus(**fields, heard=dict(self._heard), refused=dict(self._refused))
 
     def _convert_scores(self, event: events.Scored) -> Scores:

@@ -15,10 +15,12 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from pydantic import Field
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.connections import WaitingConnections
+from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.live.membership.records import StrictModel
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.simulation.processes import find_process, is_process_alive
@@ -57,6 +59,7 @@ class NetworkView(StrictModel):
         waiting: what the node waits for; "" while it learns
         pending: sites whose cards the operator has not confirmed
         links: addresses of the dashboard and the metrics
+        profiles: by twin; exact for those of this site
     """
 
     taken_at: datetime
@@ -65,6 +68,7 @@ class NetworkView(StrictModel):
     sites: dict[str, SiteView]
     pending: tuple[str, ...]
     links: dict[str, str]
+    profiles: dict[str, DataProfile] = Field(default_factory=dict)
 
     @property
     def is_current(self) -> bool:

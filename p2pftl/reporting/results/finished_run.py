@@ -13,6 +13,7 @@ from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.event_log import EVENTS_FILE, compute_event_digest, read_events
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
 from p2pftl.reporting.results.plan_facts import PlanFacts
+from p2pftl.reporting.results.profiles import Profiles, read_profiles
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.reporting.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
@@ -50,6 +51,11 @@ class RunRecord:
     @cached_property
     def metrics(self) -> MetricSet:
         return read_metrics(self.summary)
+
+    @cached_property
+    def profiles(self) -> Profiles:
+        """The data of each twin; at a site, also what other sites have shared of theirs."""
+        return read_profiles(self.folder)
 
     @cached_property
     def incident_spans(self) -> list[IncidentSpan]:

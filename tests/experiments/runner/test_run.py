@@ -95,6 +95,7 @@ def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
         "models",
         "p2pftl.log",
         "previews",
+        "profiles.json",
         "report.html",
         "scenario.yaml",
         "state",

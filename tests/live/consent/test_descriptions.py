@@ -11,6 +11,7 @@ import pytest
 from p2pftl.core import codes
 from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.core.utils.terminal_text import quote_text
+from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.live.membership import outgoing
 from p2pftl.live.network.status import Scores, SiteStatus, TwinStatus
 from p2pftl.policies.codecs import Dense
@@ -124,7 +125,8 @@ def test_every_value_that_leaves_has_words() -> None:
     in_header = collect(outgoing.HEADER_VALUES, outgoing.SCANNER_VALUES)
     assert header ^ in_header == {"device_status", "scanner"}
     status = {*SiteStatus.model_fields, *TwinStatus.model_fields}
-    assert status ^ collect(outgoing.STATUS_VALUES) == {"twins", "scores", "scanner"}
+    assert status ^ collect(outgoing.STATUS_VALUES) == {"twins", "scores", "scanner", "profile"}
+    assert {item.name for item in fields(DataProfile)} == collect(outgoing.PROFILE_VALUES)
     assert {*Scores.model_fields} == collect(outgoing.SCORE_VALUES)
     exchanges = [find_policy("exchange", name)() for name in list_policies("exchange")]
     kinds = {*ROUND_KINDS, *(kind for one in exchanges for kind in one.list_codecs(Dense()))}

@@ -20,6 +20,7 @@ from p2pftl.reporting.results import privacy
 from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
 from p2pftl.reporting.results.finished_run import RunRecord, load_run
 from p2pftl.reporting.results.formatting import format_test_sets
+from p2pftl.reporting.results.profiles import tabulate_profiles
 from p2pftl.reporting.results.suspicion import ROUNDS_FOR_SUSPICION
 
 REPORT_FILE = "report.html"
@@ -86,6 +87,7 @@ def render_run_report(run: RunRecord) -> str:
         first_charts=["roc", *first],
         cloud_result=narrative.describe_cloud_result(run.summary, run.incident_spans),
         test_sets=format_test_sets(run.facts.data),
+        profiles=tabulate_profiles(run.profiles, with_histograms=False),
         max_subgroups=MAX_SUBGROUPS,
         rounds_for_suspicion=ROUNDS_FOR_SUSPICION,
         benefit=benefit,

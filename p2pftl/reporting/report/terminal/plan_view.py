@@ -22,6 +22,7 @@ from p2pftl.reporting.results.formatting import (
 )
 from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.privacy import describe_planned_privacy, list_noise_warnings
+from p2pftl.reporting.results.profiles import Profiles, list_narrow_tables
 from p2pftl.reporting.results.secure_aggregation import describe_secure_sum
 from p2pftl.reporting.results.table import Cell, Table
 
@@ -35,6 +36,7 @@ def print_plan(
     method: str = "",
     packing: str = "",
     security: str = "",
+    profiles: Profiles | None = None,
 ) -> None:
     """Print graph, twins and their data, predicted cost and incidents of a planned run.
 
@@ -58,6 +60,11 @@ def print_plan(
         )
     )
     screen.print(make_rich_table(_build_twin_table(facts)))
+    if profiles and len(profiles) > 1:
+        first = f" of the first {len(profiles)} twins" * (len(profiles) < len(facts.twins))
+        screen.print(f"training and validation data{first}", style="italic")
+        for table in list_narrow_tables(profiles, with_histograms=not screen.options.ascii_only):
+            screen.print(make_rich_table(table))
     screen.print("incidents" if facts.incidents else "no incidents", style="italic")
     if incidents := [(f"{each['at']:g} s", each["text"]) for each in facts.incidents]:
         screen.print(make_rich_table(Table((">", ""), incidents)))

@@ -1,0 +1,135 @@
+"""Summarise a twin's data, so that sites can be compared before training."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Literal, TypeVar
+
+import numpy as np
+from annotated_types import Interval, Len, MaxLen
+
+from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.bags import Floats
+from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Group, Sample, SiteSource
+from p2pftl.data.split import group_by_patient
+from p2pftl.data.volumes.cohort import VolumeCohort
+
+BINS, MAX_NAMES, MAX_NAME_LENGTH = 32, 32, 100
+RANGES = {"HU": (-1024, 1024), "grey": (0, 256)}  # the outer bins take what lies beyond
+SAMPLED_PATIENTS, SAMPLED_IMAGES, SAMPLED_SIDE = 32, 3, 64
+PROFILED_TWINS = 24
+
+Item = TypeVar("Item")
+# The limits hold for profiles that come from other sites.
+_Patients = Annotated[int, Interval(ge=0, le=10**9)]
+Counts = Annotated[dict[Annotated[str, MaxLen(MAX_NAME_LENGTH)], _Patients], MaxLen(MAX_NAMES)]
+_Histogram = Annotated[tuple[Annotated[float, Interval(ge=0, le=1)], ...], Len(BINS, BINS)]
+
+
+@dataclass(frozen=True)
+class DataProfile:
+    """Counts of patients, and the intensities of their images.
+
+    Attributes:
+        classes: class, label or structure -> patients who have it; one may have several, as of
+            `kernels` and `thicknesses`
+        histogram: mean share of a patient's pixels in each bin of `RANGES`; None if not measured
+        group: what stands for a patient
+        suppressed_below: 0 if the counts are exact; else they have noise, and those below this
+            number are missing
+    """
+
+    patients: _Patients
+    classes: Counts = field(default_factory=dict)
+    kernels: Counts = field(default_factory=dict)
+    thicknesses: Counts = field(default_factory=dict)
+    histogram: _Histogram | None = None
+    unit: Literal["HU", "grey"] = "HU"
+    group: Group = "patient"
+    suppressed_below: _Patients = 0
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> DataProfile:
+        """Restore a profile that this machine has stored as JSON."""
+        profile = cls(**values)
+        return replace(profile, histogram=profile.histogram and tuple(profile.histogram))
+
+
+def count_patients(
+    source: DataSource,
+    catalogue: Catalogue,
+    scanner: AcquisitionSettings | None = None,
+) -> DataProfile:
+    """Return the exact profile of a catalogue's samples, without its histogram.
+
+    Args:
+        scanner: the simulated scanner that acquires them all, if there is one
+    """
+    patients = [*group_by_patient(catalogue.samples).values()]
+    kernel, mm = (f"{scanner.vendor} {scanner.kernel}", scanner.slice_mm) if scanner else ("", 0)
+    thicknesses = [{mm or sample.slice_mm for sample in own} - {0} for own in patients]
+    return DataProfile(
+        len(patients),
+        _count(
+            [catalogue.classes[k] for k in _find_classes(source, catalogue, own)]
+            for own in patients
+        ),
+        _count([kernel or s.acquisition or s.kernel for s in own] for own in patients),
+        _count([f"{value:.3g} mm" for value in own] for own in thicknesses),
+        unit=catalogue.unit,
+        group=catalogue.group,
+    )
+
+
+def measure_histograms(
+    source: DataSource, samples: Sequence[Sample], patients: int = SAMPLED_PATIENTS
+) -> Floats:
+    """Return the share of pixels in each bin for up to so many patients, [patients, BINS].
+
+    A few images of each are read, at the size that the network gets, before any CT window.
+
+    Raises:
+        DataError: as the source's `read`
+    """
+    groups = _spread([*group_by_patient(samples).values()], patients)
+    chosen = [_spread(own, SAMPLED_IMAGES) for own in groups]
+    cohort: object = source.read([sample for own in chosen for sample in own]) if chosen else None
+    if not isinstance(cohort, Cohort | VolumeCohort):
+        return np.zeros((0, BINS))
+    images = iter(cohort.pixels if isinstance(cohort, Cohort) else cohort.volumes)
+    limits = RANGES[cohort.unit if isinstance(cohort, Cohort) else "HU"]
+    shares = np.zeros((len(chosen), BINS))
+    for row, own in zip(shares, chosen, strict=True):
+        for _, image in zip(own, images, strict=False):
+            steps = tuple(slice(None, None, max(1, side // SAMPLED_SIDE)) for side in image.shape)
+            values = image[steps].astype(np.float32).clip(*limits)
+            row += np.histogram(values, BINS, limits)[0] / values.size / len(own)
+    return shares
+
+
+def average_histograms(shares: Floats, digits: int = 4) -> tuple[float, ...] | None:
+    """Return `DataProfile.histogram` for the result of `measure_histograms`."""
+    return tuple(shares.mean(0).round(digits).tolist()) if len(shares) else None
+
+
+def _find_classes(source: DataSource, catalogue: Catalogue, samples: Sequence[Sample]) -> set[int]:
+    if source.has_masks:
+        return source.find_present_classes(samples) if isinstance(source, SiteSource) else set()
+    if source.targets:
+        found = {k for sample in samples for k, value in enumerate(sample.targets) if value == 1}
+        return {k for k in found if catalogue.classes[k] not in catalogue.amounts}
+    return {sample.label for sample in samples}
+
+
+def _count(patients: Iterable[Sequence[str]]) -> dict[str, int]:
+    """Return the most frequent names, sorted, with the number of patients who have each."""
+    names = (sorted({name[:MAX_NAME_LENGTH] for name in own if name}) for own in patients)
+    return dict(sorted(Counter(name for own in names for name in own).most_common(MAX_NAMES)))
+
+
+def _spread(items: Sequence[Item], count: int) -> list[Item]:
+    """Return the middle item of each of up to `count` equal parts."""
+    count = min(count, len(items))
+    return [items[(2 * k + 1) * len(items) // (2 * count)] for k in range(count)]

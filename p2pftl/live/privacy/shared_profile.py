@@ -1,0 +1,104 @@
+"""Make the profile of a twin's data that the other sites see (docs/how-to/compare-sites.md).
+
+Suppressing small counts is not enough: members know exact totals from elsewhere, and would subtract
+the other counts. So these get noise. The ledger keeps the result, or fresh noise could be averaged
+away over restarts and federations. This is disclosure control, not differential privacy.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from secrets import SystemRandom
+
+from p2pftl.data.bags import Floats
+from p2pftl.data.cohort import Catalogue, DataSource
+from p2pftl.data.sources.profiles import (
+    SAMPLED_PATIENTS,
+    DataProfile,
+    average_histograms,
+    count_patients,
+    measure_histograms,
+)
+from p2pftl.live.membership.site import Site
+from p2pftl.live.privacy.ledger_file import open_transaction
+from p2pftl.live.privacy.patients import recognise_patients
+from p2pftl.scenario.federation import Federation
+
+NOISE_PATIENTS = 3.0  # scale of the Laplace noise
+_STATE = "data profiles"  # in the ledger's table `states`
+
+
+def share_profile(site: Site, twin: str, federation: Federation) -> DataProfile | None:
+    """Return what a site's limits let it show of a twin's data, None for nothing.
+
+    Raises:
+        P2pftlError: if the ledger or the images cannot be read
+    """
+    scenario = federation.scenario
+    if not site.config.limits.shares_profile(has_privacy=scenario.privacy is not None):
+        return None
+    return release_profile(site, twin, scenario.data.source, federation.catalogue)
+
+
+def release_profile(
+    site: Site, twin: str, source: DataSource, catalogue: Catalogue
+) -> DataProfile | None:
+    """Return a twin's last profile; a new one if half of its patients have never been in any."""
+    if catalogue.group != "patient":
+        return None
+    least, keys = site.config.limits.profile_patients, [s.patient for s in catalogue.samples]
+    with open_transaction(site) as ledger:
+        rows = ledger.query("SELECT state FROM states WHERE twin = ?", _STATE)
+        state = json.loads(rows[0][0]) if rows else {"patients": [], "twins": {}}
+        numbers = recognise_patients(ledger, site.secret, keys, catalogue.identities)
+        new = {*numbers} - {*state["patients"]}
+        if len(new) >= max(2 * least, len({*numbers}) / 2):
+            samples = [
+                replace(s, patient=str(n)) for s, n in zip(catalogue.samples, numbers, strict=True)
+            ]
+            exact = count_patients(source, replace(catalogue, samples=tuple(samples)))
+            shares = measure_histograms(source, samples, max(SAMPLED_PATIENTS, 2 * least))
+            state["patients"] += new
+            state["twins"][twin] = (
+                asdict(protect_profile(exact, shares, least)),
+                sorted(catalogue.classes),
+            )
+            ledger.write(
+                "REPLACE INTO states VALUES (?, ?)", [(_STATE, json.dumps(state).encode())]
+            )
+            ledger.commit()
+    if twin not in state["twins"]:
+        return None
+    values, classes = state["twins"][twin]
+    profile = DataProfile.from_dict(values)
+    if profile.suppressed_below < least:  # the operator has raised the limit since
+        return None
+    return profile if classes == sorted(catalogue.classes) else replace(profile, classes={})
+
+
+def protect_profile(exact: DataProfile, shares: Floats, least: int) -> DataProfile:
+    """Add noise to all counts, and drop the counts and bins of fewer than `least` patients.
+
+    Args:
+        shares: from `measure_histograms`
+    """
+    random = SystemRandom()
+
+    def add_noise(count: int) -> int:
+        noise = NOISE_PATIENTS * (random.expovariate(1) - random.expovariate(1))
+        return max(least, round(count + noise))
+
+    def protect(counts: Mapping[str, int]) -> dict[str, int]:
+        return {name: add_noise(count) for name, count in counts.items() if count >= least}
+
+    return DataProfile(
+        add_noise(exact.patients),
+        protect(exact.classes),
+        protect(exact.kernels),
+        protect(exact.thicknesses),
+        average_histograms(shares * ((shares > 0).sum(0) >= least), digits=2),
+        exact.unit,
+        suppressed_below=least,
+    )
