@@ -48,7 +48,7 @@ from p2pftl.scanner.synthetic.dicom_write import make_uid
 STATION, SLICES, SIDE, REPEATS = "CT01", 300, 512, 3
 STUDIES, STEP, PULLED_STUDIES = 1000, 100, 12
 LONG_STUDIES, LONG_STEP = 100, 25
-PATIENCE_S = 1800.0  # a cycle of rounds over 30,000 slices takes minutes
+PATIENCE_S = 4 * 3600.0  # on a busy machine, 30,000 slices can take over an hour
 Row = dict[str, Any]
 
 
@@ -77,7 +77,7 @@ class RunningSite:
         self.wait("the answers", lambda site: site.answers.states["sent"] == len(self.labels))
 
     def send(self, objects: list[Dataset]) -> None:
-        send_until_stored(objects, TITLE, self.site.address)
+        send_until_stored(objects, TITLE, self.site.address, PATIENCE_S)
 
     def wait(self, what: str, holds: Callable[[Any], object]) -> None:
         def has_happened() -> object:
