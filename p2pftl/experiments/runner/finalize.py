@@ -7,7 +7,7 @@ import logging
 import shlex
 import signal
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,9 @@ from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
+from p2pftl.reporting.results.profiles import read_profiles
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
+from p2pftl.reporting.results.sites import assess_members
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +114,10 @@ def write_results(
         state, local = outcome.summary.last_state, None
         if local_baseline and local_baseline.answers and state.facts.has_partners:
             local = local_baseline.answers, local_baseline.summary.last_state
-        document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
+        entry = document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
+        is_member = state.site and "classifier" in entry
+        if is_member and (found := assess_members(state, read_profiles(folder))):
+            entry["confounding"] = asdict(found)
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document, run_report.write_run_report(folder) if report else None
 

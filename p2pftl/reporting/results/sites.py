@@ -7,6 +7,8 @@ from statistics import fmean
 from typing import Any
 
 from p2pftl.core.metrics import MetricSet
+from p2pftl.data.sources.profiles import DataProfile
+from p2pftl.reporting.results.evaluation.confounding import SiteConfounding, assess_live_sites
 from p2pftl.reporting.results.run_state import VACANT, RunState
 
 
@@ -40,6 +42,23 @@ def summarize_sites(state: RunState) -> dict[str, object]:
             **_pool_scores(list(final.values()), state.metrics),
         }
     return {"own": state.site, "fingerprint": state.fingerprint, "twins": twins, "total": total}
+
+
+def assess_members(state: RunState, profiles: Mapping[str, DataProfile]) -> SiteConfounding | None:
+    """Assess whether labels go with sites, by the profiles and test results that are known here."""
+    tests = {name: row.metrics.get("test", {}) for name, row in state.rows.items()}
+    confusions = {name: test["confusion"] for name, test in tests.items() if test.get("confusion")}
+    return assess_live_sites(count_labels(profiles), confusions)
+
+
+def count_labels(profiles: Mapping[str, DataProfile]) -> dict[str, list[float]]:
+    """Return each twin's patients by class; a suppressed count is taken as half of its limit."""
+    classes = sorted({name for profile in profiles.values() for name in profile.classes})
+    return {
+        twin: [profile.classes.get(name, profile.suppressed_below / 2) for name in classes]
+        for twin, profile in profiles.items()
+        if profile.classes
+    }
 
 
 def name_total(total: Mapping[str, Any]) -> str:
