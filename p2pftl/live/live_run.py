@@ -21,6 +21,7 @@ from p2pftl.experiments.runner.model_card import complete_cards, describe_models
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, RunFlaws, summarize_reasons
 from p2pftl.experiments.runner.signals import InterruptHandler
+from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
@@ -118,8 +119,7 @@ class LiveResults:
     def replace_test_set(self, name: str, whole: Plan) -> None:
         """Forget the answers of a twin whose samples have changed to those in the plan `whole`."""
         if self._answers:
-            others = {twin: one for twin, one in self._answers.twins.items() if twin != name}
-            self._answers = RunAnswers(describe_test_set(whole), others)
+            self._answers = self._answers.without(name, describe_test_set(whole))
 
     async def save_models(
         self, name: str, host: HostHandle, plan: Plan, min_patients: int = 1
@@ -137,6 +137,32 @@ class LiveResults:
             "save_models", plan.scenario.files, plan, folder, card, digest, min_patients
         )
         logger.info("saved the models of %s", name)
+
+    async def compare_with_local(
+        self, name: str, host: HostHandle, plan: Plan, goes_on: Callable[[int], bool]
+    ) -> None:
+        """Train and test the local baseline of a twin that is at rest, after `save_models`.
+
+        Args:
+            goes_on: is told between rounds how many are left; False gives up
+        """
+        scenario, known = plan.scenario, self._answers
+        is_trained = isinstance(scenario.task, NetworkTask) and not scenario.sends_statistics_once
+        if not (known and is_trained and scenario.exchanges):
+            return
+        has_heads = name in known.twins and known.twins[name].heads
+        if has_heads or not is_evaluated(name, self.summary.last_state):
+            return
+        while left := await host.call("train_alone"):
+            if not goes_on(left):
+                return
+        estimates = await host.call("estimate_both", scenario.files, plan)
+        own = plan.has_common_classifier and await host.call("answer_alone", scenario.files, plan)
+        answers = self._answers or known  # another twin's test set may have changed meanwhile
+        local = answers.local = answers.local or RunAnswers(answers.test)
+        answers.at_sites[name], local.at_sites[name] = estimates
+        if own:
+            local.twins[name] = own
 
     def judge(
         self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None

@@ -49,6 +49,7 @@ def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     ignored = [
         key for key in SIMULATED_KEYS if getattr(scenario, key) not in (None, (), False, Link())
     ]
+    ignored = [key for key in ignored if key != "local_baseline"]  # each site has one anyway
     notes = [f"{', '.join(ignored)}: ignored, because only the simulator has them"] * bool(ignored)
     if scenario.privacy and scenario.privacy.randomness == "seed":
         notes.append("privacy.randomness: set to system, because every member knows the seed")

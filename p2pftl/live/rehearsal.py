@@ -147,7 +147,9 @@ async def _run_plan(
             await asyncio.sleep(WATCH_SECONDS)
             if name not in (*saved, CLOUD) and all(other.is_done for other in nodes):
                 try:
-                    await results.save_models(name, hosts.by_name[name], plan)
+                    host = hosts.by_name[name]
+                    await results.save_models(name, host, plan)
+                    await results.compare_with_local(name, host, plan, lambda _: not must_stop())
                 except HostDied:  # its driver revives it
                     continue
                 saved.add(name)

@@ -219,6 +219,7 @@ class _SiteRun:
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
         """Run the node until nobody needs it, the federation ends, or a signal comes."""
+        self._interrupts = interrupts
 
         async def watch(node: Node) -> None:
             while not interrupts.stop_requested:
@@ -386,6 +387,17 @@ class _SiteRun:
         if received and self.pacs and plan.scenario.models == "all":
             file = self.folder / MODELS_FOLDER / f"{name}.safetensors"
             self.pacs.offer_model(name, file.absolute(), completed, plan)
+        if completed % self.node.outline.rounds == 0:
+            await self.results.compare_with_local(name, host, plan, self._show_baseline)
+
+    def _show_baseline(self, rounds: int) -> bool:
+        """Show the progress of a local baseline, and return whether it may go on."""
+        self.view.show_status(
+            f"training this site's own model for comparison; rounds left: {rounds}"
+        )
+        if time.monotonic() - self._saved_at >= SAVE_SECONDS:
+            self._save_state()
+        return not self._interrupts.stop_requested
 
     def _profile_data(self, name: str) -> None:
         """Profile a twin's data for this site, and for the others as far as the limits allow."""

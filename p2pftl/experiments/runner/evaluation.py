@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from p2pftl.core.intervals import Floats, Integers
+from p2pftl.core.intervals import Estimate, Floats, Integers
 from p2pftl.core.params import Vector
-from p2pftl.data.cohort import Cohort, Sample
+from p2pftl.data.cohort import Cohort, Sample, number_patients, stack_targets
 from p2pftl.data.columns import name_subgroups
 from p2pftl.learning.interfaces import CurrentData, WrappingTask
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.tasks.estimates import AnsweredCases
+from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
 from p2pftl.policies.knowledge.lda import LdaTask
 from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
@@ -28,10 +30,15 @@ BASELINE_SHRINK = 0.01  # the inputs of a category add up to 1, so their covaria
 
 
 def collect_answers(
-    plan: Plan, twins: Iterable[str], models: ModelSource, state: RunState
+    plan: Plan, twins: Sequence[str], models: ModelSource, state: RunState
 ) -> RunAnswers:
     """Return the test set of a simulated run, and the answers of those `twins` that are honest."""
     answers, known = RunAnswers(describe_test_set(plan)), dict[str, TwinAnswers]()
+    for name in (
+        twins if plan.scenario.local_baseline and not plan.catalogue.classes_by_twin else ()
+    ):
+        if is_evaluated(name, state):
+            answers.at_sites[name] = estimate_at_site(plan, name, models)
     for name in twins if plan.has_common_classifier else ():
         if not is_evaluated(name, state):
             continue
@@ -62,6 +69,47 @@ def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers:
         return answers
     query = ModelQuery(partial(_compare_heads, plan.last_round), False)
     return replace(answers, heads=models.query_models(name, query)[0])
+
+
+def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | None:
+    """Return the leading metric of a twin's last model on the test patients of its own site.
+
+    None for classifiers and detectors, whose answers give it, and for tasks without a network.
+    """
+    task, shard = plan.scenario.task, plan.shards[name]
+    split, samples = ("test", shard.test) if plan.scenario.at_site else ("own_test", shard.own_test)
+    if task.is_classifier or task.is_detector or not (samples and isinstance(task, NetworkTask)):
+        return None
+    listed = plan.list_cases(samples)
+    cases = AnsweredCases(
+        np.empty(0), stack_targets(listed), number_patients(listed), plan.catalogue.classes
+    )
+    query = ModelQuery(partial(_estimate_leading_metric, cases, split, plan.last_round), False)
+    return models.query_models(name, query)[0]
+
+
+def _estimate_leading_metric(
+    cases: AnsweredCases, split: str, round: int, task: Any, vector: Vector, data: CurrentData
+) -> Estimate | None:
+    from p2pftl.learning.metrics import pool_outputs
+    from p2pftl.learning.tasks.image_network import compute_answers
+
+    if isinstance(task, WrappingTask):
+        task, vector = task.task, task.split_vector(vector)[0]
+    policy, cohort, key = task.policy, task.cohort(split, data), task.policy.metrics.leading.key
+    if not policy.has_estimates:  # so it gets no interval
+        value = task.score(vector, split, data, round).get(key)
+        return Estimate(value, np.zeros(1), 0) if value is not None and np.isfinite(value) else None
+    network = task.make_predictor(vector, round)
+    if policy.choose_pooling(None):
+        results = pool_outputs(compute_answers(network, cohort), cohort).double().numpy()
+    else:
+        results = policy.measure_cases(network, cohort)
+    with np.errstate(all="ignore"):
+        found: Estimate | None = policy.estimate_scores(cases._replace(results=results)).get(
+            (key, "")
+        )
+    return found
 
 
 def _compares_heads(plan: Plan) -> bool:

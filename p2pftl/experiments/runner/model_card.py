@@ -73,10 +73,12 @@ def complete_cards(
     guarantee, suspects = describe_guarantee(state), abbreviate_names(state.suspicion.suspects)
     doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
     doubts += state.records.list_findings()
-    return {
-        twin: {**card, **guarantee, "caveats": card["caveats"] + doubts}
-        for twin, card in cards.items()
-    }
+    caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
+    for twin, own in caveats.items():
+        choice = state.records.choices.get(twin)
+        if choice and choice.head != "shared" and STAYS_AT_SITE not in own:
+            own.append(STAYS_AT_SITE)
+    return {twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()}
 
 
 def _describe_architecture(model: ModelSpec) -> dict[str, object]:

@@ -53,9 +53,7 @@ class Answers:
         """Return the scorer of a model that is no classifier."""
         if not isinstance(self._task, NetworkTask):
             raise self._refuse("its task has no scores outside a run")
-        # A subclass that scores in its own way must not get the estimates of its base.
-        owner = next(kind for kind in type(self._task).__mro__ if "score" in vars(kind))
-        return self._score_by_case() if "estimate_scores" in vars(owner) else self._score_by_task()
+        return self._score_by_case() if self._task.has_estimates else self._score_by_task()
 
     def _score_by_case(self) -> Scorer:
         task, data = self._task, self._data

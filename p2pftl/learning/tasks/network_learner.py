@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property
@@ -253,15 +253,7 @@ class NetworkLearner(LocalTask):
         cohort = self.cohort(split, data)
         if not len(cohort):
             return {}
-        self.model.load(vector)
-        self.model.freeze()
-        layers = self.cache.freeze(self.count_frozen(round))
-
-        @torch.inference_mode()
-        def predict(inputs: Tensor) -> Tensor:
-            outputs: Tensor = self.model.forward_from(layers.look_up(inputs), layers.depth)
-            return outputs.cpu()
-
+        predict = self.make_predictor(vector, round)
         scores: dict[str, Any] = _convert_to_numbers(self.policy.score(predict, cohort))
         lead = self.policy.metrics.leading
         if lead.key not in scores and (lead.on_validation or split == "test"):
@@ -277,6 +269,19 @@ class NetworkLearner(LocalTask):
         if self.preview_path is not None and split == "test" and round == self.last_round:
             self.policy.draw_results(predict, cohort, self.preview_path)
         return scores
+
+    def make_predictor(self, vector: Vector, round: int) -> Callable[[Tensor], Tensor]:
+        """Return the model `vector` as a function, valid until the network is used otherwise."""
+        self.model.load(vector)
+        self.model.freeze()
+        layers = self.cache.freeze(self.count_frozen(round))
+
+        @torch.inference_mode()
+        def predict(inputs: Tensor) -> Tensor:
+            outputs: Tensor = self.model.forward_from(layers.look_up(inputs), layers.depth)
+            return outputs.cpu()
+
+        return predict
 
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""

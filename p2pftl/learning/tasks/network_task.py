@@ -47,6 +47,12 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
         lists_answers = type(self).list_answers is not NetworkPolicy.list_answers
         return lists_answers and not metric.for_classifiers
 
+    @property
+    def has_estimates(self) -> bool:
+        """Whether `estimate_scores` fits `score`; a subclass may score in a way of its own."""
+        owner = next(kind for kind in type(self).__mro__ if "score" in vars(kind))
+        return "estimate_scores" in vars(owner)
+
     def estimate_scores(self, cases: AnsweredCases) -> Scores:
         """Return the metrics of `score` with intervals; without this, `score` is resampled."""
         raise NotImplementedError

@@ -20,15 +20,17 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.errors import P2pftlError
+from p2pftl.core.intervals import Estimate
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.experiments.runner.evaluation import ask_twin
+from p2pftl.experiments.runner.evaluation import ask_twin, estimate_at_site
 from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
-from p2pftl.experiments.runner.run_folder import PRIVACY_FOLDER, STATE_FOLDER
+from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.live.network.spool import MessageId
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
+from p2pftl.live.node.local_baseline import LocalBaseline
 from p2pftl.live.pacs.site_link import SiteLink
 from p2pftl.live.privacy.twin_ledger import TwinLedger
 from p2pftl.reporting.results.evaluation.summary import TwinAnswers
@@ -106,6 +108,7 @@ class Host:
         self._store = CheckpointStore(folder / STATE_FOLDER, 1, folder / PRIVACY_FOLDER, True)
         self._store.load_privacy(self.peer)
         self._has_trained = False
+        self._baseline_file = folder / LOCAL_BASELINE_FOLDER / f"{self.name}.state"
         link = self.peer.device_link if isinstance(self.peer, Twin) else None
         self._link = link if isinstance(link, SiteLink) else None
         ledger = self.peer.ledger if isinstance(self.peer, Twin) else None
@@ -283,6 +286,22 @@ class Host:
     def answer_tests(self, files: object, plan: Plan) -> TwinAnswers:
         """Return the answers of the twin's last model; see `run` and `ask_twin`."""
         return ask_twin(plan, self.name, self)
+
+    def train_alone(self) -> int:
+        """Train the local baseline for a round, and return how many are left."""
+        return self._open_baseline().train_round()
+
+    def answer_alone(self, files: object, plan: Plan) -> object:
+        """Return the answers of the local baseline, as `answer_tests` does."""
+        return ask_twin(plan, self.name, self._open_baseline())
+
+    def estimate_both(self, files: object, plan: Plan) -> list[Estimate | None]:
+        """Return `estimate_at_site` of the twin's model and of the local baseline."""
+        return [estimate_at_site(plan, self.name, one) for one in (self, self._open_baseline())]
+
+    def _open_baseline(self) -> LocalBaseline:
+        assert isinstance(self.peer, Twin)
+        return LocalBaseline(self.peer, self._baseline_file)
 
     def vector(self, name: str) -> Vector:
         assert isinstance(self.peer, Twin)

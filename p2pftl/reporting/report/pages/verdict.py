@@ -186,9 +186,11 @@ def _describe_benefit(run: RunRecord, metric: Metric) -> str:
 
 def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
     """Say whether learning together beat local training by `metric`."""
+    if not margin and run.benefit.get("mean", {}).get("difference"):
+        return _describe_benefit(run, metric)
     if run.benefit and not margin:
         return "There are too few test patients to compare it with local training."
-    if run.is_live or not run.facts.has_partners:
+    if (run.is_live and not margin) or not run.facts.has_partners:
         return "This run has no comparison with local training."
     if not margin:
         advice = " (local_baseline: true does that)" * (run.summary["status"] == "done")
@@ -198,6 +200,8 @@ def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
         return f"Local training reached the same {metric.title}."
     better = "better" if metric.improvement(0.0, value) > 0 else "worse"
     change = f"{metric.title}\u00a0{format_value(value, metric, '+')}"
+    if low is None and run.is_live:
+        return f"That is {better} than local training ({change}), on too few patients to be sure."
     if low is None:
         local = run.summary["local_baseline"]
         return (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -19,7 +19,7 @@ class SiteEstimates:
     """One metric on the test cases of one site.
 
     Attributes:
-        by_model: of SHARED, OWN and USED; None where undefined
+        by_model: SHARED, OWN and USED; None where undefined. Each site numbers its own patients
     """
 
     cases: int
@@ -44,7 +44,7 @@ def summarize_benefit(
     judged = [site for site in sites.values() if all(site.by_model.values())]
     cases = [site.cases for site in judged]
     means = {
-        name: average_estimates([site.by_model[name] for site in judged], cases)
+        name: average_estimates([*_renumber_patients(judged, name)], cases)
         for name in (SHARED, OWN, USED)
     }
     keys = "head", "default", "basis", "patients", "aurocs"
@@ -57,6 +57,14 @@ def summarize_benefit(
             for name, choice in sorted(choices.items())
         },
     }
+
+
+def _renumber_patients(sites: Sequence[SiteEstimates], model: str) -> Iterator[Estimate | None]:
+    start = 0
+    for site in sites:
+        one = site.by_model[model]
+        yield one and replace(one, influence=np.pad(one.influence, (start, 0)))
+        start += site.patients
 
 
 def _describe(site: SiteEstimates) -> dict[str, object]:

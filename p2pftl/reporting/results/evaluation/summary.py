@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
@@ -99,6 +100,18 @@ class RunAnswers:
 
     test: HeldOutSet
     twins: dict[str, TwinAnswers] = field(default_factory=dict)
+    at_sites: dict[str, Estimate | None] = field(default_factory=dict, kw_only=True)
+    """Of other tasks, the leading metric of each twin at its own site."""
+    local: RunAnswers | None = field(default=None, kw_only=True)
+    """The same for the models that a live site has trained alone."""
+
+    def without(self, twin: str, test: HeldOutSet) -> RunAnswers:
+        """Return the answers of the other twins, for a test set in which one twin's has changed."""
+        by_twin = {key: own for key, own in vars(self).items() if isinstance(own, dict)}
+        kept: dict[str, Any] = {
+            key: {name: own[name] for name in own if name != twin} for key, own in by_twin.items()
+        }
+        return RunAnswers(test, **kept, local=self.local and self.local.without(twin, test))
 
     def join(self) -> ScoredPredictions | None:
         """Return the answers of all twins; None if there are none, or some images have none."""
@@ -130,6 +143,7 @@ def summarize_evaluation(
         baseline: the same of the local-only baseline, if there was one
     """
     summary: dict[str, object] = {"flow": run.test.flow}
+    alone = baseline[0] if baseline else run.local or RunAnswers(run.test)
     if run.test.unit != "image":
         summary |= {"unit": run.test.unit, "pooling": run.test.pooling}
     if answers := run.join():
@@ -137,13 +151,13 @@ def summarize_evaluation(
         classifier = summary["classifier"] = summarize_classifier(run, answers, classes)
         if run.test.columns:
             classifier["columns"] = run.test.columns
-        if alone := run.test.covariate_baselines:
+        if by_column := run.test.covariate_baselines:
             classifier["covariates"] = {
-                name: _compare_auroc(answers, alone[name]) for name in alone
+                name: _compare_auroc(answers, own) for name, own in by_column.items()
             }
-        if local := baseline and baseline[0].join():
+        if local := alone.join():
             classifier["local_baseline"] = _compare_classifiers(answers, local, classes)
-        if sites := _compare_within_sites(run, baseline[0].twins if baseline else {}):
+        if sites := _compare_within_sites(run, alone.twins):
             summary["benefit"] = summarize_benefit("auroc", sites, state.records.choices)
         labels = state.facts.data.get("site_labels")
         if found := labels and assess_sites(labels, _measure_site_share(run)):
@@ -152,6 +166,8 @@ def summarize_evaluation(
         local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
         margin = (leading - local_value).interval if local_value else None
         summary["leading"] = {"value": leading.interval, "margin": margin}
+    if sites := _pair_sites(run.test, run.at_sites, alone.at_sites):
+        summary["benefit"] = summarize_benefit(state.headline_metric.tested_key, sites, {})
     return summary
 
 
@@ -165,6 +181,18 @@ def _measure_site_share(run: RunAnswers) -> float | None:
     return measure_site_share(logits, twins[0].labels, sites)
 
 
+def _pair_sites(
+    test: HeldOutSet, shared: Mapping[str, Estimate | None], own: Mapping[str, Estimate | None]
+) -> dict[str, SiteEstimates]:
+    sites, paired = np.array(test.sites, str), {}
+    for name, estimate in shared.items():
+        if estimate and own.get(name):
+            patients = test.patients[sites == name]
+            by_model = {SHARED: estimate, OWN: own[name], USED: estimate}
+            paired[name] = SiteEstimates(len(patients), len(np.unique(patients)), by_model)
+    return paired
+
+
 def _compare_within_sites(
     run: RunAnswers, local: Mapping[str, TwinAnswers]
 ) -> dict[str, SiteEstimates]:
@@ -176,7 +204,7 @@ def _compare_within_sites(
             models = twin.heads or {SHARED: twin.logits, OWN: local[name].logits}
             rows = slice(None) if run.test.owners else is_own
             logits = {key: one[rows] for key, one in {**models, USED: twin.logits}.items()}
-            patients = run.test.patients[is_own]
+            patients = np.unique(run.test.patients[is_own], return_inverse=True)[1]
             estimates[name] = estimate_site_aurocs(logits, twin.labels[rows], patients)
     return estimates
 

@@ -1,0 +1,64 @@
+"""A live site compares the shared model with its own, and keeps that to itself."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from p2pftl.core import events
+from p2pftl.core.utils.state_codec import unpack_state
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
+from tests.live.nodes import p2pftl
+from tests.live.privacy.test_federations import LDA, list_events, make_sites, run_federation
+from tests.policies.exchanges.test_lda_choice import describe_scenario, write_sites
+
+
+def read_evaluation(folder: Path) -> dict[str, Any]:
+    return json.loads((folder / "summary.json").read_text("utf-8"))["evaluation"]
+
+
+@pytest.mark.parametrize("task", ["classification", "regression", "multilabel"])
+@pytest.mark.slow_after_first
+def test_nodes_have_the_local_baseline_of_the_simulator(tmp_path: Path, task: str) -> None:
+    table = write_sites(tmp_path, signal=6, patients=25)
+    scenario = describe_scenario(table) | {"method": "gossip", "task": task, "local_baseline": True}
+    if task != "classification":
+        text = table.read_text("utf-8").replace(",ill,", ",1,").replace(",normal,", ",0,")
+        table.write_text(text.replace("label", "ill"), "utf-8")
+        scenario["data"]["targets"] = ["ill"]
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario | {"training": {"steps": 3}}))
+    for name, *more in (("simulated", "--no-report"), ("live", "--live")):
+        result = p2pftl(tmp_path, "run", "s.yaml", "--executor=local", f"--out={name}", *more)
+        assert result.exit_code in (0, 3), result.output  # so short a run may learn nothing
+    live, simulated = (
+        read_evaluation(tmp_path / name)["benefit"] for name in ("live", "simulated")
+    )
+    assert live == simulated
+    assert live["mean"]["difference"][1] < live["mean"]["difference"][2]
+
+
+@pytest.mark.slow
+def test_sites_train_their_own_models_for_as_many_rounds(tmp_path: Path) -> None:
+    make_sites(tmp_path, "--allow-non-private")
+    run_federation(tmp_path)
+    (folder,) = tmp_path.glob("south/site/lung-*")
+    assert read_evaluation(folder)["benefit"]["sites"]["ct-02"]["own"]
+    assert unpack_state((folder / "local_baseline" / "ct-02.state").read_bytes())[0] == 2
+
+
+@pytest.mark.slow
+def test_status_does_not_show_that_a_site_chose_its_own_head(tmp_path: Path) -> None:
+    make_sites(tmp_path, "--allow-non-private")
+    for old, new in (("ill", "spare"), ("healthy", "ill"), ("spare", "healthy")):
+        (tmp_path / "west/ct" / old).rename(tmp_path / "west/ct" / new)
+    traffic = run_federation(tmp_path, **LDA)
+    assert list_events(tmp_path, events.HeadChosen)[-1].head == "own"
+    models = {twin.model for status in traffic.statuses for twin in status.twins.values()}
+    assert len(models - {""}) == 1
+    (folder,) = tmp_path.glob("west/site/lung-*")
+    assert STAYS_AT_SITE in load_model(folder / "models/ct-03.safetensors").card["caveats"]
