@@ -224,6 +224,21 @@ def average_estimates(
     return Estimate(value, influence, patients, sizes, min(part.lowest for part in parts))
 
 
+def average_sites(
+    estimates: Sequence[Estimate | None], weights: Sequence[float]
+) -> Estimate | None:
+    """Return the weighted mean over sites, whose patients have different numbers.
+
+    Each site's influences scatter about its own value, so those of a small one are enlarged.
+    """
+    if sum(one is not None for one in estimates) > 1:
+        estimates = [
+            one and replace(one, influence=one.influence / math.sqrt(1 - 1 / max(one.patients, 2)))
+            for one in estimates
+        ]
+    return average_estimates(estimates, weights)
+
+
 def average_models(estimates: Sequence[Estimate | None]) -> Estimate | None:
     """Return the mean over models that answered the same images, which adds no patients."""
     mean = average_estimates(estimates)

@@ -9,7 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from p2pftl.core.intervals import Estimate, average_estimates, average_models, estimate_auroc
+from p2pftl.core.intervals import (
+    Estimate,
+    average_models,
+    average_sites,
+    estimate_auroc,
+)
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.lda.private_statistics import Labels, LinearHead, fit_own_head, unproject_head
 from p2pftl.learning.lda.projection import Floats, Projection
@@ -71,7 +76,7 @@ def estimate_site_auroc(scores: Floats, folds: Labels, nodules: Nodules, sites: 
         estimate_auroc(scores[None, r], nodules.labels[r] == 1, nodules.patients[r], folds[r])
         for r in parts
     ]
-    mean = average_estimates(aurocs, [float(rows.sum()) for rows in parts])
+    mean = average_sites(aurocs, [float(rows.sum()) for rows in parts])
     assert mean is not None
     return mean
 

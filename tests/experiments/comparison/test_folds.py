@@ -11,7 +11,7 @@ from scipy import stats
 
 import p2pftl
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.intervals import estimate_auroc
+from p2pftl.core.intervals import average_sites, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.table import estimate_runs
@@ -72,4 +72,22 @@ def test_auroc_over_folds_ignores_their_offsets_and_covers_the_truth() -> None:
         scores = (is_ill + noise + 9 * folds)[None]
         _, low, high = estimate_auroc(scores, is_ill, patients, folds).interval
         covered.append(low <= stats.norm.cdf(1 / np.sqrt(2)) <= high)
+    assert 0.93 <= np.mean(covered) <= 0.995
+
+
+def test_difference_over_many_small_sites_covers_the_truth() -> None:
+    rng, is_ill, covered = make_generator(1, "sites"), np.arange(9) < 2, []
+    for _ in range(300):
+        one, other = (
+            average_sites(
+                [
+                    estimate_auroc(scores, is_ill, np.arange(9) + 9 * k)
+                    for k, scores in enumerate(model)
+                ],
+                [1.0] * 12,
+            )
+            for model in is_ill + rng.normal(size=(2, 12, 1, 9))
+        )
+        _, low, high = (one - other).interval
+        covered.append(low <= 0 <= high)
     assert 0.93 <= np.mean(covered) <= 0.995

@@ -18,6 +18,7 @@ from p2pftl.core.intervals import (
     Integers,
     average_estimates,
     average_models,
+    average_sites,
     estimate_mean_auroc,
     estimate_share,
 )
@@ -98,7 +99,7 @@ class RunPredictions:
     def _estimate_site_auroc(self, site: str | None) -> Estimate | None:
         if site is None:
             sites, images = np.unique(self.sites, return_counts=True)
-            return average_estimates([*map(self._estimate_site_auroc, sites)], images.tolist())
+            return average_sites([*map(self._estimate_site_auroc, sites)], images.tolist())
         rows = self.sites == site
         if not len(logits := self.logits[:, rows][self.serves[:, rows].any(1)]):
             return None

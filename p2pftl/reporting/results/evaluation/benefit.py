@@ -8,7 +8,13 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pftl.core.events import HeadChosen
-from p2pftl.core.intervals import Estimate, Floats, Integers, average_estimates, estimate_mean_auroc
+from p2pftl.core.intervals import (
+    Estimate,
+    Floats,
+    Integers,
+    average_sites,
+    estimate_mean_auroc,
+)
 from p2pftl.learning.lda.head_choice import OWN, SHARED
 
 USED = "used"
@@ -44,7 +50,7 @@ def summarize_benefit(
     judged = [site for site in sites.values() if all(site.by_model.values())]
     cases = [site.cases for site in judged]
     means = {
-        name: average_estimates([*_renumber_patients(judged, name)], cases)
+        name: average_sites([*_renumber_patients(judged, name)], cases)
         for name in (SHARED, OWN, USED)
     }
     keys = "head", "default", "basis", "patients", "aurocs"
