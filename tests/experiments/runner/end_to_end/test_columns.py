@@ -146,8 +146,12 @@ def test_other_formats_and_saliency_maps_take_covariates(run, tmp_path):
 )
 def test_covariates_serve_every_way_of_learning(table, tmp_path, settings):
     run = train(table, tmp_path, **settings)
-    assert run.summary["mean"]["auroc"] > 0.8
-    assert run.twin("ct-01").card["answers"]
+    model = run.twin("ct-01")
+    assert model.card["answers"]
+    young, old, male = model.model()(
+        torch.zeros(3, 1, 16, 16), torch.tensor([[-1.0, 0, 1, 0], [1, 0, 1, 0], [-1, 0, 0, 1]])
+    )[:, -1]
+    assert old - young > 3 * abs(male - young)
 
 
 @pytest.mark.slow
