@@ -56,6 +56,7 @@ CASES: dict[str, dict[str, Any]] = {
     "full": {},
     "head": {"transfer": "head"},
     "head-of-all-depths": {"transfer": "head", "model": {"embedding": "all"}},
+    "centre-crop": {"model": {"crop": 0.5}},
     "head-uncached": {"transfer": "head", "feature_cache": {"memory": 0}},
     "pretrained-head": {"model": "./tiny", "transfer": "head"},
     "pretrained-lora": {"model": "./tiny", "transfer": "lora", "training": ADAM},

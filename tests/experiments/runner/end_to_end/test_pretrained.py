@@ -81,7 +81,9 @@ def test_a_twin_saves_what_it_trains_and_its_model_needs_no_other_file(
     backbones = [*ran.folder.rglob("backbone-*")]
     assert len(backbones) == (way != "full")
     if not facts.get("behind"):
-        assert count_elements(file) == facts["shared"]
+        # A standardised head also shares means, variances and their share; the file has none.
+        statistics = 2 * load_file(file)["head.weight"].shape[1] + 1
+        assert count_elements(file) == facts["shared"] - statistics * ("is_linear_probe" in facts)
     for other in ran.folder.glob("**/models/best/ct-02.safetensors"):
         assert load_model(other).difference < 1e-4
     complete, _ = export_model(load_model(file), "safetensors", folder / "elsewhere")
@@ -215,7 +217,7 @@ def test_a_federation_carries_the_weights_and_a_site_takes_no_others(folder: Pat
         nodes.write_pictures(folder / f"north/ct{number}", number)
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
     url = f"--url=https://127.0.0.1:{nodes.find_free_port()}"
-    command = "site", "init", "north", url, *twins, "--allow-non-private"
+    command = "site", "init", "north", url, *twins, "--allow-non-private", "--files-per-patient=1"
     assert nodes.p2pftl(folder / "north", *command).exit_code == 0
     made = nodes.federate(folder, sites="north", model="./tiny", transfer="head")
     weights = (folder / "tiny/model.safetensors").read_bytes()
