@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.data.site import get_declared_classes
+from p2pftl.data.holdout.site import get_declared_classes
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.pacs.site_link import SiteLink, Studies
 from p2pftl.live.pacs.training_data import (

@@ -15,7 +15,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.findings import Finding
-from p2pftl.data.site import get_declared_classes, list_site_samples
+from p2pftl.data.holdout.site import get_declared_classes, list_site_samples
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
 from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile

@@ -10,7 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.data.site import split_site
+from p2pftl.data.holdout.site import split_site
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors

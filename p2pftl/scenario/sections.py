@@ -10,7 +10,7 @@ from annotated_types import Ge, Gt, Interval, Le, Lt
 
 from p2pftl.core.plugins.requirements import Component, Conflict
 from p2pftl.data.cohort import DataSource, PatientSplit
-from p2pftl.data.folds import Fold
+from p2pftl.data.holdout.folds import Fold
 from p2pftl.scenario.parsing.validation import (
     DefaultPolicy,
     Policy,

@@ -9,8 +9,8 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
-from p2pftl.data.folds import Fold
-from p2pftl.data.shards import split_into_shards
+from p2pftl.data.holdout.folds import Fold
+from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.split import BySite, Dirichlet, Iid
 from p2pftl.topology.topologies import Exponential, Line, Ring, Star
 

@@ -11,7 +11,7 @@ import pytest
 
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.cohort import DataSource
-from p2pftl.data.site import get_declared_classes, list_site_samples
+from p2pftl.data.holdout.site import get_declared_classes, list_site_samples
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images

@@ -15,9 +15,9 @@ from PIL import Image
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
+from p2pftl.data.holdout.shards import split_into_shards
+from p2pftl.data.holdout.site import list_site_samples, split_site
 from p2pftl.data.patients import make_identity, merge_keys, pseudonymize_keys
-from p2pftl.data.shards import split_into_shards
-from p2pftl.data.site import list_site_samples, split_site
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes

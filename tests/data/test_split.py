@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
-from p2pftl.data.shards import split_into_shards
+from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.split import ByScanner, Dirichlet, Iid, OneClass, Quantity, majority_label

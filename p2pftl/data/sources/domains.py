@@ -31,8 +31,8 @@ from p2pftl.data.cohort import (
     Shard,
 )
 from p2pftl.data.files import resize_to_square
-from p2pftl.data.folds import Fold
-from p2pftl.data.shards import split_into_shards
+from p2pftl.data.holdout.folds import Fold
+from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.split import Iid
 
 Bound = Annotated[float, Interval(ge=0, le=1)]

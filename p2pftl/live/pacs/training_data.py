@@ -19,9 +19,9 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Catalogue, DataSource, Identity, Shard, SiteSource
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts
+from p2pftl.data.holdout.site import list_site_samples
 from p2pftl.data.manifest import NOT_IN_TABLE
 from p2pftl.data.patients import make_identity
-from p2pftl.data.site import list_site_samples
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes

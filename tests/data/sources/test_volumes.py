@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
-from p2pftl.data.shards import split_into_shards
+from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import BySite
 from p2pftl.data.volumes import grid

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from p2pftl.data.cohort import Catalogue
-from p2pftl.data.site import list_site_samples
+from p2pftl.data.holdout.site import list_site_samples
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.profiles import BINS, DataProfile
 from p2pftl.live.admission import admit

@@ -10,7 +10,7 @@ import pytest
 from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Sample, Shard
-from p2pftl.data.shards import split_into_shards
+from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.split import Iid
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES

@@ -12,8 +12,8 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
 from p2pftl.data.findings import Finding
+from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_part_each
 from p2pftl.data.patients import merge_keys
-from p2pftl.data.shards import MIN_TRAINING_IMAGES, check_one_part_each
 from p2pftl.data.split import group_by_patient, majority_label
 
 _PARTS = ("train", "val", "test")

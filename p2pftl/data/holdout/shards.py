@@ -9,7 +9,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
-from p2pftl.data.folds import Fold
+from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.split import (
     Patients,
     ScannerSplit,
