@@ -12,7 +12,7 @@ data:
   test: 0.25
   validation: 0.15
 model: {use: timm/resnet18.a1_in1k, size: 224, levels: 4}
-transfer: head
+transfer: {use: head, standardise: false}
 training: {lr: 0.01, momentum: 0.9, decay: 0.93, batch: 32, steps: 15, loss: balanced, own_prior: true, seconds_per_sample: 0.005}
 models: none
 previews: false
@@ -22,16 +22,16 @@ evaluate: {every: 15}
 
 variants:
   gossip: {}
-  gossip-lda: {method: gossip_lda}
+  gossip-lda: {method: gossip_lda, exchange: {head: shared}}
   gossip-exact: {method: gossip_exact}
   fedavg: &server {method: fedavg, cloud: {wait: 4, deadline: 2}}
   server-lda: &lda {<<: *server, knowledge: lda}
   # per cent of the twins are off at any time; every 8 s others are drawn
-  gossip-lda-absent-25: {method: gossip_lda, incidents: &some [{kind: absences, share: 0.25, length: 8, until: 1000}]}
+  gossip-lda-absent-25: {method: gossip_lda, exchange: {head: shared}, incidents: &some [{kind: absences, share: 0.25, length: 8, until: 1000}]}
   gossip-exact-absent-25: {method: gossip_exact, incidents: *some}
   fedavg-absent-25: {<<: *server, incidents: *some}
   server-lda-absent-25: {<<: *lda, incidents: *some}
-  gossip-lda-absent-50: {method: gossip_lda, incidents: &half [{kind: absences, share: 0.5, length: 8, until: 1000}]}
+  gossip-lda-absent-50: {method: gossip_lda, exchange: {head: shared}, incidents: &half [{kind: absences, share: 0.5, length: 8, until: 1000}]}
   gossip-exact-absent-50: {method: gossip_exact, incidents: *half}
   fedavg-absent-50: {<<: *server, incidents: *half}
   server-lda-absent-50: {<<: *lda, incidents: *half}

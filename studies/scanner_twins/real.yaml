@@ -12,13 +12,13 @@ data:
   test: 0.25
   validation: 0.15
 model: {use: timm/resnet18.a1_in1k, size: 224, levels: 4}
-transfer: head
+transfer: {use: head, standardise: false}
 training: {lr: 0.01, momentum: 0.9, decay: 0.93, batch: 32, steps: 15, loss: balanced, own_prior: true, seconds_per_sample: 0.005}
 models: none
 previews: false
 
 variants:
-  gossip-lda: {method: gossip_lda}
+  gossip-lda: {method: gossip_lda, exchange: {head: shared}}
   server-lda: {method: fedavg, knowledge: lda}
   local-lda: {method: local, knowledge: lda}
   gossip-exact: {method: gossip_exact}

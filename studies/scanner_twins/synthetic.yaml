@@ -7,7 +7,7 @@ topology: {use: exponential, twins: 8}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
 data: {use: synthetic_ct, task: opacity_type, patients: 300, slices: 2, split: {use: dirichlet, alpha: 0.3, min_patients: 10}, test: 0.3, left_out_sites: [ct-09]}
 model: {backbone: compact}
-transfer: head
+transfer: {use: head, standardise: false}
 training: {lr: 0.3, decay: 0.9, batch: 8, steps: 8, loss: balanced, own_prior: true, seconds_per_sample: 0.02}
 evaluate: {every: 12}
 models: none
@@ -25,7 +25,7 @@ twins:
   ct-09: {vendor: PHILIPS, kernel: soft, dose: 0.7, slice_mm: 3}   # has no twin
 
 variants:
-  gossip-lda: {method: gossip_lda}
+  gossip-lda: {method: gossip_lda, exchange: {head: shared}}
   server-lda: {method: fedavg, knowledge: lda}
   gossip-exact: {method: gossip_exact}
   gossip: {}

@@ -21,4 +21,4 @@ variants:
   epochs-1: {}
   epochs-4: {rounds: 2, training: {epochs: 4}}
   epochs-8: {rounds: 1, training: {epochs: 8}}
-  gossip-lda: {method: gossip_lda, rounds: 1, training: {shift: 0, flip: false}}
+  gossip-lda: {method: gossip_lda, exchange: {head: shared}, rounds: 1, training: {shift: 0, flip: false}}

@@ -23,7 +23,7 @@ variants:
   imagenet: &imagenet {source: null, model: {weights: ../data/weights/squeezenet1_1-imagenet1k.safetensors}}
   scratch: {source: null}
   gossip-exact: {method: gossip_exact}
-  gossip-lda: &lda {method: gossip_lda, training: {shift: 0, flip: false}}
+  gossip-lda: &lda {method: gossip_lda, exchange: {head: shared}, training: {shift: 0, flip: false}}
   gossip-lda-imagenet: {<<: [*lda, *imagenet]}
 
 tune: {trials: 2, metric: loss, values: {training.lr: [1.0e-4, 3.0e-4]}}
