@@ -5,14 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
 from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged, WrappingTask
 from p2pftl.learning.privacy.ledger import SimulatedLedger
-from p2pftl.learning.transfer import Head
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery
 from p2pftl.twin.twin import Twin
@@ -73,6 +72,7 @@ def _isolate(task: Task) -> Task:
     learner = task.task if isinstance(task, WrappingTask) else task
     if not isinstance(learner, NetworkLearner):
         return learner
-    if isinstance(transfer := learner.transfer, Head):
+    transfer: Any = learner.transfer
+    if transfer.is_standardised:
         transfer = replace(transfer, min_patients=1)
     return replace(learner, transfer=transfer, ledger=SimulatedLedger(), preview_path=None)
