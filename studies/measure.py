@@ -50,6 +50,7 @@ def run_experiment(experiment: Experiment, scenarios: Path, out: Path) -> Varian
         baseline=experiment.baseline,
         bounds=experiment.bounds,
         twins=experiment.twins,
+        folds=experiment.folds,
         out=out,
         in_process=True,
     )

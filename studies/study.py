@@ -32,6 +32,7 @@ class Experiment:
         target: value of the first metric that counts as converged; with it, learning curves and
             confusion matrices are kept too
         twins: those whose scores count, separated by commas; None for all
+        folds: as `compare --folds`
     """
 
     file: str
@@ -41,6 +42,7 @@ class Experiment:
     target: float | None = None
     bounds: bool = False
     twins: str | None = None
+    folds: str | None = None
 
 
 @dataclass(frozen=True)

@@ -136,6 +136,21 @@ def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> N
     assert estimate_site_auroc(scores[0], folds[0], nodules, sites).value == 4 / 6
 
 
+def test_joining_study_reaches_what_its_page_concludes() -> None:
+    results = read_results("joining")
+    nodules, unlike, left_out, slices = (
+        {name: one["site_auroc"]["mean"][0] for name, one in results[key].items()}
+        for key in ("nodules", "unlike", "left-out", "slices")
+    )
+    assert nodules["shared"] >= max(0.88, nodules["local-0.9"] + 0.015)
+    assert results["nodules"]["local-0.9"]["site_auroc"]["difference"][2] < 0
+    assert left_out["shared"] >= nodules["shared"] - 0.02
+    assert slices["fedavg"] >= slices["shared"] - 0.03
+    for found in (nodules, unlike):
+        assert found["chosen"] >= max(found["shared"], found["local-0.9"]) - 0.01
+    assert [case["warns"] for case in results["confounded"].values()] == [False] + [True] * 5
+
+
 def _check_privacy_figures(results: Results) -> None:
     assert results["9 sites"]["shared, epsilon 3"]["auroc"]["mean"][0] >= 0.84
     assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][0] >= 0.01
