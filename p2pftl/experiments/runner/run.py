@@ -296,7 +296,7 @@ class _StageRunner:
         stage.write_scenario()
         stage.folder.remove_derived_files()
         with translate_disk_errors("the profiles"):
-            write_profiles(stage.folder.path, profile_twins(plan))
+            write_profiles(stage.folder.path, profile_twins(plan, with_pixels=self.report))
         logs = DeviceLogWriter(stage.folder.path / TWINS_FOLDER)
         opened_sinks = [
             OpenedSink(sink, stage.folder.path / SINKS_FOLDER)
