@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl import __version__
+from p2pftl.core import codes
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.bags import Rows
@@ -30,6 +31,7 @@ from p2pftl.reporting.results.evaluation.summary import (
     summarize_classifier,
 )
 
+_ON_SPLITS = f"{codes.PATIENT_IDENTITY} no patients are named"  # nothing is split here
 _FURTHER_METRICS = (
     Metric("sensitivity", description="mean over the labels, at a probability of one half"),
     Metric("specificity", description="mean over the labels, at a probability of one half"),
@@ -64,7 +66,7 @@ def evaluate_model(
         "model": {key: model.card[key] for key in ("run", "twin", "digest", "synthetic")},
         "classes": model.data.classes,
         "data": _describe_data(data) | {"unfamiliar": answers.unfamiliar},
-        "data_notes": data.catalogue.notes,
+        "data_notes": [note for note in data.catalogue.notes if not note.startswith(_ON_SPLITS)],
         "caveats": caveats,
         "warnings": [*_list_warnings(data, answers)],
         "evaluation": {"unit": data.unit, "pooling": pooling, **scores},
