@@ -210,8 +210,8 @@ def average_estimates(
 ) -> Estimate | None:
     """Return the mean of those that are defined, such as one for each class or site."""
     parts = [part for part in estimates if part is not None]
-    if not parts:
-        return None
+    if len(parts) < 2:
+        return parts[0] if parts else None
     shares = np.array(weights or [1.0] * len(estimates))[[part is not None for part in estimates]]
     value, shares = fmean([part.value for part in parts], shares.tolist()), shares / shares.sum()
     influence = shares @ stack_influences(parts)
