@@ -318,7 +318,10 @@ class RunState:
         samples = {name: twin.validation or 0 for name, twin in self.facts.twins.items()}
         # No number of rounds improves a head that is computed from all records.
         is_final = bool(self.records.last)
-        return judge_validation(self._validation, self.metrics.leading, samples, is_final=is_final)
+        plain = [event.confusions[0] for event in self.own_prior.values()]
+        return judge_validation(
+            self._validation, self.metrics.leading, samples, is_final=is_final, without_prior=plain
+        )
 
     def judge_convergence(self) -> str:
         """Return a warning if a head on frozen features was still improving, else ""."""

@@ -43,6 +43,7 @@ def judge_validation(
     samples: Mapping[str, int],
     *,
     is_final: bool = False,
+    without_prior: Sequence[Sequence[Sequence[int]]] = (),
 ) -> tuple[str, bool]:
     """Return what is wrong with the last validation scores or "", and whether it degrades the run.
 
@@ -51,6 +52,7 @@ def judge_validation(
     Args:
         history: scores of the honest twins, by round from 0
         is_final: whether more rounds would change nothing, so that chance degrades any run
+        without_prior: with `training.own_prior`, each twin's test confusion matrix without it
     """
     if not history:
         return "", False
@@ -63,6 +65,10 @@ def judge_validation(
     ]
     if metric.chance is None and all(scores.get("confusion") for scores in rounds[-1]):
         collapsed, at_chance = _judge_classifier(rounds)
+        # Validation adds the site's class prior, which the model file does not. With a rare class,
+        # a useful model then gives a nearly constant answer.
+        if (plain := estimate_skill(without_prior)) and plain.value >= CHANCE_SKILL:
+            at_chance &= not _ranks_above_chance(rounds[-1])
     elif sum(samples.get(name, 0) for name in twins) >= MIN_SAMPLES:
         collapsed, at_chance = _judge_metric(rounds, metric)
     else:
@@ -138,6 +144,20 @@ def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bo
         if best
     )
     return collapsed, last.value < CHANCE_SKILL and last.upper_limit < USEFUL_SKILL
+
+
+def _ranks_above_chance(twins: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the mean AUROC is clearly above 0.5, by Mann and Whitney's variance."""
+    aurocs, weights = [], []
+    for twin in twins:
+        counts = [sum(row) for row in twin["confusion"] if any(row)]
+        if len(counts) > 1 and twin.get("auroc") is not None:
+            rarest, total = min(counts), sum(counts)
+            aurocs.append(twin["auroc"])
+            weights.append(12 * rarest * (total - rarest) / (total + 1))
+    if not aurocs:
+        return False
+    return fmean(aurocs, weights) - 0.5 > max(2 / math.sqrt(sum(weights)), CHANCE_SKILL / 2)
 
 
 def _judge_metric(

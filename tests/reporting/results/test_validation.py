@@ -57,6 +57,17 @@ def test_classifiers(rounds: dict[int, list[Any]], verdict: str) -> None:
     assert judge(rounds) == verdict
 
 
+@pytest.mark.parametrize(
+    ("auroc", "plain", "degrades"),
+    [(0.76, [GOOD], False), (0.6, [GOOD], True), (0.76, [CONSTANT], True), (0.76, [], True)],
+)
+def test_class_prior_does_not_put_a_useful_model_at_chance(
+    auroc: float | None, plain: list[Any], degrades: bool
+) -> None:
+    history = {9: {"a": {"confusion": [[37, 1], [13, 1]], "auroc": auroc}}}
+    assert judge_validation(history, Metric("accuracy"), {}, without_prior=plain)[1] is degrades
+
+
 def test_skill_is_balanced_accuracy_between_a_constant_answer_and_no_mistake() -> None:
     assert estimate_skill([[[75, 25], [5, 20]]]) == pytest.approx((0.55, 0.0125**0.5))
 
