@@ -217,7 +217,8 @@ def _note_needed_patients(plan: Plan) -> list[str]:
 def _localise_data(values: dict[str, Any]) -> list[str]:
     """Remove everything about the organiser's own files, and return notes on it."""
     data = values["data"]
-    keys = (*DATA_KEYS, *SIMULATED_DATA_KEYS[1:])
+    always_set = ("split", "fold")
+    keys = [key for key in (*DATA_KEYS, *SIMULATED_DATA_KEYS) if key not in always_set]
     ignored = [f"data.{key}" for key in keys if data.get(key) and data[key] != os.devnull]
     values["data"] = {
         key: None if key in DATA_KEYS else part
