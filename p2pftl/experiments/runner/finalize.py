@@ -146,7 +146,10 @@ def _format_closing_lines(
                     f"{name} alone: AUROC {alone['auroc'][0]:.3f}; lead of the model"
                     f" {lead[0]:+.3f}{limits}"
                 )
-    yield from describe_benefit(document)
+    yield from describe_benefit(document, outcome.summary.last_state.facts.group)
+    confounding = document.get("evaluation", {}).get("confounding")
+    if confounding and at_site:
+        yield f"confounding: {SiteConfounding(**confounding).describe()}"
     if (prior := document.get("own_prior")) and prior["with"]["rare_images"]:
         yield "own site without / with its prior: " + ", ".join(
             f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"
@@ -171,7 +174,7 @@ def _format_closing_lines(
     warnings = outcome.summary.last_state.list_warnings()
     facts = outcome.summary.last_state.facts
     warnings += [*facts.model.get("notes", ()), *list_noise_warnings(facts)]
-    if confounding := document.get("evaluation", {}).get("confounding"):
+    if confounding:
         warnings += SiteConfounding(**confounding).list_warnings()
     notes = (
         *document["data_notes"],

@@ -13,6 +13,8 @@ from PIL import Image
 import p2pftl
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.lda.head_choice import EmbeddedImages
+from p2pftl.reporting.report.pages.verdict import HEADS, judge_run
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.summary import SUMMARY_FILE
 
 SITES = ("east", "north", "south", "west")
@@ -69,6 +71,7 @@ def test_unlike_site_uses_and_saves_its_own_head(tmp_path: Path, mode: str) -> N
     west = benefit["sites"]["west"]
     assert west["shared"][0] < 0.2 < 0.9 < west["own"][0] == west["used"][0]
     assert west["difference"][2] < 0
+    assert HEADS["own"] in judge_run(load_run(tmp_path / "run")).sentences[1]
     assert summary["status"] == "done"
     for site, expected in (("west", True), ("east", False)):
         model = p2pftl.load_model(tmp_path / "run" / "models" / f"{site}.safetensors")

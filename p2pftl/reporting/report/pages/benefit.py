@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 
 from p2pftl.core.metrics import Metric
-from p2pftl.core.utils.terminal_text import join_names
-from p2pftl.learning.lda.head_choice import BLEND, MIN_PATIENTS, OWN, SHARED
+from p2pftl.learning.lda.head_choice import MIN_PATIENTS, OWN, SHARED
 from p2pftl.reporting.report.pages.performance import make_cell
-from p2pftl.reporting.report.pages.verdict import AUROC, format_limits, format_value
+from p2pftl.reporting.report.pages.verdict import (
+    AUROC,
+    HEADS,
+    format_limits,
+    format_value,
+    name_heads,
+)
 from p2pftl.reporting.results.evaluation.benefit import USED
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.summary import SummaryDict, read_metrics
 from p2pftl.reporting.results.table import Table
-
-_HEADS = {SHARED: "the shared head", BLEND: "the blend", OWN: "the own head"}
 
 
 def get_metric(document: SummaryDict) -> Metric:
@@ -25,22 +27,24 @@ def get_metric(document: SummaryDict) -> Metric:
     return AUROC if key == AUROC.key else read_metrics(document)[key]
 
 
-def describe_benefit(document: SummaryDict) -> Iterator[str]:
+def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
     """Yield the closing lines of a run on the shared model against the sites' own."""
     if not (entry := document.get("evaluation", {}).get("benefit")):
         return
     metric, mean = get_metric(document), entry["mean"]
     if difference := mean["difference"]:
         shared, own = (format_value(mean[name][0], metric) for name in (SHARED, OWN))
-        limits = format_limits(difference, metric, "+")
+        limits, better = format_limits(difference, metric, "+"), _judge_difference(mean, metric)
         yield (
             f"{metric.title} {'at this site' if 'sites' in document else 'within sites'}: shared"
             f" model {shared}, own model {own}, difference"
-            f" {format_value(difference[0], metric, '+')}{limits and f' ({limits})'}"
+            f" {format_value(difference[0], metric, '+')}{limits and f' ({limits})'};"
+            f" better: {better}"
         ).replace("−", "-")
-    if heads := Counter(choice["head"] for choice in entry["choices"].values()):
-        uses = (f"{_HEADS[name]} at {format_count(n, 'twin')}" for name, n in heads.most_common())
-        yield f"in use: {join_names(list(uses))}"
+    if choices := entry["choices"]:
+        first, *others = choices.values()
+        reason = "" if others else f" ({_explain_choice(first, group)})"
+        yield f"in use: {name_heads(choices)}{reason}"
 
 
 def tabulate_benefit(run: RunRecord) -> Table:
@@ -77,11 +81,11 @@ def _judge_difference(site: SummaryDict, metric: Metric) -> str:
 def tabulate_choices(run: RunRecord) -> Table:
     """Return the head that each twin uses, and the reason."""
     rows = [
-        [name, one["head"], *map(one["aurocs"].get, _HEADS), _explain_choice(one, run.facts.group)]
+        [name, one["head"], *map(one["aurocs"].get, HEADS), _explain_choice(one, run.facts.group)]
         for name in run.listed_twins
         if (one := run.benefit["choices"].get(name))
     ]
-    return Table(["site", "uses", *(f">{name}" for name in _HEADS), "why"], rows)
+    return Table(["site", "uses", *(f">{name}" for name in HEADS), "why"], rows)
 
 
 def _explain_choice(choice: SummaryDict, group: str) -> str:
@@ -93,4 +97,4 @@ def _explain_choice(choice: SummaryDict, group: str) -> str:
     patients = format_count(choice["patients"], f"{kind} {group}")
     if choice["head"] == choice["default"]:
         return f"no other head is clearly better on {patients}"
-    return f"the best on {patients}, where {_HEADS[choice['default']]} is clearly behind"
+    return f"the best on {patients}, where {HEADS[choice['default']]} is clearly behind"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import join_names
+from p2pftl.learning.lda.head_choice import BLEND, OWN, SHARED
 from p2pftl.reporting.report.narrative import describe_run_status, describe_site_scores
 from p2pftl.reporting.report.pages.protocol import Audit
 from p2pftl.reporting.results.finished_run import RunRecord
@@ -26,6 +28,7 @@ Interval = Sequence[Any] | None
 """[value, low, high] of summary.json; the limits may be None."""
 
 AUROC = Metric("auroc", "AUROC", is_share=False)
+HEADS = {SHARED: "the shared head", BLEND: "the blend", OWN: "the site's own head"}
 _SHARE = Metric("share")
 
 
@@ -88,6 +91,14 @@ def make_key_figure(name: str, interval: Interval, metric: Metric, sign: str = "
     return KeyFigure(name, value, limits and f"95 % CI {limits}")
 
 
+def name_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
+    """Name the heads that the twins chose; with several twins, also how many chose each."""
+    heads = Counter(choice["head"] for choice in choices.values()).most_common()
+    if len(choices) == 1:
+        return HEADS[heads[0][0]]
+    return join_names([f"{HEADS[name]} at {format_count(n, 'twin')}" for name, n in heads])
+
+
 def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     """Return a sentence on its quality, one on local training, and its key figures."""
     classifier = run.classifier
@@ -101,11 +112,15 @@ def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
     comparison = _describe_margin(run, AUROC, difference)
     # What counts for a hospital is its own patients, unless there are too few to tell.
-    within = run.benefit.get("mean", {})
+    within, title = run.benefit.get("mean", {}), "AUROC gain over local"
     if within.get("difference") and (not difference or within["patients"] >= FEW_TEST_PATIENTS):
         difference, comparison = within["difference"], _describe_benefit(run, AUROC)
+        choices = run.benefit["choices"]
+        if any(choice["head"] != SHARED for choice in choices.values()):
+            title = "AUROC, shared − own"  # the other figures are of another model
+            comparison += f" In use: {name_heads(choices)}."
     if difference:
-        figures.append(make_key_figure("AUROC gain over local", difference, AUROC, "+"))
+        figures.append(make_key_figure(title, difference, AUROC, "+"))
     else:
         figures.append(make_key_figure("accuracy", scores["accuracy"], _SHARE))
     return _describe_classifier(run), comparison, figures
