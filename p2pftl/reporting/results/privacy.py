@@ -21,7 +21,7 @@ NOT_COVERED = (
     " on the same patients"
 )
 STAYS_AT_SITE = (
-    "each twin blends the shared head with its own, which has no noise; its model, scores and"
+    "each twin also fits its model to its own patients, without noise; its model, scores and"
     " report must stay at its site"
 )
 SHARED_NOISE = (
