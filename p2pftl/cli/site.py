@@ -261,7 +261,7 @@ def confirm(
     new = members.pending[name]
     check_cards(members.listed.cards, consent.terms.outline.receivers)
     rows = [
-        ("new member", f"{name}: {new.describe()}"),
+        ("new card", f"{name}: {new.describe()}"),
         ("gets", "models and statuses as the terms say"),
     ]
     check_fingerprint(_ask(rows, accept, f"{name}'s card"), new.fingerprint, f"the card of {name}")
@@ -276,6 +276,7 @@ def approve(
 ) -> int:
     """Show how a proposed experiment differs, and agree to it; a running node follows at once."""
     from p2pftl.live.consortium.approval import approve_proposal
+    from p2pftl.live.membership.cards import announce_card
     from p2pftl.live.membership.consent import ConsentStore, find_current_file
     from p2pftl.live.membership.federation_file import read_federation
 
@@ -286,7 +287,7 @@ def approve(
     name = admission.file.terms.name
     print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
     for pending in admission.members.pending:
-        print_text(f"{pending} has a new card; to admit it: p2pftl site confirm {pending}")
+        print_text(announce_card(pending))
     return 0
 
 
@@ -516,6 +517,7 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
 
 
 def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
+    from p2pftl.live.membership.cards import announce_card
     from p2pftl.live.pacs.store import OUT_OF_SERVICE
     from p2pftl.reporting.results.formatting import format_bytes, format_seconds
 
@@ -539,9 +541,7 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
         ] or [(*place, "", "relay" if site.present else "absent", "", "", "", "")]  # fmt: skip
         notes += [f"{name}: {site.problem}"] * bool(site.problem)
     _print_rows(rows, has_header=True)
-    notes += [
-        f"{name} has a new card; to admit it: p2pftl site confirm {name}" for name in view.pending
-    ]
+    notes += map(announce_card, view.pending)
     if view.is_current:
         notes += [view.waiting, *(f"{title} {url}" for title, url in view.links.items())]
     for note in filter(None, notes):

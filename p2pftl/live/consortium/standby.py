@@ -13,6 +13,7 @@ from p2pftl.core.utils.log_file import LogFile
 from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import Admission
+from p2pftl.live.membership.cards import announce_card
 from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.node.driver import RunClock
 from p2pftl.live.node.network_view import view_network
@@ -57,9 +58,11 @@ def stand_by(
         while not (interrupts.stop_requested or admission.consent.find_successor()):
             if was_late and get_today() <= terms.ends:
                 return
-            if (waiting := _explain_waiting(admission, problem)) != shown:
-                view.show_status(shown := waiting)
-                logger.info(waiting)
+            waiting = _explain_waiting(admission, problem)
+            text = "; ".join([waiting, *map(announce_card, node.members.pending)])
+            if text != shown:
+                view.show_status(shown := text)
+                logger.info(text)
             _save_state(admission, node, waiting)
             await asyncio.sleep(SAVE_SECONDS)
 

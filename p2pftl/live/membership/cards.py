@@ -185,3 +185,8 @@ def check_cards(cards: Sequence[Card], seats: Collection[str]) -> None:
         if not set(card.inboxes) & set(listening):
             problem = f"{card.site} has no inbox: {', '.join(card.via)} is no member with a url"
             raise refuse(problem, f"sites with a url: {', '.join(listening) or 'none'}")
+
+
+def announce_card(site: str) -> str:
+    """Tell the operator that a card of `site` waits for confirmation."""
+    return f"{site} has a new card; to admit it: p2pftl site confirm {site}"

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from p2pftl.core import events
 from p2pftl.core.metrics import MetricSet
+from p2pftl.live.membership.cards import announce_card
 from p2pftl.live.network.status import Scores, TwinStatus
 from p2pftl.live.node.node import Node
 from p2pftl.topology.graph import CLOUD
@@ -113,8 +114,7 @@ class RemoteEventFeed:
         for site, card in members.pending.items():
             if card.fingerprint not in self._told:
                 self._told.add(card.fingerprint)
-                text = f"{site} has a new card; to admit it: p2pftl site confirm {site}"
-                yield events.Notice(t=t, text=text)
+                yield events.Notice(t=t, text=announce_card(site))
 
     def _check_presence(
         self, t: float, name: str, site: str, status: TwinStatus | None

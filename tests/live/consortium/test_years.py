@@ -69,6 +69,7 @@ def test_three_sites_run_two_experiments_and_renew_a_key_between_them(tmp_path: 
         replace_card(desk, "south")
         nodes["south"] = stack.enter_context(stay(desk, "south", first))
         wait_for_status(desk, "west", "site confirm south")
+        wait_for(desk, lambda: "site confirm south" in (desk / "west/site/p2pftl.log").read_text())
         assert p2pftl(desk / "west", "site", "confirm", "south", "--accept", card).exit_code == 0
 
         mark = desk / "imported"
