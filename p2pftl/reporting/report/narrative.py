@@ -91,6 +91,9 @@ def describe_rates(classifier: SummaryDict) -> str:
     positive = classifier["positive_class"]
     whose = "mean over classes" if positive is None else f"for {positive}"
     whose += " (a guess: set evaluate.positive_class)" * classifier["positive_assumed"]
+    thresholds = {one["value"] for one in classifier.get("thresholds", {}).values()}
+    if len(thresholds) == 1 and thresholds != {0.5}:  # the other closing lines are at 0.5
+        whose += f" at threshold {thresholds.pop():.2f}"
     cases = format_count(
         classifier["by_image"]["images"], f"test {classifier.get('unit', 'image')}"
     )
