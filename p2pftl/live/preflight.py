@@ -169,6 +169,8 @@ def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[F
         profiles |= profile_twins(plan)
     if profiles:
         text = f"no profile is shared of {missing}" if missing else "all twins share a profile"
+        if any(plan.scenario.privacy for plan in plans.values()):
+            text = "with differential privacy, each site sees only its own profile"
         yield Finding(
             "sites' data", text, tables=list_narrow_tables(dict(sorted(profiles.items())))
         )
