@@ -243,8 +243,11 @@ def list_classifier_limits(run: RunRecord) -> Iterator[str]:
     """Yield what the test of a classifier does not show; nothing for another task."""
     if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
         scores = run.classifier["by_image"]
-        if (scores["accuracy"][1] or 0) <= max(scores["labels"]) / scores["images"]:
-            yield "The test does not show that the model is better than guessing."
+        if (scores["accuracy"][1] or 0) <= (share := max(scores["labels"]) / scores["images"]):
+            yield (
+                "The test does not show that the model is better than guessing: always answering"
+                f" the commonest class is right for {format_value(share)}."
+            )
     if run.classifier.get("positive_assumed"):
         yield "Which class is the positive one is a guess: set evaluate.positive_class."
     counts = run.classifier.get("by_image", {}).get("labels", ())
