@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -91,3 +93,26 @@ def test_difference_over_many_small_sites_covers_the_truth() -> None:
         _, low, high = (one - other).interval
         covered.append(low <= 0 <= high)
     assert 0.93 <= np.mean(covered) <= 0.995
+
+
+def attack_sites(folder: Path, *attackers: str) -> dict[str, Any]:
+    scenario = describe_scenario(write_sites(folder, signal=8, patients=16))
+    return scenario | {"rounds": 1, "attacks": [{"use": "sign_flip", "twins": [*attackers]}]}
+
+
+def compare_with_pooled(folder: Path, folds: int | str, *attackers: str) -> Any:
+    scenario, methods = attack_sites(folder, *attackers), ["gossip_lda", "pooled"]
+    return p2pftl.compare(scenario, methods=methods, folds=folds, out=folder / "out", jobs=1)
+
+
+@pytest.mark.slow
+def test_left_out_attacker_keeps_the_intervals_over_patients(tmp_path: Path) -> None:
+    table = compare_with_pooled(tmp_path, "sites", "east").table.set_index(["variant", "metric"])
+    rows = table.loc["gossip_lda"].loc[["accuracy", "site_auroc"]]
+    assert list(rows["resampled"]) == ["patients"] * 2
+    by_fold = [
+        np.mean([one["test"]["accuracy"] for name, one in twins.items() if name != "east"])
+        for file in tmp_path.glob("out/gossip_lda/*/summary.json")
+        for twins in [json.loads(file.read_text("utf-8"))["twins"]]
+    ]
+    assert rows["mean"]["accuracy"] == pytest.approx(np.mean(by_fold), abs=1e-5)

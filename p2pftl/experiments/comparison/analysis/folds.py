@@ -28,7 +28,7 @@ def join_folds(folds: Sequence[RunResult]) -> RunResult:
     first = folds[0]
     by_fold = {key: [fold.values.get(key) for fold in folds] for key in first.values}
     recorded = [fold.predictions for fold in folds if fold.predictions]
-    is_recorded = len(recorded) == len(folds) and len({len(one.logits) for one in recorded}) == 1
+    predictions = RunPredictions.join_folds(recorded) if len(recorded) == len(folds) else None
     matrices = [fold.confusion for fold in folds]
     joined = replace(
         first,
@@ -37,8 +37,8 @@ def join_folds(folds: Sequence[RunResult]) -> RunResult:
         confusion=np.sum(matrices, 0).tolist() if all(matrices) else [],
         status=next((fold.status for fold in folds if fold.status != "done"), "done"),
         test_images=sum(fold.test_images for fold in folds),
-        metrics=first.metrics.extend([SITE_METRIC] * is_recorded),
-        predictions=RunPredictions.join_folds(recorded) if is_recorded else None,
+        metrics=first.metrics.extend([SITE_METRIC] * bool(predictions)),
+        predictions=predictions,
         test_scores={},
         test_train_ratio=1 / (len(folds) - 1),
         partial_scores={

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
@@ -27,6 +28,7 @@ from p2pftl.reporting.results.evaluation.predictions import ScoredPredictions
 PREDICTION_METRICS = ("accuracy", "balanced_accuracy", "precision", "recall", "f1")
 """Metrics that follow from the predicted classes."""
 SITE_AUROC = "site_auroc"
+MAX_REPEATED_LOGITS = 1 << 25
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,11 +53,25 @@ class RunPredictions:
     serves: Bools
 
     @classmethod
-    def join_folds(cls, folds: Sequence[RunPredictions]) -> RunPredictions:
-        """Return the predictions of all folds, which have the same number of twins."""
-        numbered = [replace(one, folds=one.folds + k) for k, one in enumerate(folds)]
+    def join_folds(cls, folds: Sequence[RunPredictions]) -> RunPredictions | None:
+        """Return the predictions of all folds; None if their twins cannot be matched.
+
+        A fold that leaves out the site of an attacker has one twin more that counts. The twins of
+        each fold are then repeated to a common number, which changes no mean over them.
+        """
+        counts = {len(one.logits) for one in folds}
+        twins = math.lcm(*counts)
+        fits = twins * sum(one.logits[0].size for one in folds) <= MAX_REPEATED_LOGITS
+        if len(counts) > 1 and not (fits and all(one.serves.all() for one in folds)):
+            return None
+        numbered = [replace(one._repeat(twins), folds=one.folds + k) for k, one in enumerate(folds)]
         columns = ([getattr(one, item.name) for one in numbered] for item in fields(cls))
         return cls(*(np.concatenate(parts, int(parts[0].ndim > 1)) for parts in columns))
+
+    def _repeat(self, twins: int) -> RunPredictions:
+        rows = np.arange(twins) % len(self.logits)
+        columns = (getattr(self, item.name) for item in fields(self))
+        return RunPredictions(*(one[rows] if one.ndim > 1 else one for one in columns))
 
     @property
     def mixed_patients(self) -> int:
