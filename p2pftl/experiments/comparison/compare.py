@@ -298,7 +298,8 @@ class _Comparison:
             for key, cells in groups.items()
             if all(cell.summary is not None for cell in cells)
         )
-        return [join_folds(runs) if self.options.folds else runs[0] for runs in finished]
+        sites = ALL_TWINS if self.options.folds == "sites" else twins
+        return [join_folds(runs, sites) if self.options.folds else runs[0] for runs in finished]
 
     def _run_missing(self, cells: Sequence[Cell], split: str = "test") -> None:
         """Run those of `cells` that are not finished, after their source tasks.

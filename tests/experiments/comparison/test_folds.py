@@ -116,3 +116,12 @@ def test_left_out_attacker_keeps_the_intervals_over_patients(tmp_path: Path) -> 
         for twins in [json.loads(file.read_text("utf-8"))["twins"]]
     ]
     assert rows["mean"]["accuracy"] == pytest.approx(np.mean(by_fold), abs=1e-5)
+
+
+@pytest.mark.slow
+def test_pooled_model_is_scored_within_the_same_sites(tmp_path: Path) -> None:
+    import pandas
+
+    compare_with_pooled(tmp_path, 2, "east")
+    parts = pandas.read_csv(tmp_path / "out/parts.csv").dropna(subset="mean")
+    assert list(parts.groupby("variant")["part"].agg(tuple)) == [SITES[1:]] * 2

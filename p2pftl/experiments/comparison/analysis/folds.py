@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import astuple, replace
 from statistics import fmean
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pftl.core.metrics import Metric
 from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
-from p2pftl.experiments.comparison.analysis.run_results import Evaluation, RunResult
+from p2pftl.experiments.comparison.analysis.run_results import ALL_TWINS, Evaluation, RunResult
 from p2pftl.reporting.results.evaluation.partial_scores import PartialScores
 
 SITE_METRIC = Metric(
@@ -20,15 +20,21 @@ SITE_METRIC = Metric(
 )
 
 
-def join_folds(folds: Sequence[RunResult]) -> RunResult:
+def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) -> RunResult:
     """Return the result of one variant and seed over all of its folds.
 
     A metric that is not known by patient, and every cost, is the mean over the folds.
+
+    Args:
+        sites: those that count for the metrics within sites, also of the pooled model
     """
     first = folds[0]
     by_fold = {key: [fold.values.get(key) for fold in folds] for key in first.values}
     recorded = [fold.predictions for fold in folds if fold.predictions]
     predictions = RunPredictions.join_folds(recorded) if len(recorded) == len(folds) else None
+    if predictions:
+        counts = np.array([site in sites for site in predictions.sites.tolist()])
+        predictions = replace(predictions, serves=predictions.serves & counts)
     matrices = [fold.confusion for fold in folds]
     joined = replace(
         first,
