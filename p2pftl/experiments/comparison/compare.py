@@ -156,6 +156,8 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
     metric, target = parse_target(options.target, rows[0].scenario.measured)
     baseline = _choose_baseline(rows, options.baseline)
     selected_twins = _select_twins(options, rows)
+    if options.folds == "sites":
+        _require_two_twins(selected_twins, rows[0])
     count = 1 if options.folds else DEFAULT_SEED_COUNT
     seeds = choose_seeds(options.file, options.settings, options.seeds, options.axes, count)
     name = scenario.name
@@ -212,6 +214,17 @@ def _apply_folds(options: ComparisonOptions) -> ComparisonOptions:
         problem = f"--folds {folds} is neither a number from 2 to 1000 nor sites"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="for example --folds 5")
     return replace(options, settings=[*options.settings, f"data.folds={folds}", "data.fold=1"])
+
+
+def _require_two_twins(selected: TwinSelection, row: Variant) -> None:
+    """Raise E613 if some left-out site would be tested by no twin that counts."""
+    names = [
+        name for name in row.scenario.topology.build(row.scenario.seed).names if name in selected
+    ]
+    if len(names) == 1:
+        problem = f"only {names[0]} counts, so no model would be tested at its site"
+        fix = "let two or more honest twins count, or use a number of folds"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="--folds sites", fix=fix)
 
 
 def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:

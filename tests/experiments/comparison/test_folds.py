@@ -125,3 +125,8 @@ def test_pooled_model_is_scored_within_the_same_sites(tmp_path: Path) -> None:
     compare_with_pooled(tmp_path, 2, "east")
     parts = pandas.read_csv(tmp_path / "out/parts.csv").dropna(subset="mean")
     assert list(parts.groupby("variant")["part"].agg(tuple)) == [SITES[1:]] * 2
+
+
+def test_left_out_sites_need_two_twins_that_count(tmp_path: Path) -> None:
+    with pytest.raises(P2pftlError, match="E613"):
+        compare_with_pooled(tmp_path, "sites", *SITES[1:])
