@@ -59,8 +59,10 @@ class SecureAggregation(Component):
             return
         if scenario.gossips:
             most = min(map(len, nx.connected_components(topology.graph())))
-        if most < self.k:
+        left_out = int(scenario.data.folds == "sites")
+        if (most := most - left_out) < self.k:
             problem = f"a sum needs {self.k} sites, but only {most} can reach each other"
+            problem += " when one is left out" * left_out
             fix = "add twins or edges, or lower secure_aggregation.k"
             yield Conflict("secure_aggregation.k", problem, fix, codes.INVALID_SECURE_GROUP)
 

@@ -12,6 +12,7 @@ import pytest
 from scipy import stats
 
 import p2pftl
+from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.intervals import average_sites, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
@@ -130,3 +131,10 @@ def test_pooled_model_is_scored_within_the_same_sites(tmp_path: Path) -> None:
 def test_left_out_sites_need_two_twins_that_count(tmp_path: Path) -> None:
     with pytest.raises(P2pftlError, match="E613"):
         compare_with_pooled(tmp_path, "sites", *SITES[1:])
+
+
+def test_secure_sum_does_not_count_the_left_out_site(tmp_path: Path) -> None:
+    scenario = describe_scenario(write_sites(tmp_path, patients=8))
+    scenario["secure_aggregation"] = {"k": len(SITES)}
+    with pytest.raises(P2pftlError, match=codes.INVALID_SECURE_GROUP):
+        p2pftl.compare(scenario, methods=["gossip_lda", "local"], folds="sites", out=tmp_path / "o")
