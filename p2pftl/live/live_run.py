@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
-from p2pftl.core.events import RunFinished, RunPlanned
+from p2pftl.core.events import Notice, RunFinished, RunPlanned
 from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
 from p2pftl.experiments.runner.model_card import complete_cards, describe_models
@@ -153,11 +153,19 @@ class LiveResults:
         has_heads = name in known.twins and known.twins[name].heads
         if has_heads or not is_evaluated(name, self.summary.last_state):
             return
-        while left := await host.call("train_alone"):
-            if not goes_on(left):
-                return
-        estimates = await host.call("estimate_both", scenario.files, plan)
-        own = plan.has_common_classifier and await host.call("answer_alone", scenario.files, plan)
+        # That of an earlier cycle must not be paired with the present model.
+        known.local = known.local and known.local.without(name, known.test)
+        try:
+            while left := await host.call("train_alone"):
+                if not goes_on(left):
+                    return
+            files = scenario.files
+            estimates = await host.call("estimate_both", files, plan)
+            own = plan.has_common_classifier and await host.call("answer_alone", files, plan)
+        except P2pftlError as error:  # the federation needs this node, and not its baseline
+            text = f"{name} has no comparison with local training: {error}"
+            self.journal(Notice(t=self.summary.last_state.now, text=text))
+            return
         answers = self._answers or known  # another twin's test set may have changed meanwhile
         local = answers.local = answers.local or RunAnswers(answers.test)
         answers.at_sites[name], local.at_sites[name] = estimates

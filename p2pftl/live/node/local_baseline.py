@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
@@ -34,7 +35,13 @@ class LocalBaseline:
         self._optimizer_state: OptimizerState | None = None
         self._rounds, self._vector = 0, self._task.initial_parameters()
         if file.exists():
-            self._rounds, self._vector, self._optimizer_state = unpack_state(file.read_bytes())
+            try:
+                self._rounds, self._vector, self._optimizer_state = unpack_state(file.read_bytes())
+            except CheckpointError as error:
+                fix = "delete it, and the baseline starts anew"
+                raise CheckpointError(
+                    error.code, error.problem, where=f"{file.parent.name}/{file.name}", fix=fix
+                ) from None
 
     def train_round(self) -> int:
         """Train for a round unless it has caught up with the twin; return how many are left."""

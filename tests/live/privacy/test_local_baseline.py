@@ -13,6 +13,7 @@ from p2pftl.core import events
 from p2pftl.core.utils.state_codec import unpack_state
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
+from p2pftl.live.node.host import Host
 from tests.live.nodes import p2pftl
 from tests.live.privacy.test_federations import LDA, list_events, make_sites, run_federation
 from tests.policies.exchanges.test_lda_choice import describe_scenario, write_sites
@@ -62,3 +63,19 @@ def test_status_does_not_show_that_a_site_chose_its_own_head(tmp_path: Path) -> 
     assert len(models - {""}) == 1
     (folder,) = tmp_path.glob("west/site/lung-*")
     assert STAYS_AT_SITE in load_model(folder / "models/ct-03.safetensors").card["caveats"]
+
+
+@pytest.mark.slow
+def test_damaged_baseline_ends_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def damage_and_train(host: Host, train: Any = Host.train_alone) -> int:
+        for file in tmp_path.glob("live/**/local_baseline/west.state"):
+            file.write_bytes(b"damaged")
+        return train(host)
+
+    monkeypatch.setattr(Host, "train_alone", damage_and_train)
+    scenario = describe_scenario(write_sites(tmp_path, patients=12)) | {"method": "gossip"}
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario | {"training": {"steps": 1}}))
+    result = p2pftl(tmp_path, "run", "s.yaml", "--executor=local", "--out=live", "--live")
+    assert result.exit_code in (0, 3), result.output
+    assert "local_baseline/west.state" in result.output
+    assert [*read_evaluation(tmp_path / "live")["benefit"]["sites"]] == ["east", "north", "south"]
