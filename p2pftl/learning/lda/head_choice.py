@@ -105,8 +105,8 @@ class EmbeddedImages:
 
 def cross_validate_heads(
     train: EmbeddedImages, fit_shared_without: Callable[[Bools], LinearHead | None]
-) -> dict[str, Estimate]:
-    """Return the AUROC of the three heads on a site's training patients, in FOLDS folds.
+) -> tuple[dict[str, Estimate], dict[str, Floats]]:
+    """Return AUROC and held-out logits of the three heads, in FOLDS folds of training patients.
 
     Args:
         fit_shared_without: returns the shared head as it would be without some images [N]
@@ -117,7 +117,7 @@ def cross_validate_heads(
     for fold in range(FOLDS):
         for name, head in train.fit_heads(fit_shared_without(folds == fold), folds == fold).items():
             logits[name][of_case == fold] = train.compute_logits(head)[of_case == fold]
-    return train.estimate_aurocs(logits, of_case)
+    return train.estimate_aurocs(logits, of_case), logits
 
 
 def assign_folds(patients: Labels, labels: Labels, count: int) -> Labels:

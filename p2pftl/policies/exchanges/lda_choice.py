@@ -35,7 +35,7 @@ def adopt_best_head(
     if rule == "best" and train.can_choose:
         if contribution := find_contribution():
             fit = partial(task.solve_without, contribution, train)
-            aurocs, basis = cross_validate_heads(train, fit), "cross-validation"
+            (aurocs, logits), basis = cross_validate_heads(train, fit), "cross-validation"
         elif (judged := task.embed_cohort(twin.vector, "validation", number, data)).can_choose:
             logits = {name: judged.compute_logits(h) for name, h in train.fit_heads(shared).items()}
             aurocs, basis = judged.estimate_aurocs(logits), "validation"
@@ -43,7 +43,10 @@ def adopt_best_head(
     if chosen != SHARED or task.epsilon is not None:
         heads = train.fit_heads(shared)
         chosen = chosen if chosen in heads else SHARED  # a site with one class has no own head
-        twin.set_vector(task.install_head(twin.vector, heads[chosen], number, data)[0])
+        # The held-out logits of bags lack the offsets that the model's have.
+        is_known = chosen != default and basis == "cross-validation" and not train.bags
+        held_out = (logits[chosen], train.labels) if is_known else None
+        twin.set_vector(task.install_head(twin.vector, heads[chosen], number, data, held_out)[0])
     twin.emit(
         events.HeadChosen(
             t=now, twin=twin.name, round=number, head=chosen, default=default, basis=basis,

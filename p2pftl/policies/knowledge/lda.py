@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationTask
 
 T = TypeVar("T")
+LabelledLogits = tuple[Floats, private.Labels]
 
 
 @dataclass(frozen=True)
@@ -426,10 +427,15 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         temperature = self.calibrate(np.concatenate((model, total)), round, data)
         return np.concatenate((model, apply_temperature(total, classes, temperature))), temperature
 
-    def calibrate(self, vector: Vector, round: int, data: CurrentData) -> float:
-        """Return the temperature of a model for the twin's validation images."""
+    def calibrate(
+        self, vector: Vector, round: int, data: CurrentData, held_out: LabelledLogits | None = None
+    ) -> float:
+        """Return the temperature of a model for the twin's validation images and `held_out`."""
         logits, labels = self.compute_logits(vector, "validation", data, round)
-        losses = sum_log_losses(logits.double().cpu().numpy(), labels, smooth=True)
+        values = logits.double().cpu().numpy()
+        if held_out:
+            values, labels = np.vstack((values, held_out[0])), np.append(labels, held_out[1])
+        losses = sum_log_losses(values, labels, smooth=True)
         return choose_temperature([losses.astype(np.float32)])
 
     def embed_split(
@@ -465,7 +471,12 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         return self.solve(self._subtract(own.total, part, own.weight), train)
 
     def install_head(
-        self, vector: Vector, head: private.LinearHead, round: int, data: CurrentData
+        self,
+        vector: Vector,
+        head: private.LinearHead,
+        round: int,
+        data: CurrentData,
+        held_out: LabelledLogits | None = None,
     ) -> tuple[Vector, float]:
         """Return the vector that answers with `head`, calibrated, and its temperature."""
         start, total = self.task.layout.spans[-2][0], self.split_vector(vector)[1]
@@ -475,7 +486,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             parts = vector[:start], np.append(*head) / temperature, kept
             return np.concatenate(parts, dtype=np.float32)
 
-        temperature = self.calibrate(assemble(1.0), round, data)
+        temperature = self.calibrate(assemble(1.0), round, data, held_out)
         return assemble(temperature), temperature
 
     def _is_set_aside(self, total: Vector) -> bool:

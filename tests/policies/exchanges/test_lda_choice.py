@@ -105,3 +105,12 @@ def test_choice_counts_patients_of_each_class_and_not_images(patients: int, expe
     owners = np.arange(patients).repeat(20)
     images = EmbeddedImages(np.zeros((len(owners), 3)), owners % 2, owners, None, 2)
     assert images.can_choose is expected
+
+
+@pytest.mark.slow
+def test_own_head_is_calibrated_despite_few_validation_patients(tmp_path: Path) -> None:
+    table = write_sites(tmp_path, flipped="west", patients=30)
+    run_sites(table)
+    model = p2pftl.load_model(tmp_path / "run/models/west.safetensors")
+    normal, ill = (model.predict(tmp_path / f"west-{k}.png")["p(ill)"][0] for k in (0, 1))
+    assert ill - normal > 0.3
