@@ -22,6 +22,9 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 
 STAYS_AT_SITE = "it holds its site's own head, without noise: it must not leave that site"
+BEST_STAYS_AT_SITE = (
+    "the file in models/best may hold its site's earlier own head: it must not leave that site"
+)
 
 
 def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
@@ -75,9 +78,9 @@ def complete_cards(
     doubts += state.records.list_findings()
     caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
     for twin, own in caveats.items():
-        choice = state.records.choices.get(twin)
-        if choice and choice.head != "shared" and STAYS_AT_SITE not in own:
-            own.append(STAYS_AT_SITE)
+        if twin in state.records.personalised and STAYS_AT_SITE not in own:
+            is_shared = state.records.choices[twin].head == "shared"
+            own.append(BEST_STAYS_AT_SITE if is_shared else STAYS_AT_SITE)
     return {twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()}
 
 

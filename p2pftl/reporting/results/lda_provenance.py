@@ -15,11 +15,13 @@ class RecordTracker:
     Attributes:
         last: by twin; empty if the run exchanges no records
         choices: the head that each twin ended with
+        personalised: twins that have ever chosen another head than the shared one
     """
 
     def __init__(self) -> None:
         self.last: dict[str, RecordsMerged] = {}
         self.choices: dict[str, HeadChosen] = {}
+        self.personalised: set[str] = set()
 
     def add(self, event: RecordsMerged) -> list[str]:
         """Take note of a merge, and return the findings that no twin had before."""

@@ -497,6 +497,8 @@ class RunState:
     def _on_head_chosen(self, event: events.HeadChosen) -> None:
         if event.twin not in self.attackers:
             self.records.choices[event.twin] = event
+            if event.head != "shared":
+                self.records.personalised.add(event.twin)
 
     def _on_secure_sum(self, event: events.SecureSumCompleted | events.SecureSumAborted) -> None:
         if note := self.secure_sums.add(event):

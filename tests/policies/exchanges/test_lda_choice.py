@@ -11,10 +11,13 @@ import pytest
 from PIL import Image
 
 import p2pftl
+from p2pftl.core.events import HeadChosen
 from p2pftl.core.utils.rng import make_generator
+from p2pftl.experiments.runner.model_card import BEST_STAYS_AT_SITE, complete_cards
 from p2pftl.learning.lda.head_choice import EmbeddedImages
 from p2pftl.reporting.report.pages.verdict import HEADS, judge_run
 from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.summary import SUMMARY_FILE
 
 SITES = ("east", "north", "south", "west")
@@ -114,3 +117,12 @@ def test_own_head_is_calibrated_despite_few_validation_patients(tmp_path: Path) 
     model = p2pftl.load_model(tmp_path / "run/models/west.safetensors")
     normal, ill = (model.predict(tmp_path / f"west-{k}.png")["p(ill)"][0] for k in (0, 1))
     assert ill - normal > 0.3
+
+
+def test_card_warns_of_the_own_head_of_an_earlier_cycle() -> None:
+    state = RunState()
+    for twin, head in (("west", "own"), ("west", "shared"), ("east", "shared")):
+        rest: dict[str, Any] = {"default": "shared", "basis": "validation", "aurocs": {}}
+        state.feed(HeadChosen(t=0, twin=twin, round=0, head=head, patients=10, **rest))
+    cards = complete_cards({name: {"caveats": []} for name in ("east", "west")}, state)
+    assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]
