@@ -36,6 +36,7 @@ def test_cross_validation_scores_each_site(tmp_path: Path, folds: int | str) -> 
     assert parts["gossip_lda", "west"] < 0.5
     row = found.table.set_index(["metric", "variant"]).loc["site_auroc", "local"]
     assert row["resampled"] == "patients"
+    assert {*found.table["seeds"]} == {1}
     assert "120 test images" in found.report.read_text("utf-8")
     if folds == "sites":  # nobody has learnt its labels
         assert parts["local", "west"] < 0.1

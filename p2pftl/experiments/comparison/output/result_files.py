@@ -93,8 +93,9 @@ def format_summary_csv(results: ComparisonResults) -> str:
         for row in rows:
             pair, gap = row.difference, gaps.get(row.variant)
             over_seeds = replace(pair, by_patient=()).interval if pair else None
+            seeds = len(results.list_runs(row.variant) if results.folds else row.values)
             records.append({
-                "metric": metric, "variant": row.variant, "seeds": len(row.values),
+                "metric": metric, "variant": row.variant, "seeds": seeds,
                 "mean": row.mean, **_name_limits("{}", row.interval),
                 "baseline": pair and results.baseline, "pairs": pair and pair.seed_count,
                 "difference": pair and pair.mean, **_name_limits("t_{}", over_seeds),
