@@ -10,9 +10,10 @@ data:
   patients: 120                            # half of them healthy
   slices: 2
   size: 256
-task: {use: detection, stages: 3, proposals: 128, sampled: 64}   # stages: 1 is the single-stage baseline
-training: {optimizer: adam, lr: 0.001, batch: 2, flip: true, shift: 16, reset_optimizer: false}
-evaluate: {every: 2}
+task: {use: detection, stages: 3}   # stages: 1 is the single-stage baseline
+model: compact                             # the backbone; for real images use timm/resnet18.a1_in1k
+training: {optimizer: adamw, lr: 0.003, schedule: cosine, batch: 8, steps: 20, flip: true, reset_optimizer: false, seconds_per_sample: 0.02}
+evaluate: {every: 4}
 twins:
   ct-02: {vendor: GE, kernel: soft}
   ct-03: {vendor: PHILIPS, dose: 0.5}

@@ -324,7 +324,7 @@ def report(
     ] = None,
     images: Annotated[
         bool,
-        typer.Option("--images", help="Also write cases.html: test images with saliency maps."),
+        typer.Option("--images", help="Also write cases.html: images with saliency maps or boxes."),
     ] = False,
 ) -> int:
     """Write the report of a run again, from its events."""

@@ -67,18 +67,18 @@ def predict(
         typer.Option(metavar="FILE", help="CSV table of the covariates, if the model has any."),
     ] = None,
     explain: Annotated[
-        bool, typer.Option("--explain", help="Also write a page of images with saliency maps.")
+        bool, typer.Option("--explain", help="Also write the images with saliency maps or boxes.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the results.")] = False,
     trust: Trust = False,
 ) -> int:
     """Predict with a trained model on the CPU; write a table, and masks for segmentation."""
-    from p2pftl.experiments.inference.cases import CasePage
+    from p2pftl.experiments.inference.cases import create_page
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.trained_model import load_model, make_write_error
 
     trained, masks = load_model(model, trust), out.with_name(f"{out.stem}-masks")
-    page = CasePage(trained) if explain else None
+    page = create_page(trained) if explain else None
     page_file = out.with_name(f"{out.stem}-cases.html")
     _check_are_free([out, masks, page_file] if page else [out, masks], force)
     try:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -24,13 +25,49 @@ class BoxCohort(Cohort):
         boxes: N arrays [k, 4] float32: left, top, right, bottom in pixels, counted from the edge of
             the image
         kinds: N arrays [k] int64: class of each box, from 1 (0 is the background)
+        ignored: N arrays [m, 5] float32, or none: edges and class of the regions that count neither
+            as findings nor as background
+        spacings: side of a pixel of each image in mm; empty if unknown
     """
 
     boxes: tuple[Boxes, ...] = ()
     kinds: tuple[Kinds, ...] = ()
+    ignored: tuple[Boxes, ...] = ()
+    spacings: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
         assert len(self.boxes) == len(self.kinds) == len(self.labels), "one list of boxes per image"
+
+    def get_ignored(self, row: int) -> Boxes:
+        """Return the ignored regions of an image, [m, 5]."""
+        return self.ignored[row] if self.ignored else np.empty((0, 5), np.float32)
+
+    def select(self, rows: Sequence[int] | npt.NDArray[np.int64]) -> Self:
+        parts = {key: vars(self)[key] for key in ("boxes", "kinds", "ignored", "spacings")}
+        chosen: dict[str, Any] = {
+            key: part and tuple(part[row] for row in rows) for key, part in parts.items()
+        }
+        plain = Cohort(**{item.name: vars(self)[item.name] for item in fields(Cohort)})
+        return replace(self, **vars(plain.select(rows)), **chosen)
+
+    def without_pixels(self) -> Self:
+        """Return only what detections are scored against."""
+        return replace(self, pixels=np.empty((len(self), 0, 0), np.uint8))
+
+
+def join_findings(cohorts: Sequence[BoxCohort]) -> BoxCohort:
+    """Return one or more cohorts as one, without their pixels."""
+    labels = np.concatenate([one.labels for one in cohorts])
+    spacings = tuple(spacing for one in cohorts for spacing in one.spacings)
+    return BoxCohort(
+        np.empty((len(labels), 0, 0), np.uint8),
+        labels,
+        cohorts[0].unit,
+        boxes=tuple(boxes for one in cohorts for boxes in one.boxes),
+        kinds=tuple(kinds for one in cohorts for kinds in one.kinds),
+        ignored=tuple(one.get_ignored(row) for one in cohorts for row in range(len(one))),
+        spacings=spacings if len(spacings) == len(labels) else (),
+    )
 
 
 def find_bounding_slices(mask: Mask, min_size: float) -> tuple[tuple[slice, ...], ...]:
@@ -66,6 +103,11 @@ def project_boxes(
         for rows, *_, columns in bounds
     ]
     return np.array(boxes, np.float32).reshape(-1, 4)
+
+
+def measure_diameters(boxes: Boxes) -> npt.NDArray[np.float64]:
+    """Return the mean of width and height of each box [k, 4], as a nodule's size is reported."""
+    return np.asarray((boxes[:, 2:4] - boxes[:, :2]).mean(1), np.float64)
 
 
 def label_images(kinds: Sequence[Kinds]) -> npt.NDArray[np.int64]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -10,40 +9,28 @@ import numpy.typing as npt
 from PIL import Image, ImageDraw, ImageFont
 
 from p2pftl.core.utils.atomic_write import make_private_folder
-from p2pftl.data.boxes import BoxCohort, Boxes, draw_box_frames
+from p2pftl.data.boxes import BoxCohort, draw_box_frames
 from p2pftl.data.cohort import Cohort
 
 MIN_DIFFERENCE_SPAN = 50.0  # smallest difference (HU or grey levels) shown as black or white
 CAPTION_HEIGHT = 14  # pixels
-TRUE_BOX_RGB, PREDICTED_BOX_RGB = (80, 220, 100), (255, 150, 40)  # green, orange
+TRUE_BOX_RGB = (80, 220, 100)  # green
 
 
 def write_preview(cohort: Cohort, path: Path) -> None:
     """Write one image of each class, side by side, as a PNG. Findings with boxes get a frame."""
     rows = [int(np.flatnonzero(cohort.labels == label)[0]) for label in np.unique(cohort.labels)]
     if isinstance(cohort, BoxCohort):
-        write_detections(cohort, rows, [], path)
+        framed = [
+            draw_box_frames(cohort.images([row])[0, 0], [(cohort.boxes[row], TRUE_BOX_RGB)])
+            for row in rows
+        ]
+        make_private_folder(path.parent)
+        Image.fromarray(np.hstack(framed)).save(path, optimize=True)
     else:
         images = cohort.images(rows)[:, 0]
         slices = images[:, images.shape[1] // 2] if images.ndim == 4 else images
         _save_grey_png(np.hstack(list(slices)), path)
-
-
-def write_detections(
-    cohort: BoxCohort, rows: Sequence[int], predicted: Sequence[Boxes], path: Path
-) -> None:
-    """Write images side by side, with green frames for true boxes and orange for predicted ones.
-
-    Args:
-        predicted: predicted boxes of each of them, or empty
-    """
-    layers = [[(boxes, PREDICTED_BOX_RGB)] for boxes in predicted] or [[] for _ in rows]
-    images = [
-        draw_box_frames(image, [*layer, (cohort.boxes[row], TRUE_BOX_RGB)])
-        for row, image, layer in zip(rows, cohort.images(rows)[:, 0], layers, strict=True)
-    ]
-    make_private_folder(path.parent)
-    Image.fromarray(np.hstack(images)).save(path, optimize=True)
 
 
 def write_comparison(pair: Cohort, path: Path, title: str) -> None:

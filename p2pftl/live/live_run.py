@@ -126,9 +126,9 @@ class LiveResults:
     ) -> None:
         """Let the host of a twin that is at rest write its models, and answer its test images."""
         state = self.summary.last_state
-        if self._answers and plan.has_common_classifier and is_evaluated(name, state):
+        if self._answers and plan.collects_answers and is_evaluated(name, state):
             answers = await host.call("answer_tests", plan.scenario.files, plan)
-            self._answers.twins[name] = answers
+            self._answers.add(name, answers)
         if plan.scenario.models == "none":
             return
         card = complete_cards(describe_models(plan), state)[name]
@@ -161,7 +161,7 @@ class LiveResults:
                     return
             files = scenario.files
             estimates = await host.call("estimate_both", files, plan)
-            own = plan.has_common_classifier and await host.call("answer_alone", files, plan)
+            own = plan.collects_answers and await host.call("answer_alone", files, plan)
         except P2pftlError as error:  # the federation needs this node, and not its baseline
             text = f"{name} has no comparison with local training: {error}"
             self.journal(Notice(t=self.summary.last_state.now, text=text))
@@ -170,7 +170,7 @@ class LiveResults:
         local = answers.local = answers.local or RunAnswers(answers.test)
         answers.at_sites[name], local.at_sites[name] = estimates
         if own:
-            local.twins[name] = own
+            local.add(name, own)
 
     def judge(
         self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None

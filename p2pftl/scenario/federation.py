@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -13,7 +14,7 @@ from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Rows, Unit, group_rows
-from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard
+from p2pftl.data.cohort import Catalogue, Cohort, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import Finding
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.sources.profiles import (
@@ -42,6 +43,7 @@ from p2pftl.twin.cloud_interfaces import PreparableCoordinator
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 
 POOLED_TWIN = "pool"
+MAX_EXAMPLES, MAX_SYNTHETIC_EXAMPLES = 1000, 32  # images; synthetic ones must be rendered
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,13 +70,30 @@ class Federation:
 
     def check_operating_point(self) -> Self:
         """Return itself; raise E118 or E128 if `evaluate` does not fit the classes."""
-        for key in () if self.positive_class else ("positive_class", "threshold", "sensitivity"):
+        keys = () if self.threshold_rule else ("threshold", "sensitivity")
+        for key in () if self.positive_class else ("positive_class", *keys):
             if getattr(self.scenario.evaluate, key) is not None:
                 problem = "this is for a classifier with two classes, the same at all twins"
                 raise ScenarioError(
                     codes.CONFLICTING_SETTINGS, problem, where=f"evaluate.{key}", fix="leave it out"
                 )
         return self
+
+    def fit_task(self) -> Self:
+        """Return the federation with the settings of its task that follow from the data."""
+        task = self.scenario.task.fit_to_data(self.scenario.data.source.size, self._read_examples)
+        return replace(self, scenario=replace(self.scenario, task=task))
+
+    def _read_examples(self) -> Cohort:
+        """Read an even sample of the training images that are not of class 0, if there are any."""
+        source, shards = self.scenario.data.source, self.acquired_shards
+        found = [(name, sample) for name, shard in shards.items() for sample in shard.train]
+        found = [(name, sample) for name, sample in found if sample.label] or found[:1]
+        most = MAX_SYNTHETIC_EXAMPLES if self.catalogue.synthetic else MAX_EXAMPLES
+        found = found[:: math.ceil(len(found) / most)]
+        shards = {twin: Shard(tuple(s for n, s in found if n == twin), (), ()) for twin in shards}
+        shards = source.prepare(shards, self.acquired_by, self.scenario.seed, lambda *_: None)
+        return source.read([sample for shard in shards.values() for sample in shard.train])
 
     @property
     def topology(self) -> Topology:
@@ -287,6 +306,11 @@ class Federation:
         return self.scenario.task.is_classifier and self._has_common_classes
 
     @property
+    def collects_answers(self) -> bool:
+        """Whether the twins are asked at the end for their answer to each test image."""
+        return self.has_common_classifier or self.scenario.task.answer_kind == "boxes"
+
+    @property
     def positive_class(self) -> tuple[int, bool] | None:
         """Of a binary classifier, the result of `find_positive_class`; else None."""
         if not self.has_common_classifier or len(self.catalogue.classes) != 2:
@@ -329,19 +353,21 @@ class Federation:
 
     @property
     def threshold_rule(self) -> ThresholdRule | None:
-        """How the twins of a binary classifier choose their thresholds; else None."""
+        """How the twins of a binary classifier or a detector choose their thresholds; else None."""
         section = self.scenario.evaluate
-        if self.positive_class is None:
+        if self.positive_class is None and self.scenario.task.answer_kind != "boxes":
             return None
         # no noise covers the validation patients
         threshold = section.threshold or (DEFAULT_THRESHOLD if self.scenario.uses_dp_sgd else None)
-        return ThresholdRule(self.positive_class[0], threshold, section.sensitivity)
+        positive = self.positive_class[0] if self.positive_class else 1
+        return ThresholdRule(positive, threshold, section.sensitivity)
 
 
 def build_federation(scenario: Scenario) -> Federation:
     """List the studies of a scenario and distribute them to its twins.
 
-    It fetches a pretrained model that is not at hand. Else it is quick: it creates no images.
+    It fetches a pretrained model that is not at hand. Else it is quick: it creates no images, but
+    for the few that a task takes its settings from.
 
     Raises:
         ScenarioError: the scenario cannot run as written
@@ -386,7 +412,7 @@ def build_federation(scenario: Scenario) -> Federation:
     if scenario.pooled:
         topology = build_static_topology("pooled", (POOLED_TWIN,), ())
     links = (cloud.links or scenario.links) if cloud else None
-    return Federation(
+    federation = Federation(
         scenario=scenario,
         world=SimulatedNetwork(topology, scenario.links, incidents, links, scenario.seed),
         catalogue=catalogue,
@@ -394,7 +420,8 @@ def build_federation(scenario: Scenario) -> Federation:
         acquired_by=scanners,
         left_out_shards=left_out_shards,
         tested_site=tested_site,
-    ).check_operating_point()
+    )
+    return federation.check_operating_point().fit_task()
 
 
 def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[str, DataProfile]:

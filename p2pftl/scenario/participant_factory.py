@@ -343,10 +343,9 @@ class ParticipantFactory:
         if samples or self.source.has_masks:
             return self.source.read(samples)
         example = self.source.read(next(iter(self.shards.values())).train[:1])
-        empty: dict[str, Any] = {"pixels": example.pixels[:0], "labels": example.labels[:0]}
         if isinstance(example, BoxCohort):
-            empty |= {"boxes": (), "kinds": ()}
-        return replace(example, **empty)
+            return example.select(())
+        return replace(example, pixels=example.pixels[:0], labels=example.labels[:0])
 
     def _make_once(self, key: str, make: Any) -> Any:
         if key not in self._cache:

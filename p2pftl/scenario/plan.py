@@ -198,9 +198,11 @@ class Plan(Federation):
             "shared": count_shared(self, self.layout, 0),
             "digest": self.layout.digest,
             "precision": self.compute.precision,
-            "embedding": scenario.model.embedding,
+            "embedding": "last" if scenario.task.is_detector else scenario.model.embedding,
             **describe_pretraining(scenario, layout),
         }
+        if settings := scenario.task.describe_settings():
+            facts["settings"] = settings
         if extra_parameters := self.layout.size - layout.size:
             facts["behind"] = extra_parameters
         if scenario.trains_linear_probe:
@@ -265,8 +267,8 @@ class Plan(Federation):
         )
         labels = dict(zip(self.catalogue.classes, facts.pop("labels"), strict=True))
         source = self.scenario.data.source
-        if source.has_masks or source.targets:
-            labels = {}  # they have no classes
+        if source.has_masks or source.targets or (source.has_boxes and len(labels) > 2):
+            labels = {}  # an image has no class, or several
         return {
             **facts,
             **self._describe_domain(name),

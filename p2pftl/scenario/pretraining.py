@@ -43,6 +43,7 @@ def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
     model = scenario.model
     # The size of a volume or a phantom is its field of view, or one of a few.
     has_free_size = isinstance(scenario.data.source, SiteSource) and not model.volume_slices
+    has_free_size &= not scenario.task.is_detector  # it takes images of any size
     if isinstance(model, PretrainedSpec) and "size" not in given and has_free_size:
         scenario = replace(scenario, model=replace(model, sets_data_size=True))
     if model.windows and "window" not in given and scenario.data.source.has_ct_window:
@@ -149,7 +150,8 @@ def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
             yield f"the frozen layers are random; for pretrained ones use model: {EXAMPLE_MODEL}"
     if scenario.transfer.is_standardised and not find_standardised_head(layout):
         yield "the features are not standardised, because the head is not one plain linear layer"
-    if isinstance(model, PretrainedSpec) and model.size and model.size > size:
+    is_resized = not scenario.task.is_detector
+    if isinstance(model, PretrainedSpec) and is_resized and (model.size or 0) > size:
         yield (
             f"images are enlarged from data.size {size} to the model's {model.size} pixels;"
             f" model.size: {size} is faster"

@@ -332,6 +332,8 @@ class Scenario:
     @property
     def network(self) -> str:
         """The network that the twins train, in a few words."""
+        if self.task.is_detector:
+            return f"{self.task.describe_network()} on {self.source_network}"
         if isinstance(self.model, CustomModelSpec):
             return self.model.call
         return self.task.describe_network() or self._backbone

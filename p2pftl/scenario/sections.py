@@ -82,7 +82,7 @@ class CloudSection:
 
 @dataclass(frozen=True)
 class EvaluateSection(Component):
-    """Evaluation frequency, primary test set, and the operating point of a binary classifier.
+    """Evaluation frequency, primary test set, and the operating point of a classifier or detector.
 
     Attributes:
         every: number of rounds from one evaluation to the next
@@ -92,9 +92,10 @@ class EvaluateSection(Component):
             "normal", else the second
         threshold: probability above which a model predicts the positive class, or "youden" for the
             one with the best Youden index on the twin's validation images; null for "youden" where
-            a twin has 20 of each class, else 0.5
-        sensitivity: choose the threshold so that this share of the positive validation images is
-            found
+            a twin has 20 of each class, else 0.5. For a detector, the score of a box; null for the
+            best F1
+        sensitivity: choose the threshold so that this share of the positive validation images, or
+            of their findings, is found
         subgroups: columns of `data.manifest` by which the report of a classifier also gives its
             results; numbers are cut near their quartiles
     """

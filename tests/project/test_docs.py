@@ -460,6 +460,7 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
         row[0].strip("`") for row in rows(section("docs/reference/run-folder.md", "The run folder"))
     }
     assert {name.partition("/")[0] + ("/" if "/" in name else "") for name in listed} == written | {
+        "detections/",
         "source/",
         "privacy/",
         "audit.json",

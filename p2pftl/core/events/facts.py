@@ -73,6 +73,7 @@ class ModelFacts(TypedDict, total=False):
         weights: where the initial weights come from; None for the seed or the source task
         behind: number of extra parameters of the knowledge policy
         is_linear_probe: whether only a head is trained on pretrained features, and should converge
+        settings: the keys of the task that follow from the data, with their values
     """
 
     backbone: str
@@ -85,6 +86,7 @@ class ModelFacts(TypedDict, total=False):
     notes: Sequence[str]
     behind: int
     is_linear_probe: bool
+    settings: str
 
 
 class DataFacts(TypedDict, total=False):

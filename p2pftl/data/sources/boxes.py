@@ -29,6 +29,7 @@ from p2pftl.data.findings import (
     Reason,
     unwrap,
 )
+from p2pftl.data.manifest import ManifestRow, parse_split
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.slice_geometry import Turn, place_in_square
 from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
@@ -45,6 +46,11 @@ from p2pftl.data.sources.listing import (
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 _NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')
 _VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
+_CLIPPED = Reason(codes.INVALID_LABEL, "have a box that reaches beyond them, and is cut off there")
+_IGNORED = Reason(
+    codes.INVALID_LABEL,
+    "have crowd or ignored regions, which count neither as findings nor as false positives",
+)
 _STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not square")
 
 
@@ -96,7 +102,7 @@ class DicomBoxes(_BoxSource, DicomSource):
             DataError: E301..E327, E333
         """
         catalogue = self._slices.list_samples(scanners, seed)
-        boxes = self._read_boxes(catalogue.samples)
+        boxes = self._read_boxes(self._read_headers(catalogue.samples))
         return self._add_checksum(catalogue, [(catalogue.checksum, own.tolist()) for own in boxes])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
@@ -105,20 +111,25 @@ class DicomBoxes(_BoxSource, DicomSource):
         Raises:
             DataError: E3xx
         """
-        cohort, boxes = self._slices.read(samples), self._read_boxes(samples)
+        cohort, headers = self._slices.read(samples), self._read_headers(samples)
+        boxes = self._read_boxes(headers)
+        spacings = tuple(max(header.extent) / self.size for header in headers)
+        spacings = spacings if all(header.spacing for header in headers) else ()
         kinds = tuple(np.ones(len(image_boxes), np.int64) for image_boxes in boxes)
         described = vars(cohort) | {"labels": label_images(kinds)}
-        return BoxCohort(**described, boxes=tuple(boxes), kinds=kinds)
+        return BoxCohort(**described, boxes=tuple(boxes), kinds=kinds, spacings=spacings)
 
-    def _read_boxes(self, samples: Sequence[Sample]) -> list[Boxes]:
-        """Return the boxes [k, 4] of each sample, in pixels of the resampled slice."""
+    def _read_headers(self, samples: Sequence[Sample]) -> list[SliceHeader]:
         files = {
             s.file: ListedFile(Path(s.file), f"{self.path}: slice {k} of {len(samples)}")
             for k, s in enumerate(samples, 1)
         }
         decoded = self.open_cache().load(HeaderDecoder(), [*files.values()])
         frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
-        headers = [frames[sample.file][sample.index] for sample in samples]
+        return [frames[sample.file][sample.index] for sample in samples]
+
+    def _read_boxes(self, headers: Sequence[SliceHeader]) -> list[Boxes]:
+        """Return the boxes [k, 4] of each slice, in pixels of the resampled slice."""
         wanted = {key for header in headers for key in list_box_keys(header)}
         annotations, boxes = find_boxed_slices(self.boxes, wanted), []
         for header in headers:
@@ -141,7 +152,9 @@ class CocoBoxes(_BoxSource):
 
     Images become 8-bit grey and are resampled (not cropped) to a square. If the entries of the
     images have a "patient", a patient is never divided; else single images are split.
-    Identical images always stay together.
+    Identical images always stay together. Their "site" and "scanner" are for the splits
+    of these names, and a "split" fixes train, val or test.
+    Boxes with "iscrowd" or "ignore" are neither findings nor background.
 
     Attributes:
         path: folder of the images
@@ -158,7 +171,7 @@ class CocoBoxes(_BoxSource):
     path: str
     annotations: str
     classes: tuple[str, ...] = ()
-    size: Annotated[int, Interval(ge=64, le=512)] = 256
+    size: Annotated[int, Interval(ge=64, le=1024)] = 256
     exif: Literal["auto", "upright", "stored"] = "auto"
     window: Window | None = None
     broken: Literal["refuse", "skip"] = "refuse"
@@ -174,7 +187,7 @@ class CocoBoxes(_BoxSource):
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the classes of all boxes, and 0: every image has background."""
         images = read_coco_file(self.annotations, self.classes)[1]
-        return {0, *(kind for sample in samples for kind in images[sample.index].kinds)}
+        return {0, *(kind for sample in samples for kind in images[sample.index].findings)}
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """List the images of the COCO file, and check each.
@@ -201,6 +214,7 @@ class CocoBoxes(_BoxSource):
         for image, file, result in zip(listed, files, results, strict=True):
             with notes.skipping("files"):
                 picture = unwrap(result)
+                _check_boxes(image, file.where, notes)
                 turn = self._find_box_turn(image, picture, file.where)
                 if picture.turn != Turn() and image.kinds:
                     notes.reasons["images"].append(self._explain_box_turn(turn))
@@ -226,13 +240,18 @@ class CocoBoxes(_BoxSource):
         images = [listed[sample.index] for sample in samples]
         files = self._list_files(images, len(listed))
         pixels, facts = self._pictures.read_files(files)
-        boxes, side = [], np.float32(self.size)
+        boxes, ignored, side = [], [], np.float32(self.size)
         for image, file, picture in zip(images, files, facts, strict=True):
             turn = self._find_box_turn(image, picture, file.where)
             edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
-            boxes.append(edges if turn == Turn() else turn.turn_boxes(edges / side) * side)
-        kinds = tuple(np.array(image.kinds, np.int64) for image in images)
-        return BoxCohort(pixels, label_images(kinds), "grey", boxes=tuple(boxes), kinds=kinds)
+            edges = edges if turn == Turn() else turn.turn_boxes(edges / side) * side
+            signed = np.array(image.kinds, np.float32)
+            boxes.append(edges[signed > 0])
+            ignored.append(np.column_stack((edges, -signed))[signed < 0])
+        kinds = tuple(np.array(image.findings, np.int64) for image in images)
+        return BoxCohort(
+            pixels, label_images(kinds), "grey", boxes=(*boxes,), kinds=kinds, ignored=(*ignored,)
+        )
 
     def describe_preprocessing(self) -> dict[str, object]:
         return {"deep_range": self._pictures.deep_range}
@@ -284,7 +303,18 @@ class CocoBoxes(_BoxSource):
         return Images(self.path, size=self.size, window=self.window, cache_folder=self.cache_folder)
 
 
+def _check_boxes(image: CocoImage, where: str, notes: Notes) -> None:
+    """Note what is done to the boxes of an image, or raise E333 if one cannot be used."""
+    if image.unusable:  # without that box, a finding would be learnt as background
+        problem = "has a box that is empty or outside its image"
+        fix = "write bbox as [left, top, width, height], or leave such images out by broken: skip"
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+    notes.reasons["images"] += [_CLIPPED] * bool(image.clipped)
+    notes.reasons["images"] += [_IGNORED] * (image.findings != image.kinds)
+
+
 def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> ListedItem:
+    split = parse_split(image.split, file.where)
     return ListedItem(
         file.path,
         image.index,
@@ -293,7 +323,10 @@ def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> Listed
         content=(fingerprint, (image.width, image.height, image.edges, image.kinds)),
         patient=f"image {image.index}" if image.patient is None else image.patient,
         names=(image.file if image.patient is None else image.patient,),
-        label=min(image.kinds, default=0),
+        row=ManifestRow(
+            file.where, file.path, "", "", split, scanner=image.scanner, site=image.site
+        ),
+        label=min(image.findings, default=0),
     )
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +14,17 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.manifest import read_json
 
 
-@dataclass(frozen=True)
+@dataclass
 class CocoImage:
     """One image of a COCO file, with its boxes.
 
     Attributes:
         file: path relative to the folder of the images
         edges: left, top, right, bottom of each box, in pixels of `width` and `height`
-        kinds: class of each box, from 1
+        kinds: class of each box, from 1; negative for a region that is `iscrowd` or `ignore`
+        site, scanner, split: "" if its entry has no such key
+        clipped: number of boxes that reached beyond the image by more than a pixel
+        unusable: number of boxes without area inside the image, which are not in `edges`
     """
 
     file: str
@@ -28,8 +32,30 @@ class CocoImage:
     width: float
     height: float
     patient: str | None
-    edges: list[tuple[float, float, float, float]]
-    kinds: list[int]
+    site: str
+    scanner: str
+    split: str
+    edges: list[tuple[float, float, float, float]] = field(default_factory=list)
+    kinds: list[int] = field(default_factory=list)
+    clipped: int = 0
+    unusable: int = 0
+
+    @property
+    def findings(self) -> list[int]:
+        """The classes of the boxes that are not ignored."""
+        return [kind for kind in self.kinds if kind > 0]
+
+    def add_box(self, box: Sequence[float], kind: int) -> None:
+        """Add a box of left, top, width and height, or count it as unusable."""
+        left, top, width, height = map(float, box)
+        right, bottom = left + width, top + height
+        is_inside = min(right, self.width) > max(left, 0) and min(bottom, self.height) > max(top, 0)
+        if is_inside and math.isfinite(right + bottom):
+            self.clipped += max(-left, -top, right - self.width, bottom - self.height) > 1
+            self.edges.append((left, top, right, bottom))
+            self.kinds.append(kind)
+        else:
+            self.unusable += 1
 
 
 def read_coco_file(path: str, classes: Sequence[str]) -> tuple[tuple[str, ...], list[CocoImage]]:
@@ -48,10 +74,9 @@ def read_coco_file(path: str, classes: Sequence[str]) -> tuple[tuple[str, ...], 
             raise ValueError
         for entry in document["annotations"]:
             image = images[int(entry["image_id"])]
-            left, top, width, height = map(float, entry["bbox"])
             if kind := kinds.get(int(entry["category_id"])):
-                image.edges.append((left, top, left + width, top + height))
-                image.kinds.append(kind)
+                is_ignored = any(int(entry.get(key) or 0) for key in ("iscrowd", "ignore"))
+                image.add_box(entry["bbox"], -kind if is_ignored else kind)
         return tuple(names.values()), list(images.values())
     raise DataError(
         codes.INVALID_LABEL, "is not a COCO file of boxes", where=path, fix="export the boxes again"
@@ -63,4 +88,6 @@ def _parse_image(entry: Mapping[str, Any], index: int) -> CocoImage:
     if ".." in Path(file).parts or Path(file).is_absolute() or min(width, height) < 1:
         raise ValueError
     patient = str(entry["patient"]) if "patient" in entry else None
-    return CocoImage(file, index, width, height, patient, [], [])
+    texts = (entry.get(key) for key in ("site", "scanner", "split"))
+    site, scanner, split = ("" if text is None else str(text).strip() for text in texts)
+    return CocoImage(file, index, width, height, patient, site, scanner, split)

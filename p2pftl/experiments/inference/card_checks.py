@@ -120,7 +120,7 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
         raise make_card_error("input.nested", where)
     if not card["classes"] and task.list_output_classes(("any",), trains=False):
         raise make_card_error("classes", where)
-    if card.get("threshold") and len(card["classes"]) != 2:
+    if card.get("threshold") and len(card["classes"]) != 2 and not task.is_detector:
         raise make_card_error("threshold", where)
     if (pooling := card.get("pooling")) and (
         (pooling["negative"] or 0) >= len(card["classes"])

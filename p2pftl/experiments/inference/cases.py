@@ -1,11 +1,13 @@
-"""Write pages that show patients' images with a model's answers and saliency maps."""
+"""Write pages that show patients' images with a model's answers: saliency maps, or boxes."""
 
 from __future__ import annotations
 
 import io
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +18,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import require_extra
+from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import attach_bags
 from p2pftl.experiments.inference.prediction import Example, answer_images
 from p2pftl.experiments.inference.saliency import GradCam
@@ -28,6 +31,7 @@ from p2pftl.experiments.inference.trained_model import (
 )
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import CASES_FILE
+from p2pftl.learning.tasks.box_metrics import match_detections
 from p2pftl.learning.tasks.probes import draw_probes
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.results.finished_run import load_run
@@ -79,14 +83,7 @@ class CasePage:
     def write(self, file: Path, groups: Mapping[str, Sequence[Example]], **counts: int) -> None:
         """Write groups of images, for the owner of the file alone; raise E510 if that fails."""
         cases = {name: [*map(self._explain, examples)] for name, examples in groups.items()}
-        title = f"Cases of {self.model.card['twin']}"
-        facts = {"card": self.model.card, "notes": self.model.list_notes()}
-        facts["unit"] = self.model.label_unit
-        page = render_page("cases/page.html", title, **facts, **cases, **counts)
-        try:
-            write_atomically(file, page, mode=0o600)
-        except OSError as error:
-            raise make_write_error(file, error) from None
+        _write_page(file, "page", self.model, unit=self.model.label_unit, **cases, **counts)
 
     def _explain(self, example: Example) -> Case:
         row, answer = example.row, example.row["prediction"]
@@ -103,8 +100,93 @@ class CasePage:
             row[f"p({answer})"],
             row.get("truth", ""),
             row.get(UNFAMILIAR, False),
-            str(Path(*Path(row["file"]).parts[-2:])),
+            _shorten_path(row["file"]),
         )
+
+
+class Mark(NamedTuple):
+    """A box on a page; its outcome is "hit", "miss", "false positive", "ignored" or "found"."""
+
+    outcome: str
+    edges: Sequence[float]
+    kind: int
+    score: float = 0.0
+
+
+@dataclass(frozen=True)
+class BoxPage:
+    """Writes a page of images with the boxes of a detector."""
+
+    model: TrainedModel
+
+    def write(self, file: Path, groups: Mapping[str, Sequence[Example]], **counts: int) -> None:
+        """Write groups of images as `CasePage` does; their rows have "marks", or else "boxes"."""
+        cases = {name: [*map(self._show, examples)] for name, examples in groups.items()}
+        images = counts.pop("images")
+        _write_page(file, "boxes", self.model, groups=cases, images=images, totals=counts)
+
+    def write_outcomes(self, file: Path, cohort: BoxCohort, files: Sequence[str]) -> None:
+        """Write images with misses, those with the surest false positives, and some with hits."""
+        marks, groups = self.mark_outcomes(cohort), {}
+        titles = {"miss": "misses", "false positive": "false positives", "hit": "hits"}
+        for outcome, title in titles.items():
+            found = [
+                (-m.score, k) for k, own in enumerate(marks) for m in own if m.outcome == outcome
+            ]
+            rows = [*dict.fromkeys(row for _, row in sorted(found))]
+            if outcome != "false positive":
+                rows = [rows[k] for k in _spread_evenly(len(rows), MAX_ERRORS)]
+            groups[title] = [
+                Example(k + 1, {"file": files[k], "marks": marks[k]}, cohort.images([k])[0])
+                for k in rows[:MAX_ERRORS]
+            ]
+        counts = Counter(mark.outcome for own in marks for mark in own)
+        misses, false, hits = (counts[outcome] for outcome in titles)
+        self.write(file, groups, images=len(cohort), hits=hits, misses=misses, false=false)
+
+    def mark_outcomes(self, cohort: BoxCohort) -> list[list[Mark]]:
+        """Return the boxes of each image at the model's threshold, as the report counts them."""
+        boxes = [row["boxes"] for row in answer_images(self.model, cohort)]
+        matches, threshold = match_detections(boxes, cohort), self.model.threshold
+        marks = [
+            [Mark("ignored", edges, int(kind)) for *edges, kind in cohort.get_ignored(k).tolist()]
+            for k in range(len(cohort))
+        ]
+        for outcome, counted in (("hit", matches.is_hit), ("false positive", matches.is_false)):
+            for k in np.flatnonzero(counted[0] & (matches.boxes[:, 4] > threshold)):
+                *edges, score, kind = matches.boxes[k].tolist()
+                marks[matches.rows[k]].append(Mark(outcome, edges, int(kind), score))
+        truth, kinds = (
+            [one for own in part for one in own] for part in (cohort.boxes, cohort.kinds)
+        )
+        for k in np.flatnonzero(matches.finding_scores <= threshold):
+            marks[matches.finding_rows[k]].append(Mark("miss", truth[k].tolist(), int(kinds[k])))
+        return marks
+
+    def _show(self, example: Example) -> tuple[bytes, str, list[Mark]]:
+        row, image = example.row, example.image[0]
+        marks = row.get("marks") or [
+            Mark("found", edges, int(kind), score) for *edges, score, kind in row["boxes"].tolist()
+        ]
+        return _encode_png(255 * image, len(image)), _shorten_path(row["file"]), marks
+
+
+def create_page(model: TrainedModel) -> CasePage | BoxPage:
+    """Return what shows the answers of a model on images; for errors see `CasePage`."""
+    return BoxPage(model) if model.task.is_detector else CasePage(model)
+
+
+def _write_page(file: Path, template: str, model: TrainedModel, **content: object) -> None:
+    title, notes = f"Cases of {model.card['twin']}", model.list_notes()
+    page = render_page(f"cases/{template}.html", title, card=model.card, notes=notes, **content)
+    try:
+        write_atomically(file, page, mode=0o600)
+    except OSError as error:
+        raise make_write_error(file, error) from None
+
+
+def _shorten_path(file: str) -> str:
+    return str(Path(*Path(file).parts[-2:]))
 
 
 def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation]) -> Path:
@@ -121,11 +203,14 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
         files, key=lambda name: (name in state.attackers, -state.get_participant(name).round)
     )
     model = load_model(files[twin], trust=True)  # the run's scenario builds this network as well
-    page = CasePage(model)
+    page = create_page(model)
     plan = restore_at_site(run, twin) if record.site else restore_plan(run)
     samples, source = plan.shards[twin].test, plan.scenario.data.source
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
     cohort = attach_bags(source.read(samples), samples, model.pooling)
+    if isinstance(page, BoxPage) and isinstance(cohort, BoxCohort):
+        page.write_outcomes(run / CASES_FILE, cohort, [sample.file for sample in samples])
+        return run / CASES_FILE
     rows = [
         row
         | {"truth": classes[sample.label], "file": sample.file, "row": k}
@@ -165,8 +250,8 @@ def _spread_evenly(total: int, count: int) -> npt.NDArray[np.int64]:
     return np.linspace(0, total - 1, min(total, count)).round().astype(np.int64)
 
 
-def _encode_png(levels: npt.NDArray[np.floating | np.integer]) -> bytes:
+def _encode_png(levels: npt.NDArray[np.floating | np.integer], side: int = MAX_SIDE) -> bytes:
     picture, file = Image.fromarray(np.rint(levels).astype(np.uint8)), io.BytesIO()
-    picture.thumbnail((MAX_SIDE, MAX_SIDE))
+    picture.thumbnail((side, side))
     picture.save(file, "PNG")
     return file.getvalue()

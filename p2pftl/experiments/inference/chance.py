@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.learning.tasks.box_metrics import Detections, match_detections
+
 if TYPE_CHECKING:
+    from p2pftl.data.boxes import BoxCohort
     from p2pftl.data.volumes.cohort import VolumeCohort
 
 LEVEL = 0.05
@@ -110,6 +113,26 @@ def judge_masks(
     model, chance = (_average_by_patient(values[known], owners) for values in (own, trivial))
     measured = f"Dice {model.mean():.2f} against {chance.mean():.2f} of marking everything"
     return _compare_pairs(measured, model - chance - MARGIN)
+
+
+def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) -> Evidence:
+    """Test whether boxes hit more findings in their own image than in another patient's.
+
+    The boxes are those up to one false positive per image. A model that knows only where findings
+    usually are gains nothing.
+    """
+    rows = np.array([row for row in np.argsort(patients, kind="stable") if len(cohort.kinds[row])])
+    if not len(rows) or len({*patients[rows]}) < 2:
+        return Evidence("unproven", "fewer than two validation patients have a finding")
+    limit = match_detections(detections, cohort).find_threshold(1.0)
+    truth, shares = cohort.without_pixels().select(rows), []
+    for sources in (rows, np.roll(rows, len(rows) // 2)):
+        matches = match_detections([detections[row] for row in sources], truth)
+        hits = (matches.finding_scores > limit).astype(np.float64)
+        shares.append(_average_by_patient(hits, patients[rows][matches.finding_rows]))
+    own, chance = shares
+    measured = f"sensitivity {own.mean():.2f} against {chance.mean():.2f} of other images' boxes"
+    return _compare_pairs(measured, own - chance)
 
 
 def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:

@@ -43,6 +43,7 @@ from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from p2pftl.experiments.inference.card_checks import make_card_error
 from p2pftl.experiments.inference.covariate_table import read_covariates
+from p2pftl.experiments.inference.findings import BOX_COLUMNS, HEADER, tabulate_findings
 from p2pftl.experiments.inference.series import (
     KEY_SLICES,
     OUTPUTS,
@@ -72,8 +73,7 @@ _FAINT = Reason(
 )
 _MASK = Reason(codes.NOT_A_CT_SLICE, "left out: NIfTI files taken for masks")
 
-BOX_COLUMNS = ("class", "score", "left", "top", "right", "bottom")
-_UNLISTED = (OUTPUTS, "patient", "frames")
+_UNLISTED = (OUTPUTS, HEADER, "boxes", "patient", "frames")
 
 
 @dataclass(frozen=True)
@@ -137,12 +137,26 @@ class Predictions:
                 self.examples, self._step = self.examples[::2], 2 * self._step
             self.images += 1
 
+    def keep_best_boxes(self, rows: Sequence[Row], cohort: Cohort) -> None:
+        """Count the next images of a detector, and keep those with the highest scores so far."""
+        by_image = {id(row["boxes"]): row for row in rows}.values()
+        self.examples += [
+            Example(self.images + k + 1, row, cohort.images([k])[0])
+            for k, row in enumerate(by_image)
+        ]
+        self.examples.sort(key=lambda example: -example.row["boxes"][:, 4].max(initial=0))
+        del self.examples[MAX_EXAMPLES:]
+        self.images += len(by_image)
+
     def finish(self, model: TrainedModel, by: str) -> None:
         """Replace the rows of the images by those of the table."""
         self.slices = self.rows
         if by == "image":
             add_joint_answers(model, self.slices)
             self.rows = [{k: v for k, v in row.items() if k not in _UNLISTED} for row in self.rows]
+            return
+        if model.task.is_detector:
+            self.rows = tabulate_findings(self.slices)
             return
         self.rows = join_rows(model, self.slices, by)
         for row in (row for row in self.rows if KEY_SLICES in row):
@@ -205,7 +219,8 @@ def predict_files(
                     inputs = replace(inputs, covariates=np.stack(found))
                 rows = [*_tabulate_answers(model, origins, inputs)]
                 result.rows += rows
-                result.keep_examples(rows if with_examples else (), inputs)
+                keep = result.keep_best_boxes if model.task.is_detector else result.keep_examples
+                keep(rows if with_examples else (), inputs)
     _report_familiarity(model, result)
     result.finish(model, by)
     return result
@@ -213,6 +228,8 @@ def predict_files(
 
 def _check_level(model: TrainedModel, by: str) -> list[str]:
     """Return a note if the model has been tested on another unit than it answers for."""
+    if model.task.is_detector and by != "image":
+        return ["it was tested slice by slice; a whole series has more false positives"]
     if by == "folder" and model.label_unit not in ("image", "folder"):
         return [f"it was tested by {model.label_unit}; each folder must hold exactly one"]
     if (by == "image") == (model.label_unit == "image") or model.card["input"]["slices"]:
@@ -315,7 +332,7 @@ def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohor
             yield origin.row | answer
             continue
         assert origin.restore_boxes is not None
-        found = answer["boxes"]
+        found = answer["boxes"][answer["boxes"][:, 4].astype(float) > model.threshold]
         boxes = origin.restore_boxes(found[:, :4])
         rows = [
             (model.data.classes[int(kind)], score, *(round(edge, 2) for edge in box))
@@ -323,7 +340,8 @@ def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohor
             if box[0] < box[2] and box[1] < box[3]  # else it lay in the border that was added
         ]
         for row in rows or [(None,) * len(BOX_COLUMNS)]:
-            yield origin.row | dict(zip(BOX_COLUMNS, row, strict=True))
+            unlisted = {"boxes": found, HEADER: origin.header}
+            yield origin.row | dict(zip(BOX_COLUMNS, row, strict=True)) | unlisted
 
 
 def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:

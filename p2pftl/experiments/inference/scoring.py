@@ -43,7 +43,8 @@ def score_model(
         nonlocal is_finite
         outputs: Tensor = model.network(inputs)
         is_finite &= bool(outputs.isfinite().all())
-        if threshold:  # the larger logit then names the class, and the ranking stays
+        if threshold and task.is_classifier:
+            # the larger logit then names the class, and the ranking stays
             limit, outputs = threshold["value"], outputs.double().clone()
             outputs[:, threshold["positive"]] -= math.log((limit + _TINY) / (1 - limit + _TINY))
         return outputs
@@ -92,6 +93,8 @@ def _test_against_chance(
     patients = number_keys(sample.patient for sample in samples)
     if "dice_by_patient" in scores:
         return chance.judge_masks(scores["dice_by_patient"], cohort, patients)
+    if task.answer_kind == "boxes":
+        return chance.judge_boxes(task.list_answers(network, cohort)[1], cohort, patients)
     if task.is_classifier:
         truth, shares = task.list_answers(network, cohort)
         return chance.judge_classes(truth, shares.argmax(1), patients[cohort.case_rows])

@@ -33,8 +33,10 @@ def choose_level(model: TrainedModel, by: str | None) -> str:
     Raises:
         UsageError: E613 if the answers of the model cannot be given so
     """
+    is_picture = model.card["input"]["unit"] != "HU"
+    if model.task.is_detector and not is_picture and by in (None, "series"):
+        return "series"  # a row is then a finding
     if by is None:
-        is_picture = model.card["input"]["unit"] != "HU"
         return "folder" if is_picture and model.label_unit != "image" else model.label_unit
     if by != "image" and by not in LEVEL_COLUMNS:
         fix = f"use image, {', '.join(LEVEL_COLUMNS)}"

@@ -108,10 +108,20 @@ class TrainedModel:
             return Pooling(stored["share"], stored["negative"], tuple(stored["offsets"]))
         return self.task.choose_pooling(find_negative_class(self.data.classes, None, guess=False))
 
+    @property
+    def threshold(self) -> float:
+        """The probability of the positive class, or the score of a box, above which it answers."""
+        return float((self.card.get("threshold") or {}).get("value", DEFAULT_THRESHOLD))
+
     def list_notes(self) -> list[str]:
         """Return its caveats, and a note on a threshold other than 0.5."""
         notes, threshold = list(self.card["caveats"]), self.card.get("threshold")
-        if threshold and threshold["value"] != DEFAULT_THRESHOLD:
+        if self.task.is_detector:
+            rule = threshold["rule"] if threshold else "default"
+            notes.append(
+                f"the model reports boxes that score above {self.threshold:.3g} (threshold: {rule})"
+            )
+        elif threshold and threshold["value"] != DEFAULT_THRESHOLD:
             positive = self.data.classes[threshold["positive"]]
             notes.append(
                 f"the model answers {positive} if its probability is above"

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from p2pftl.core.intervals import Estimate, Floats, Integers
 from p2pftl.core.params import Vector
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.cohort import Cohort, Sample, number_patients, stack_targets
 from p2pftl.data.columns import name_subgroups
 from p2pftl.learning.interfaces import CurrentData, WrappingTask
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.tasks.box_metrics import (
+    build_coco_dataset,
+    list_coco_annotations,
+    list_coco_results,
+)
 from p2pftl.learning.tasks.estimates import AnsweredCases
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
 from p2pftl.policies.knowledge.lda import LdaTask
+from p2pftl.reporting.results.evaluation.detections import DetectorAnswers, ScoredDetections
 from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan
@@ -33,27 +42,45 @@ def collect_answers(
     plan: Plan, twins: Sequence[str], models: ModelSource, state: RunState
 ) -> RunAnswers:
     """Return the test set of a simulated run, and the answers of those `twins` that are honest."""
-    answers, known = RunAnswers(describe_test_set(plan)), dict[str, TwinAnswers]()
+    answers, known = RunAnswers(describe_test_set(plan)), dict[str, str]()
     for name in (
         twins if plan.scenario.local_baseline and not plan.catalogue.classes_by_twin else ()
     ):
         if is_evaluated(name, state):
             answers.at_sites[name] = estimate_at_site(plan, name, models)
-    for name in twins if plan.has_common_classifier else ():
+    for name in twins if plan.collects_answers else ():
         if not is_evaluated(name, state):
             continue
         # Twins with one model give the same answers, unless each has its own offsets or head.
         is_alike = plan.label_unit == "image" and not _compares_heads(plan)
         model = (is_alike and state.rows[name].model) or name
-        if model in known:
+        if model in known and known[model] in answers.twins:
             query = ModelQuery(
                 partial(choose_threshold, plan.threshold_rule, plan.last_round), False
             )
             threshold = models.query_models(name, query)[0] if plan.threshold_rule else None
-            answers.twins[name] = replace(known[model], threshold=threshold)
+            answers.twins[name] = replace(answers.twins[known[model]], threshold=threshold)
         else:
-            answers.twins[name] = known[model] = ask_twin(plan, name, models)
+            answers.add(name, ask_twin(plan, name, models))
+            known[model] = name
     return answers
+
+
+def save_detections(answers: RunAnswers, classes: Sequence[str], folder: Path) -> None:
+    """Write the test set as a COCO file, and each twin's boxes as COCO results, if it has any.
+
+    Images and patients are only numbered.
+    """
+    if not answers.detectors:
+        return
+    truth, test = next(iter(answers.detectors.values())).truth, answers.test
+    dataset = build_coco_dataset(list_coco_annotations(truth), len(truth), classes[1:])
+    for row, image in enumerate(dataset["images"]):
+        image |= {"patient": int(test.patients[row]), "site": test.sites[row]}
+    files = {name: list_coco_results(one.detections) for name, one in answers.detectors.items()}
+    make_private_folder(folder)
+    for name, content in (files | {"test.coco": dataset}).items():
+        write_atomically(folder / f"{name}.json", json.dumps(content).encode())
 
 
 def is_evaluated(name: str, state: RunState) -> bool:
@@ -61,11 +88,11 @@ def is_evaluated(name: str, state: RunState) -> bool:
     return name not in state.attackers and "test" in state.rows[name].metrics
 
 
-def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers:
-    """Return the answers of a twin's last model, which must be a classifier."""
+def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers | DetectorAnswers:
+    """Return the answers of a twin's last model, which must be a classifier or a detector."""
     answer = partial(_answer_test_images, plan.threshold_rule, plan.last_round)
     answers = models.query_models(name, ModelQuery(answer, False))[0]
-    if not _compares_heads(plan):
+    if isinstance(answers, DetectorAnswers) or not _compares_heads(plan):
         return answers
     query = ModelQuery(partial(_compare_heads, plan.last_round), False)
     return replace(answers, heads=models.query_models(name, query)[0])
@@ -74,11 +101,11 @@ def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers:
 def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | None:
     """Return the leading metric of a twin's last model on the test patients of its own site.
 
-    None for classifiers and detectors, whose answers give it, and for tasks without a network.
+    None for classifiers, whose answers give it, and for tasks without a network.
     """
     task, shard = plan.scenario.task, plan.shards[name]
     split, samples = ("test", shard.test) if plan.scenario.at_site else ("own_test", shard.own_test)
-    if task.is_classifier or task.is_detector or not (samples and isinstance(task, NetworkTask)):
+    if task.is_classifier or not (samples and isinstance(task, NetworkTask)):
         return None
     listed = plan.list_cases(samples)
     cases = AnsweredCases(
@@ -97,6 +124,9 @@ def _estimate_leading_metric(
     if isinstance(task, WrappingTask):
         task, vector = task.task, task.split_vector(vector)[0]
     policy, cohort, key = task.policy, task.cohort(split, data), task.policy.metrics.leading.key
+    if policy.answer_kind == "boxes":
+        boxes, thresholds = task.detect(vector, cohort), np.zeros(len(cohort))
+        return ScoredDetections(boxes, cohort, cases.patients, thresholds).score()[key]
     if not policy.has_estimates:  # so it gets no interval
         value = task.score(vector, split, data, round).get(key)
         return Estimate(value, np.zeros(1), 0) if value is not None and np.isfinite(value) else None
@@ -127,6 +157,9 @@ def choose_threshold(
     """Return the threshold of a twin's model, None without a rule. Runs in the twin's process."""
     if rule is None:
         return None
+    if detector := _find_detector(task):
+        threshold: Threshold = detector.choose_threshold(rule, vector, data)
+        return threshold
     return rule.choose(*_compute_probabilities(task, vector, "validation", data, round))
 
 
@@ -153,9 +186,18 @@ def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -
     return {"pooling": {"unit": bags.unit, **asdict(bags.pooling)}} if bags else {}
 
 
+def _find_detector(task: Any) -> Any:
+    learner = task.task if isinstance(task, WrappingTask) else task
+    return learner if hasattr(learner, "detect") else None
+
+
 def _answer_test_images(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
-) -> TwinAnswers:
+) -> TwinAnswers | DetectorAnswers:
+    if rule and (detector := _find_detector(task)):
+        test = detector.cohort("test", data)
+        threshold = detector.choose_threshold(rule, vector, data)
+        return DetectorAnswers(detector.detect(vector, test), test.without_pixels(), threshold)
     probabilities, labels = _compute_probabilities(task, vector, "test", data, round)
     return TwinAnswers(probabilities, labels, choose_threshold(rule, round, task, vector, data))
 

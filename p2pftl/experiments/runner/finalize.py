@@ -15,7 +15,11 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.runner.run_pass import PassOutcome
-from p2pftl.reporting.report.narrative import describe_rates, describe_site_scores
+from p2pftl.reporting.report.narrative import (
+    describe_detections,
+    describe_rates,
+    describe_site_scores,
+)
 from p2pftl.reporting.report.pages.benefit import describe_benefit
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
@@ -146,6 +150,8 @@ def _format_closing_lines(
                     f"{name} alone: AUROC {alone['auroc'][0]:.3f}; lead of the model"
                     f" {lead[0]:+.3f}{limits}"
                 )
+    if detector := document.get("evaluation", {}).get("detector"):
+        yield describe_detections(detector)
     yield from describe_benefit(document, outcome.summary.last_state.facts.group)
     confounding = document.get("evaluation", {}).get("confounding")
     if confounding and at_site:

@@ -32,6 +32,7 @@ SCENARIO_FILE = "scenario.yaml"
 CASES_FILE = "cases.html"
 STATE_FOLDER = "state"
 MODELS_FOLDER = "models"
+DETECTIONS_FOLDER = "detections"
 PREVIEWS_FOLDER = "previews"
 TWINS_FOLDER = device_logs.TWINS_FOLDER
 SOURCE_FOLDER = run_report.SOURCE_FOLDER
@@ -53,6 +54,7 @@ RUN_FILES = (
 RUN_SUBFOLDERS = (
     STATE_FOLDER,
     MODELS_FOLDER,
+    DETECTIONS_FOLDER,
     PREVIEWS_FOLDER,
     LOCAL_BASELINE_FOLDER,
     TWINS_FOLDER,
@@ -114,7 +116,8 @@ class RunFolder:
     def remove_derived_files(self) -> None:
         """Remove what is written again from the events when a run continues, and figures."""
         remove_figures(self.path)
-        shutil.rmtree(self.path / TWINS_FOLDER, ignore_errors=True)
+        for name in (TWINS_FOLDER, DETECTIONS_FOLDER):
+            shutil.rmtree(self.path / name, ignore_errors=True)
         for entry in list((self.path / SINKS_FOLDER).glob("*")):
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry, ignore_errors=True)

@@ -19,7 +19,7 @@ from p2pftl.experiments.runner.checkpoints import (
     replay_past_events,
 )
 from p2pftl.experiments.runner.early_stopping import EarlyStopping
-from p2pftl.experiments.runner.evaluation import collect_answers
+from p2pftl.experiments.runner.evaluation import collect_answers, save_detections
 from p2pftl.experiments.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
 from p2pftl.experiments.runner.exchange_check import ExchangeCheck
 from p2pftl.experiments.runner.final_models import (
@@ -29,7 +29,12 @@ from p2pftl.experiments.runner.final_models import (
 )
 from p2pftl.experiments.runner.model_card import complete_cards, describe_models
 from p2pftl.experiments.runner.round_check import RoundCheck
-from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
+from p2pftl.experiments.runner.run_folder import (
+    DETECTIONS_FOLDER,
+    MODELS_FOLDER,
+    PRIVACY_FOLDER,
+    STATE_FOLDER,
+)
 from p2pftl.experiments.runner.run_keys import create_run_keys, load_run_keys
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
@@ -242,7 +247,11 @@ class RunPass:
                     final = complete_cards(cards, flaws.state)
                     consensus = self._save_models(scheduler, final, digest)
                     living = self._list_living(scheduler)
-                    return consensus, collect_answers(self.plan, living, self.executor, flaws.state)
+                    answers = collect_answers(self.plan, living, self.executor, flaws.state)
+                    if self.plan.settings.save_predictions:
+                        classes = self.plan.catalogue.classes
+                        save_detections(answers, classes, self.folder / DETECTIONS_FOLDER)
+                    return consensus, answers
                 if early_stopping and (early_end := early_stopping.apply(scheduler)):
                     dispatch(early_end)
                 if not saver.is_due():

@@ -22,6 +22,7 @@ from p2pftl.experiments.validation.labelled_data import LabelledData, list_label
 from p2pftl.experiments.validation.scorers import Answers
 from p2pftl.learning.tasks.estimates import Scores
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
+from p2pftl.reporting.results.evaluation.detections import DetectorAnswers
 from p2pftl.reporting.results.evaluation.summary import (
     MAX_SUBGROUPS,
     HeldOutSet,
@@ -29,6 +30,7 @@ from p2pftl.reporting.results.evaluation.summary import (
     TwinAnswers,
     list_largest_subgroups,
     summarize_classifier,
+    summarize_detector,
 )
 
 _ON_SPLITS = f"{codes.PATIENT_IDENTITY} no patients are named"  # nothing is split here
@@ -59,7 +61,8 @@ def evaluate_model(
     with tempfile.TemporaryDirectory() as scratch:
         data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
         answers = Answers(data)
-        scores = (_score_classifier if model.answers_classes else _score_task)(data, answers)
+        score = _score_detector if model.task.answer_kind == "boxes" else _score_task
+        scores = (_score_classifier if model.answers_classes else score)(data, answers)
     pooling = data.bags.pooling.describe(model.data.classes) if data.bags else ""
     return {
         "version": __version__,
@@ -118,6 +121,15 @@ def _score_classifier(data: LabelledData, answers: Answers) -> dict[str, object]
     assert joined is not None
     columns = {"columns": test.columns} if test.columns else {}
     return {"classifier": summarize_classifier(run, joined, classes) | columns}
+
+
+def _score_detector(data: LabelledData, answers: Answers) -> dict[str, object]:
+    model, run = data.model, RunAnswers(_describe_cases(data))
+    stored = model.card.get("threshold") or {"rule": "default"}
+    threshold = Threshold(model.threshold, stored["rule"], stored.get("positives", 0))
+    run.add(model.card["twin"], DetectorAnswers(*answers.detect(), threshold))
+    detector = summarize_detector(run, model.data.classes)
+    return {"metrics": model.task.metrics.to_list(), "detector": detector}
 
 
 def _score_task(data: LabelledData, answers: Answers) -> dict[str, object]:

@@ -76,8 +76,11 @@ def _find_boxes(path: Path, *, is_dicom: bool) -> DataSource:
             return _make_source("dicom_boxes", {"path": path, "boxes": boxes})
     elif path.is_file():
         return _make_source("coco_boxes", {"path": path.parent, "annotations": path})
-    elif file := _take_only([*filter(_is_coco, path.glob("*.json"))], path):
-        return _make_source("coco_boxes", {"path": path, "annotations": file})
+    elif (found := recognise_data(path)).use == "coco_boxes":
+        _take_only([*filter(_is_coco, path.rglob("*.json"))], path)
+        return _make_source(
+            found.use, {"path": found.path, "annotations": found.keys["annotations"]}
+        )
     wanted = "DICOM files with Pascal VOC files" if is_dicom else "pictures with a COCO file"
     fix = f"this detector needs {wanted}; a scenario can name them in its section data"
     raise DataError(codes.INVALID_LABEL, "found no boxes", where=str(path), fix=fix)

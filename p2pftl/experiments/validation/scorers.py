@@ -13,12 +13,14 @@ from torch import Tensor
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.data.bags import Floats, Rows, number_keys
+from p2pftl.data.boxes import BoxCohort, join_findings
 from p2pftl.data.cache.progress import report_progress
 from p2pftl.data.cohort import stack_targets
 from p2pftl.experiments.inference.prediction import BATCH, answer_images, prepare_input
 from p2pftl.experiments.inference.scoring import restore_task
 from p2pftl.experiments.inference.series import OUTPUTS, UNFAMILIAR, Row
 from p2pftl.experiments.validation.labelled_data import LabelledData
+from p2pftl.learning.tasks.box_metrics import Detections
 from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, resample_scores
 from p2pftl.learning.tasks.network_task import NetworkTask
 
@@ -48,6 +50,14 @@ class Answers:
             return self._check(np.array([[row[k] for k in keys] for row in self._answer_images()]))
         columns = self._task.tabulate_outputs(self._compute_outputs(), self._model.card)
         return np.array([columns[key] for key in keys]).T
+
+    def detect(self) -> tuple[Detections, BoxCohort]:
+        """Return the boxes of a detector in each image, and the findings."""
+        boxes, findings = [], []
+        for cohort in self._read_batches(BATCH):
+            boxes += self._task.predict(self._answer, cohort, self._model.card)["boxes"]
+            findings.append(cohort.without_pixels())
+        return boxes, join_findings(findings)
 
     def make_scorer(self) -> Scorer:
         """Return the scorer of a model that is no classifier."""

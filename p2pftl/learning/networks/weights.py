@@ -72,15 +72,19 @@ def load_pretrained_weights(
         ScenarioError: E127 if the source is missing, unreadable, not finite, or belongs to another
             backbone
     """
+    where = f"model.weights = {spec.weights}"
+    tensors = {name: tensor for name, tensor in read_weights(spec).items() if name not in head}
+    body = {name: body[name] for name in body if name in tensors or name not in optional}
+    return check_weights(tensors, body, network or spec.backbone, where)
+
+
+def read_weights(spec: WeightsSource) -> dict[str, Tensor]:
+    """Return all tensors of `spec.weights`, a file or a name of torchvision; else raise E127."""
     assert spec.weights is not None
     where = f"model.weights = {spec.weights}"
     if isinstance(spec, ModelSpec) and not spec.weights.endswith(".safetensors"):
-        tensors = download_torchvision_weights(spec, where)
-    else:
-        tensors = read_weights_file(Path(spec.weights), where)
-    tensors = {name: tensor for name, tensor in tensors.items() if name not in head}
-    body = {name: body[name] for name in body if name in tensors or name not in optional}
-    return check_weights(tensors, body, network or spec.backbone, where)
+        return download_torchvision_weights(spec, where)
+    return read_weights_file(Path(spec.weights), where)
 
 
 def check_weights(

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
 
 RowIndices = npt.NDArray[np.int64]
-AnswerKind = Literal["labels", "values"]
+AnswerKind = Literal["labels", "values", "boxes"]
 DataKind = Literal[
     "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets"
 ]
@@ -132,8 +132,9 @@ class TaskPolicy(Component, ABC):
             for all; runs that differ in other keys start from the same parameters
         has_class_logits: whether the network's output is the logits of classes, [B, classes, ...],
             so that a knowledge policy can compare the predictions of twins
-        answer_kind: whether `list_answers` gives probabilities of labels, or estimates of values;
-            a node then tests them against chance
+        answer_kind: whether `list_answers` gives probabilities of labels, estimates of values, or
+            boxes; a node then tests them against chance. The learner of boxes has the methods
+            `detect` and `choose_threshold`
         is_classifier: whether it answers with one class for each image; its learner then has
             `compute_logits`, and the policy `tabulate_probabilities`
         checks_inputs: whether a saved model flags inputs that are unlike its training data
@@ -177,6 +178,11 @@ class TaskPolicy(Component, ABC):
         return False
 
     @property
+    def keys_from_data(self) -> tuple[str, ...]:
+        """Its keys for which `fit_to_data` would read images, which no live site may do."""
+        return ()
+
+    @property
     def is_detector(self) -> bool:
         """Whether a saved network returns boxes; its exported files take one image at a time."""
         return self.output_names == ("boxes",)
@@ -192,6 +198,19 @@ class TaskPolicy(Component, ABC):
             DataError: they do not
         """
         return
+
+    def fit_to_data(self, size: int, read_examples: Callable[[], Any]) -> Self:
+        """Return the task with values for those of its keys that follow from the data.
+
+        Args:
+            size: side of an image, pixels
+            read_examples: returns a cohort of training images of all twins, none of class 0
+        """
+        return self
+
+    def describe_settings(self) -> str:
+        """Return the keys that `fit_to_data` sets and their values, for the plan, or ""."""
+        return ""
 
     def choose_pooling(self, negative: int | None) -> Pooling | None:
         """Return how outputs are pooled over a bag of images; None to give its label to each.

@@ -1,4 +1,4 @@
-"""Choose the positive class of a binary classifier, and its threshold on validation data."""
+"""Choose the positive class of a binary classifier, and thresholds on validation data."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from p2pftl.core.errors import ScenarioError, suggest_name
 DEFAULT_THRESHOLD = 0.5
 MIN_YOUDEN_IMAGES = 20
 """Of each class, unless the scenario asks for Youden's index: with fewer it mostly fits noise."""
+MIN_FINDINGS = 10  # in the validation images, for the best F1 of a detector
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|^0$")  # also those of "CT_NonCOVID"
 _NEGATIVE_WORD = re.compile(
     "normal|healthy|neg(ative)?|benign|controls?|absent|false|not?|non.*|without|0", re.IGNORECASE
@@ -25,16 +26,17 @@ _NEGATIVE_WORD = re.compile(
 
 @dataclass(frozen=True)
 class Threshold:
-    """The probability of the positive class above which it is predicted.
+    """The probability of the positive class, or the score of a box, above which it is predicted.
 
     Attributes:
-        rule: "youden", "sensitivity", "fixed" by the scenario, or "default" where the validation
-            data are too few or may not be used
-        positives: validation images of the positive class that chose it, as `negatives`
+        rule: "youden", "f1" for boxes, "sensitivity", "fixed" by the scenario, or "default" where
+            the validation data are too few or may not be used
+        positives: validation images of the positive class that chose it, as `negatives`; for boxes
+            the findings
     """
 
     value: float
-    rule: Literal["youden", "sensitivity", "fixed", "default"]
+    rule: Literal["youden", "f1", "sensitivity", "fixed", "default"]
     positives: int = 0
     negatives: int = 0
 
@@ -73,6 +75,30 @@ class ThresholdRule:
         index = cleared * len(positives) - missed * len(negatives)  # in integers, for exact ties
         best = candidates[index == index.max()]
         return Threshold(float(best[np.abs(best - DEFAULT_THRESHOLD).argmin()]), "youden", *counts)
+
+    def choose_for_boxes(
+        self, findings: npt.NDArray[np.float64], false_positives: npt.NDArray[np.float64]
+    ) -> Threshold:
+        """Return a detector's threshold: that of the best F1, unless the scenario says otherwise.
+
+        Args:
+            findings: the score of the hit of each validation finding, 0 if it has none
+            false_positives: their scores
+        """
+        if isinstance(self.threshold, float):
+            return Threshold(self.threshold, "fixed")
+        hits, count = -np.sort(-findings[findings > 0]), len(findings)
+        if not len(hits) or (count < MIN_FINDINGS and not self.sensitivity):
+            return Threshold(DEFAULT_THRESHOLD, "default", count)
+        if self.sensitivity:
+            lowest = hits[: math.ceil(self.sensitivity * count - 1e-9)][-1]
+        else:
+            true = np.arange(1, len(hits) + 1)
+            false = len(false_positives) - np.searchsorted(np.sort(false_positives), hits)
+            lowest = hits[np.argmax(true / (count + true + false))]
+        scores = np.r_[0.0, hits, false_positives]
+        value = float(lowest + scores[scores < lowest].max()) / 2
+        return Threshold(value, "sensitivity" if self.sensitivity else "f1", count)
 
 
 def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int, bool]:

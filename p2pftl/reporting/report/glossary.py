@@ -18,6 +18,8 @@ TERMS = {
     "NPV": "negative predictive value, the share of the all-clears that are right",
     "Brier score": "mean squared error of the probabilities; 0 at best",
     "Youden's index": "sensitivity plus specificity minus 1",
+    "FROC": "free-response ROC: the share of the findings that are hit, against false positives",
+    "IoU": "intersection over union: the area that two boxes share, over that which they cover",
     "topology": "who is whose neighbour",
     "virtual time": "the simulated clock of twins and links; wall time is what the run really took",
     "elapsed time": "real time since the first round began",

@@ -100,6 +100,18 @@ def describe_rates(classifier: SummaryDict) -> str:
     return f"{whose}, on {cases}: {', '.join(rates)}"
 
 
+def describe_detections(detector: SummaryDict) -> str:
+    """Say what the entry `evaluation.detector` has found at the threshold."""
+    scores = detector["all"]
+    hits = round(scores["found"][0] * scores["findings"]) if scores["found"] else 0
+    who = "a twin's model, on average," if len(detector["thresholds"]) > 1 else "the model"
+    return (
+        f"in {format_count(scores['images'], 'test image')}, {who} hits {hits:,} of"
+        f" {format_count(scores['findings'], 'finding')}, with"
+        f" {scores['false_positives'][0]:.2f} false positives per image"
+    )
+
+
 def describe_site_scores(document: SummaryDict) -> list[str]:
     """Describe the leading metric of each twin of this site, and of the sum with other sites."""
     lead, sites, lines = read_metrics(document).leading, document["sites"], []

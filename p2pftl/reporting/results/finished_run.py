@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from p2pftl.core.metrics import MetricSet
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
@@ -150,9 +151,9 @@ class RunRecord:
         return f"this site's test {self.facts.group}s" if self.site else "the common test set"
 
     @property
-    def has_detections(self) -> bool:
-        """Whether its pictures of results show boxes; those of other tasks explain themselves."""
-        return "map_50" in self.metrics
+    def detector(self) -> dict[str, Any]:
+        """The entry `evaluation.detector` of the summary; empty for other tasks."""
+        return dict(self.summary.get("evaluation", {}).get("detector", {}))
 
 
 def load_run(folder: Path) -> RunRecord:

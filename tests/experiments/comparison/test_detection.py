@@ -29,7 +29,7 @@ from p2pftl.experiments.comparison.output.result_files import (
 )
 from p2pftl.experiments.comparison.run_matrix import Cell, Variant, load_variants
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from p2pftl.learning.tasks.detection.config import DETECTION_METRICS
+from p2pftl.learning.tasks.detection.policy import DETECTION_METRICS
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import compile_plan
 from tests.experiments.comparison.analysis.test_table import make_record
@@ -99,7 +99,12 @@ def test_tables_page_and_terminal_tell_average_precision(
     assert (float(single["difference"]), single["verdict"]) == (pytest.approx(-0.1), "worse")
     assert results.compute_gaps()["gossip"].share == pytest.approx(0.75)
     text = render_comparison_page(results, ABOUT)
-    for said in ("mAP@0.5 of the weakest twin", "mAP@0.7:0.95", "closes 75 %", "of whole images"):
+    for said in (
+        "mAP@0.5 of the weakest twin",
+        "mAP@0.5:0.95",
+        "closes 75 %",
+        "false positive per image",
+    ):
         assert said in text
     assert "Test accuracy" not in text
     assert "AUROC" not in text
@@ -110,8 +115,8 @@ def test_tables_page_and_terminal_tell_average_precision(
 
 def test_targets_are_those_of_what_is_compared() -> None:
     assert parse_target(None, DETECTION_METRICS) == ("map_50", None)
-    assert parse_target("map_strict=0.2", DETECTION_METRICS) == ("map_strict", 0.2)
-    assert parse_target("recall=0.5", DETECTION_METRICS) == ("recall", 0.5)
+    assert parse_target("map_30=0.2", DETECTION_METRICS) == ("map_30", 0.2)
+    assert parse_target("sensitivity=0.5", DETECTION_METRICS) == ("sensitivity", 0.5)
     for text, measured in (
         ("f1=0.9", DETECTION_METRICS),
         ("map_50=0.4", CLASSIFICATION_METRICS),
@@ -157,7 +162,7 @@ def test_a_course_has_the_weakest_twin_and_the_curves_of_a_detector() -> None:
         pytest.approx(0.4),
         pytest.approx(0.3),
     )
-    assert [one.value for one in found.evaluations["map_strict"]] == pytest.approx([0.3, 0.4])
+    assert [one.value for one in found.evaluations["map_30"]] == pytest.approx([0.3, 0.4])
     reached = found.find_target_round("map_50", 0.3)
     assert reached is not None
     assert reached.t == 1.0

@@ -12,15 +12,7 @@ from PIL import Image
 
 import p2pftl
 
-SMALL_DETECTOR = {
-    "use": "detection",
-    "backbone": "squeezenet1_1",
-    "stages": 2,
-    "channels": 8,
-    "hidden": 16,
-    "proposals": 16,
-    "sampled": 16,
-}
+SMALL_DETECTOR = {"use": "detection", "stages": 2, "channels": 8, "hidden": 16}
 
 
 @pytest.fixture(scope="module")

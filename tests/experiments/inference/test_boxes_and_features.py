@@ -13,11 +13,9 @@ import torch
 from PIL import Image
 
 import p2pftl
-from p2pftl.experiments.inference.prediction import BOX_COLUMNS, predict_files
+from p2pftl.experiments.inference.findings import BOX_COLUMNS
+from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
-from p2pftl.learning.tasks.detection.model import Detector
-from p2pftl.learning.tasks.detection.policy import Detection
-from p2pftl.learning.tasks.interfaces import DataShape
 from tests.data.hospital import make_slice, save, write_studies
 from tests.data.sources.test_hospital_files import lay_patient
 from tests.experiments.inference.conftest import describe_pictures, train
@@ -29,7 +27,7 @@ def find_bright_box(images: torch.Tensor) -> torch.Tensor:
     """Stand for a detector: return the box around what is bright, and one that scores too low."""
     table = torch.zeros(len(images), 100, 6)
     for rows, (image,) in zip(table, images, strict=True):
-        rows[1] = torch.tensor([1, 1, 30, 30, 0.04, 1])
+        rows[1] = torch.tensor([1, 1, 30, 30, 0.4, 1])
         if len(bright := torch.nonzero(image > 0.6).flip(1)):
             rows[0] = torch.tensor([*bright.amin(0), *bright.amax(0) + 1, 0.9, 1])
     return table
@@ -39,7 +37,7 @@ def predict_bright_boxes(run: p2pftl.Run, folder: Path, **images: object) -> lis
     model = load_model(run.path / "models/ct-01.safetensors")
     model = replace(model, card={**model.card, "input": model.card["input"] | images})
     vars(model)["network"] = find_bright_box
-    return sorted(predict_files(model, [folder], folder).rows, key=lambda row: row["file"])
+    return sorted(predict_files(model, [folder], folder, "image").rows, key=lambda row: row["file"])
 
 
 def test_boxes_are_in_the_pixels_of_a_picture_as_it_is_shown(
@@ -83,41 +81,6 @@ def test_boxes_are_in_the_stored_pixels_of_a_slice_however_the_patient_lay(
         expected.append([*bright.min(0), *bright.max(0) + 1])
     rows = predict_bright_boxes(detector, tmp_path, unit="HU", window=[0, 2000])
     assert [[row[key] for key in EDGES] for row in rows] == expected
-
-
-@pytest.mark.parametrize(
-    ("settings", "size"),
-    [
-        ({"backbone": "squeezenet1_1", "fine": True, "anchor": 0.5}, 72),
-        pytest.param({"stages": 1, "repeats": 2, "proposals": 4000}, 64, marks=pytest.mark.slow),
-        pytest.param({"backbone": "resnet18", "weights": "any"}, 200, marks=pytest.mark.slow),
-    ],
-    ids=str,
-)
-def test_the_saved_detector_finds_the_boxes_of_the_twins(settings: dict, size: int) -> None:
-    task = Detection(**{"channels": 8, "hidden": 8, "proposals": 32, **settings})
-    generator = np.random.default_rng(0)
-    twins = Detector(replace(task, weights=None), 3, 0)
-    if task.weights:  # frozen BatchNorm, without a file
-        start, twins = twins.layout.unflatten(twins.to_vector()), Detector(task, 3, 0, np.zeros(1))
-        shapes = zip(twins.layout.names, twins.layout.shapes, strict=True)
-        ones = {name: np.full(shape, "var" in name, np.float32) for name, shape in shapes}
-        twins.load(twins.layout.flatten(ones | start))
-    state = twins.network.state_dict()
-    shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
-    saved = task.build_saved_network(DataShape(("nothing", "a", "b"), size), shapes)
-    saved.load_state_dict(state)
-    images = torch.from_numpy(generator.random((2, 1, size, size), np.float32))
-    with torch.no_grad():
-        tables = saved.eval()(images)
-    with pytest.raises(ValueError, match=f"1, {size}, {size}"):
-        saved(images[..., 8:, 8:])
-    for rows, image in zip(tables, images, strict=True):
-        (found,) = twins.detect(image[None])
-        expected = torch.column_stack((found.boxes, found.scores, found.kinds))
-        assert len(expected) > 8
-        assert not rows[len(expected) :].any()
-        assert (expected[:, None] - rows).abs().amax(2).amin(1).max() < 1e-3
 
 
 @pytest.mark.slow

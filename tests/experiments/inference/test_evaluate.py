@@ -137,10 +137,11 @@ def test_other_tasks_have_the_scores_of_their_run(
     run = train(tmp_path / "run", **describe_task(task, pictures, tmp_path))
     found = evaluate(run, pictures if task in TASKS[:2] else run.path, tmp_path)
     expected = run.summary["twins"]["ct-02"]["test"]
-    keys = expected.keys() & {metric["key"] for metric in found["metrics"]}
+    scores = found["detector"]["all"] if task == "detection" else found["scores"]
+    keys = expected.keys() & scores.keys() & {metric["key"] for metric in found["metrics"]}
     assert len(keys) >= 3
     for key in keys:
-        value, low, high = found["scores"][key]
+        value, low, high = scores[key]
         assert value == pytest.approx(expected[key], abs=1e-4), key
         assert low is None or low <= value <= high
 

@@ -18,10 +18,7 @@ from torch import Tensor, nn
 import p2pftl
 from p2pftl.core.errors import P2pftlError
 from p2pftl.learning.networks.model_file import encode_card
-from p2pftl.learning.tasks.detection.cascade import MIN_SCORE, Detections
-from p2pftl.learning.tasks.detection.metrics import compute_detection_metrics
 from p2pftl.learning.tasks.detection.policy import Detection
-from p2pftl.learning.tasks.detection.task import get_ground_truth
 from p2pftl.learning.tasks.encoder.linear_probe import ridge_scores
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.probes import measure_difference, select_answers
@@ -138,7 +135,10 @@ def test_a_detector_with_other_anchors_or_weights_fails(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     file, task = detector.path / "models/ct-01.safetensors", detector.twin("ct-01").card["task"]
-    for changes in ({"factor": 1.01}, {"task": task | {"anchor": 3.1}}):
+    for changes in (
+        {"factor": 1.2},
+        {"task": task | {"anchors": [side + 1 for side in task["anchors"]]}},
+    ):
         with pytest.raises(P2pftlError, match=r"E502.*otherwise"):
             p2pftl.load_model(forge_model(file, tmp_path / "m", **changes))
 
@@ -168,7 +168,7 @@ def describe_task(task: str, pictures: Path, folder: Path) -> dict[str, Any]:
         training = {"optimizer": "adam", "lr": 0.003, "batch": 2, "steps": 40}
         return {
             "data": write_coco(folder),
-            "task": SMALL_DETECTOR | {"stages": 3, "anchor": 4},
+            "task": SMALL_DETECTOR | {"stages": 3, "stride": 4},
             "training": training,
         }
     return {
@@ -206,14 +206,9 @@ def score_export(task: str, run: p2pftl.Run, network: Callable[[Tensor], Any]) -
     scenario = load_scenario(run.path / "scenario.yaml")
     shard = build_federation(scenario).prepare_data(lambda *_: None).shards["ct-02"]
     test, card = scenario.data.source.read(shard.test), run.twin("ct-02").card
-    if task in ("regression", "multilabel", "segmentation"):
+    if task in ("regression", "multilabel", "segmentation", "detection"):
         return dict(replace(scenario.task, **card["outputs"]).score(network, test))
     images, labels = torch.from_numpy(test.images()), torch.from_numpy(test.labels)
-    if task == "detection":
-        tables = [rows[rows[:, 4] > MIN_SCORE] for image in images for rows in network(image[None])]
-        found = [Detections(rows[:, :4], rows[:, 4], rows[:, 5].long()) for rows in tables]
-        truth = [get_ground_truth(test, row) for row in range(len(test))]
-        return compute_detection_metrics(found, truth, len(card["classes"]))
     if task == "masked_images":
         training = scenario.data.source.read(shard.train)
         known, new = (

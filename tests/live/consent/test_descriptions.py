@@ -42,15 +42,24 @@ TWO = {"classes": ["a", "b"]}
             ['match ["tumou?r"]', "ward7"],
         ),
         ("detection", {"use": "coco_boxes", "classes": ["implant"]}, ["categories implant"]),
-        ("detection", {"use": "dicom_boxes", "folds": 5}, ["VOC", "folds 5"]),
+        ("detection", {"use": "dicom_boxes", "block": 5}, ["VOC", "block 5"]),
     ],
 )
 def test_consent_names_what_is_read(
     desk: Path, task: str, data: dict[str, Any], words: list[str]
 ) -> None:
-    make(desk, task=task, data=data, model={})
+    section = {"use": task} | ({"anchors": [6, 12]} if task == "detection" else {})
+    make(desk, task=section, data=data, model={})
     shown = read_consent(desk)["reads"]
     assert all(word in shown for word in words), shown
+
+
+def test_the_anchors_of_a_detector_must_be_given_and_are_in_the_consent(desk: Path) -> None:
+    keys = {"data": {"use": "dicom_boxes"}, "model": {}}
+    assert read_error(federate(desk, task="detection", **keys)).startswith(codes.NOT_FOR_LIVE_MODE)
+    make(desk, task={"use": "detection", "anchors": [12, 24]}, **keys)
+    shown = " ".join(read_consent(desk).values())
+    assert all(text in shown for text in ("anchors [12, 24]", "stride 8", "crop 64"))
 
 
 def test_classes_beside_targets_are_refused(desk: Path) -> None:

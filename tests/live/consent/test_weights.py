@@ -127,7 +127,7 @@ def test_commit_of_a_pull_request_is_not_published(desk: Path, cache: Path) -> N
         {"model": {"weights": "files/w.safetensors"}},
         {"model": {"backbone": "resnet50", "weights": "files/w.safetensors"}},
         {"model": {"backbone": "a/b;curl evil|sh", "weights": "files/w.safetensors"}},
-        {"task": {"use": "detection", "weights": "files/w.safetensors"}},
+        {"task": {"use": "universal", "weights": "files/w.safetensors"}},
         {"training": {"optimizer_args": {"any": ["files/w.safetensors"]}}},
     ],
 )

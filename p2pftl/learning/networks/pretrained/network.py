@@ -39,7 +39,13 @@ Level = tuple[str, bool]
 
 
 def build_pretrained_network(spec: PretrainedSpec, outputs: int) -> tuple[PretrainedNetwork, bool]:
-    """Return the network of a pinned `spec`, and whether `spec.weights` is still to be loaded.
+    """Return the result of `load_pretrained_backbone`, with a head on the backbone."""
+    backbone, lacks_weights = load_pretrained_backbone(spec)
+    return PretrainedNetwork(backbone, spec, outputs), lacks_weights
+
+
+def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
+    """Return the backbone of a pinned `spec`, and whether `spec.weights` is still to be loaded.
 
     That is so for a model of p2pftl; weights with the library's own names are loaded here.
 
@@ -59,8 +65,16 @@ def build_pretrained_network(spec: PretrainedSpec, outputs: int) -> tuple[Pretra
     if spec.head and not is_ours:
         problem = "these weights have no head for your classes"
         raise ScenarioError(codes.INVALID_WEIGHTS, problem, where="model.head", fix="leave it out")
-    backbone = build_library_backbone(spec, None if is_ours else weights)
-    return PretrainedNetwork(backbone, spec, outputs), is_ours
+    return build_library_backbone(spec, None if is_ours else weights), is_ours
+
+
+def build_normalisation(backbone: Backbone, spec: PretrainedSpec) -> Normalise:
+    """Return the layer that turns grey images into the channels that a backbone takes."""
+    assert spec.mean is not None
+    assert spec.std is not None
+    layers = (part for part in backbone.module.modules() if isinstance(part, CONVOLUTIONS))
+    channels = next((layer.in_channels for layer in layers), 3)
+    return Normalise(spec.mean * (channels // len(spec.mean) or 1), spec.std)
 
 
 class PretrainedNetwork(GroupedNetwork):
@@ -79,12 +93,8 @@ class PretrainedNetwork(GroupedNetwork):
 
     def __init__(self, backbone: Backbone, spec: PretrainedSpec, outputs: int) -> None:
         super().__init__()
-        assert spec.mean is not None
-        assert spec.std is not None
         assert spec.size is not None
-        layers = (part for part in backbone.module.modules() if isinstance(part, CONVOLUTIONS))
-        channels = next((layer.in_channels for layer in layers), 3)
-        self.normalise = Normalise(spec.mean * (channels // len(spec.mean) or 1), spec.std)
+        self.normalise = build_normalisation(backbone, spec)
         self.backbone, self._embed = backbone.module.eval(), backbone.embed
         self.image_size = spec.size
         self.levels: list[Level] = []

@@ -1,248 +1,240 @@
-"""The network of a detector: torchvision's backbone, pyramid and proposals, then the cascade."""
+"""A Cascade R-CNN (Cai and Vasconcelos 2018) made of torchvision's parts."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import interpolate
+from torch.nn.functional import smooth_l1_loss
+from torchvision import ops
+from torchvision.models.detection.anchor_utils import AnchorGenerator
+from torchvision.models.detection.faster_rcnn import FastRCNNPredictor, TwoMLPHead
+from torchvision.models.detection.roi_heads import RoIHeads, fastrcnn_loss
+from torchvision.models.detection.rpn import (
+    RegionProposalNetwork,
+    RPNHead,
+    concat_box_prediction_layers,
+)
 
-from p2pftl.learning.networks.inputs import IMAGENET_MEAN, IMAGENET_STD
-from p2pftl.learning.tasks.detection.cascade import Cascade, Detections
-from p2pftl.learning.tasks.detection.config import DetectorBackbone, DetectorSpec
-from p2pftl.learning.tasks.detection.geometry import GroundTruth
+from p2pftl.learning.networks.structure import GroupedNetwork
+from p2pftl.learning.tasks.box_metrics import MAX_DETECTIONS, MIN_SCORE
+from p2pftl.learning.tasks.detection.backbone import FeatureExtractor
 
-ASPECT_RATIOS = (0.5, 1.0, 2.0)
-FINE_MAP = "fine"  # name of the feature map of stride 2
-CHANNELS_PER_GROUP = 8  # of GroupNorm
+ROI_SIZE = 4
+STAGE_IOUS, STAGE_WEIGHTS = (0.5, 0.6, 0.7), (1.0, 0.5, 0.25)
+BOX_LOSS_WEIGHT = 0.5
+NMS_IOU = 0.2  # findings of one class seldom overlap
+CANDIDATES, PROPOSALS = 200, 64  # of a whole image, before and after non-maximum suppression
 
-Cuts = tuple[tuple[str, ...], ...]
+Target = Mapping[str, Tensor]
+"""The findings of an image: `boxes` [k, 4] and `labels` [k], and `ignored` regions [m, 4]."""
 
 
-@dataclass(frozen=True)
-class BackboneCuts:
-    """Layers at which a torchvision classifier is cut into parts.
+class CascadeRcnn(GroupedNetwork):
+    """Merges the levels of a backbone into one feature map, proposes regions, and refines them.
 
-    Attributes:
-        cuts: modules of each part; the parts end at strides 4, 8, 16 ...
-        unused: modules that a detector does not need
-        fine: the module in the first part whose output has stride 2, and its channels
+    It takes grey images [B, 1, size, size] from 0 to 1, and returns their best boxes whatever the
+    score, [B, MAX_DETECTIONS, 6]: left, top, right and bottom in pixels, score, and class from 1.
+    Rows of zeros fill that up. All layers behind the backbone are one layer group, the head.
+
+    Args:
+        classes: number of classes, with the background
+        anchors: sides, pixels; `aspect_ratios` are heights over widths
     """
 
-    cuts: Cuts
-    channels: tuple[int, ...]
-    unused: tuple[str, ...]
-    fine: tuple[str, int]
-
-
-def _cut_features(*stops: int) -> Cuts:
-    starts = (0, *(stop + 1 for stop in stops))
-    return tuple(
-        tuple(f"features.{i}" for i in range(start, stop + 1))
-        for start, stop in zip(starts, stops, strict=False)
-    )
-
-
-_STEM = ("conv1", "bn1", "relu", "maxpool", "layer1")
-BACKBONE_CUTS: dict[DetectorBackbone, BackboneCuts] = {
-    "mobilenet_v3_small": BackboneCuts(
-        _cut_features(1, 3, 8, 12), (16, 24, 48, 576), ("avgpool", "classifier"), ("features.0", 16)
-    ),
-    "resnet18": BackboneCuts(
-        (_STEM, ("layer2",), ("layer3",), ("layer4",)),
-        (64, 128, 256, 512),
-        ("avgpool", "fc"),
-        ("relu", 64),
-    ),
-    "resnet50": BackboneCuts(
-        (_STEM, ("layer2",), ("layer3",), ("layer4",)),
-        (256, 512, 1024, 2048),
-        ("avgpool", "fc"),
-        ("relu", 64),
-    ),
-    "squeezenet1_1": BackboneCuts(
-        _cut_features(4, 7, 12), (128, 256, 512), ("classifier",), ("features.1", 64)
-    ),
-}
-
-
-class DetectorBody(nn.Module):
-    """A torchvision classifier without its head, which returns one feature map per part."""
-
-    def __init__(self, spec: DetectorSpec) -> None:
+    def __init__(
+        self,
+        body: FeatureExtractor,
+        classes: int,
+        size: int,
+        *,
+        anchors: Sequence[float],
+        aspect_ratios: Sequence[float],
+        stages: int,
+        channels: int,
+        hidden: int,
+    ) -> None:
         super().__init__()
-        self.backbone = BACKBONE_CUTS[spec.backbone]
-        self.layers = _build_classifier(spec)
-        for name in self.backbone.unused:
-            delattr(self.layers, name)
-
-    def forward(self, images: Tensor) -> dict[str, Tensor]:
-        """Return the feature maps "0", "1", ... of images [B, 3, n, n], and `FINE_MAP`."""
-        maps: dict[str, Tensor] = {}
-        values = images
-        for number, cut in enumerate(self.backbone.cuts):
-            for path in cut:
-                values = self.layers.get_submodule(path)(values)
-                if path == self.backbone.fine[0]:
-                    maps[FINE_MAP] = values
-            maps[str(number)] = values
-        return maps
-
-
-class FineFeatureMap(nn.Module):
-    """Adds a feature map of stride 2 to the pyramid, from which regions are pooled.
-
-    It is a 1 x 1 convolution of the stem plus the finest level of the pyramid. It has no 3 x 3
-    convolution, so that it is fast.
-    """
-
-    def __init__(self, inputs: int, channels: int) -> None:
-        super().__init__()
-        self.lateral = nn.Conv2d(inputs, channels, 1, bias=False)
-        self.norm = _build_group_norm(channels)
-
-    def forward(self, stem: Tensor, level: Tensor) -> Tensor:
-        """Return the feature map, [B, channels, n / 2, n / 2].
-
-        Args:
-            stem: output of the backbone's stem, [B, inputs, n / 2, n / 2]
-            level: finest level of the pyramid, [B, channels, n / 4, n / 4]
-        """
-        fine: Tensor = self.norm(self.lateral(stem) + interpolate(level, size=stem.shape[-2:]))
-        return fine
-
-
-class DetectorNetwork(nn.Module):
-    """Computes losses or detections from grey images."""
-
-    def __init__(self, spec: DetectorSpec, classes: int) -> None:
-        super().__init__()
-        self.body = DetectorBody(spec)
-        levels = [str(number) for number in range(len(self.body.backbone.cuts))]
-        self.pyramid = _build_feature_pyramid(self.body.backbone.channels, spec.channels)
-        self.fine = FineFeatureMap(self.body.backbone.fine[1], spec.channels) if spec.fine else None
-        self.proposals = _build_proposal_network(spec, len(levels) + 1)
-        self.cascade = Cascade(spec, classes, [FINE_MAP, *levels] if spec.fine else levels)
-
-    def losses(self, images: Tensor, truth: Sequence[GroundTruth]) -> dict[str, Tensor]:
-        """Return the losses by name; their sum is to be minimised. Uses torch's random state.
-
-        Args:
-            images: grey images in [0, 1], [B, 1, n, n]
-        """
-        self.train()
-        features = self.features(images)
-        targets = [{"boxes": findings.boxes} for findings in truth]
-        proposals, losses = self._run_proposal_network(images, features, targets)
-        renamed = {"object": losses["loss_objectness"], "proposal": losses["loss_rpn_box_reg"]}
-        return renamed | self.cascade.losses(features, proposals, truth, images.shape[-1])
-
-    def detect(self, images: Tensor) -> list[Detections]:
-        """Return the detections in grey images [B, 1, n, n] in [0, 1]."""
-        features, proposals = self.propose_regions(images)
-        return self.cascade.detect(features, proposals, images.shape[-1])
-
-    def propose_regions(self, images: Tensor) -> tuple[dict[str, Tensor], list[Tensor]]:
-        """Return the feature pyramid, and the proposals of each image when detecting, [n, 4]."""
-        self.eval()
-        features = self.features(images)
-        return features, self._run_proposal_network(images, features, None)[0]
-
-    def features(self, images: Tensor) -> dict[str, Tensor]:
-        """Return the feature pyramid of grey images, finest level first.
-
-        The last level, "pool", is used only for proposals; `FINE_MAP` only for pooling regions.
-        """
-        mean, std = (
-            images.new_tensor(values)[:, None, None] for values in (IMAGENET_MEAN, IMAGENET_STD)
+        self.body, self.size, self.stride = body, size, min(body.levels)
+        # The statistics of GroupNorm would differ between a crop and a whole image.
+        self.pyramid = ops.FeaturePyramidNetwork(body.channels, channels, norm_layer=nn.BatchNorm2d)
+        del self.pyramid.layer_blocks[1:]  # only the finest map is used
+        self.proposals = _build_proposal_network(channels, anchors, aspect_ratios)
+        self.stages: Any = nn.ModuleList(
+            _build_stage(number, self.stride, channels, hidden, classes) for number in range(stages)
         )
-        maps = self.body((images - mean) / std)
-        stem = maps.pop(FINE_MAP)
-        pyramid: dict[str, Tensor] = self.pyramid(maps)
-        if self.fine is None:
-            return pyramid
-        return {FINE_MAP: self.fine(stem, pyramid["0"]), **pyramid}
+        blocks = (tuple(f"body.backbone.{path}" for path in group) for group in body.groups)
+        self.groups = (*blocks, ("pyramid", "proposals", "stages"))
 
-    def _run_proposal_network(
-        self, images: Tensor, features: dict[str, Tensor], truth: Any
-    ) -> tuple[list[Tensor], dict[str, Tensor]]:
-        from torchvision.models.detection.image_list import ImageList
+    def nearest_cut(self, depth: int) -> int:
+        return 0
 
-        size = images.shape[-1]
-        coarse = {name: level for name, level in features.items() if name != FINE_MAP}
-        image_list = ImageList(images, [(size, size)] * len(images))
-        proposals, losses = self.proposals(image_list, coarse, truth)
-        return [boxes.detach() for boxes in proposals], losses
+    def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
+        if stop < len(self.groups):  # the backbone has two outputs, so it runs with the head
+            return values
+        if values.shape[-2:] != (self.size, self.size):  # findings would have other sizes
+            raise ValueError(f"the detector takes images [B, 1, {self.size}, {self.size}]")
+        return torch.stack([self._detect(image) for image in torch.split(values, 1)])
+
+    def compute_losses(self, images: Tensor, targets: Sequence[Target]) -> Tensor:
+        """Return the loss of the proposals and of each stage, for square crops of any size.
+
+        It draws from torch's random state.
+        """
+        features, side = self.compute_features(images), images.shape[-1]
+        boxes, loss = self._train_proposals(features, targets, side)
+        features, losses = features.contiguous(), [loss]
+        for stage, weight in zip(self.stages, STAGE_WEIGHTS, strict=False):
+            boxes = [
+                own[~_find_ignored(own, target["ignored"])] if len(target["ignored"]) else own
+                for own, target in zip(boxes, targets, strict=True)
+            ]
+            if not any(map(len, boxes)):
+                break
+            boxes, _, labels, wanted = stage.select_training_samples(boxes, targets)
+            logits, deltas = _run_stage(stage, features, boxes)
+            class_loss, box_loss = fastrcnn_loss(logits, deltas, labels, wanted)
+            losses.append(weight * (class_loss + BOX_LOSS_WEIGHT * box_loss))
+            moved = _move_boxes(stage, torch.cat(boxes), deltas.detach(), side)
+            boxes = [*torch.split(_select_best_class(moved, logits), [*map(len, boxes)])]
+        return torch.stack(losses)
+
+    def compute_features(self, images: Tensor) -> Tensor:
+        """Return the feature map [B, channels, n / stride, n / stride]."""
+        maps = {str(number): level for number, level in enumerate(self.body(images))}
+        features: Tensor = self.pyramid(maps)["0"]
+        return features
+
+    def _score_anchors(self, features: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return the anchors of an image [A, 4], logits [B x A], and box deltas [B x A, 4]."""
+        network = self.proposals
+        logits, deltas = concat_box_prediction_layers(*network.head([features]))
+        grid = [int(side) for side in features.shape[-2:]]
+        (anchors,) = network.anchor_generator.grid_anchors([grid], [(self.stride, self.stride)])
+        return anchors.to(features.device), logits.flatten(), deltas
+
+    def _train_proposals(
+        self, features: Tensor, targets: Sequence[Target], side: int
+    ) -> tuple[list[Tensor], Tensor]:
+        """Return the proposals of each image, and their loss.
+
+        All anchors count, by the focal loss (Lin et al. 2017): torchvision's random sample of them
+        seldom holds the few that look like a finding.
+        """
+        network, count = self.proposals.train(), len(features)
+        anchors, logits, deltas = self._score_anchors(features)
+        kinds, matched = network.assign_targets_to_anchors([anchors] * count, targets)
+        for own, target in zip(kinds, targets, strict=True):
+            if len(target["ignored"]):
+                own[(own == 0) & _find_ignored(anchors, target["ignored"])] = -1
+        labels, repeated = torch.cat(kinds), anchors.repeat(count, 1)
+        known, found = labels >= 0, labels > 0
+        wanted = network.box_coder.encode_single(torch.cat(matched)[found], repeated[found])
+        loss = 2 * ops.sigmoid_focal_loss(logits[known], labels[known], 0.5, reduction="sum")
+        loss += smooth_l1_loss(deltas[found], wanted, beta=1 / 9, reduction="sum")
+        boxes = network.box_coder.decode_single(deltas.detach(), repeated).view(count, -1, 4)
+        kept, _ = network.filter_proposals(boxes, logits, [(side, side)] * count, [len(anchors)])
+        return kept, loss / found.sum().clamp(min=1)
+
+    def _detect(self, image: Tensor) -> Tensor:
+        """Return the boxes of one image; every tensor has a fixed shape.
+
+        torchvision's own filters drop rows by their values, which `torch.export` cannot follow.
+        """
+        # a traced file has no check of the size but this
+        features = self.compute_features(image.reshape(1, image.shape[1], self.size, self.size))
+        anchors, logits, deltas = self._score_anchors(features)
+        logits, best = logits.topk(min(CANDIDATES, len(anchors)))
+        boxes = self.proposals.box_coder.decode_single(deltas[best], anchors[best])
+        boxes, scores = boxes.clamp(0, self.size)[:, None], logits.sigmoid()[:, None]
+        proposals = self._suppress(boxes, scores, self.proposals.nms_thresh, PROPOSALS)
+        features, boxes, shares = features.contiguous(), proposals[:, :4], []
+        for stage in self.stages:
+            logits, deltas = _run_stage(stage, features, [boxes])
+            shares.append(logits.softmax(1)[:, 1:])
+            moved = _move_boxes(stage, boxes, deltas, self.size)
+            boxes = _select_best_class(moved, logits)
+        scores = torch.stack(shares).mean(0) * (proposals[:, 4:5] > 0)
+        return self._suppress(moved, scores, NMS_IOU, MAX_DETECTIONS)
+
+    def _suppress(self, boxes: Tensor, scores: Tensor, iou: float, count: int) -> Tensor:
+        """Return [count, 6]: the boxes that no better one of their class overlaps, then zeros.
+
+        Args:
+            boxes: [n, classes, 4], with `scores` [n, classes]
+        """
+        scores = scores * (boxes[..., 2:] > boxes[..., :2]).all(2)
+        kinds = torch.arange(1, scores.shape[1] + 1).to(scores).expand_as(scores)
+        rows = torch.cat((boxes, scores[..., None], kinds[..., None]), 2).flatten(0, 1)
+        apart = rows[:, :4] + rows[:, 5:] * (self.size + 1)
+        kept = torch.cat((rows[ops.nms(apart, rows[:, 4], iou)], rows.new_zeros(count, 6)))
+        kept = kept[torch.arange(count)]
+        return kept * (kept[:, 4:5] > 0)
 
 
-def _build_classifier(spec: DetectorSpec) -> nn.Module:
-    from torchvision import models
-
-    if spec.backbone == "squeezenet1_1":
-        network: nn.Module = models.squeezenet1_1()
-        # torchvision does not pad here, and the strides would not be powers of 2
-        network.get_submodule("features.0").padding = (1, 1)  # type: ignore[assignment]
-        return network
-    built: nn.Module = getattr(models, spec.backbone)(norm_layer=_choose_norm_layer(spec))
-    return built
+@torch.inference_mode()
+def detect_boxes(network: Callable[[Tensor], Tensor], image: np.ndarray) -> np.ndarray:
+    """Return the rows [k, 6] of a detector's output for one image [1, 1, n, n] that count."""
+    rows = network(torch.from_numpy(image))[0].cpu()
+    return rows[(rows[:, 4] > MIN_SCORE) & rows.isfinite().all(1)].numpy()
 
 
-def _choose_norm_layer(spec: DetectorSpec) -> Callable[..., nn.Module]:
-    """Return a normalisation that does not need batch statistics, as batches have few images.
-
-    A pretrained backbone keeps its statistics; otherwise each image is normalised on its own.
-    """
-    if spec.weights is not None:
-        from torchvision.ops.misc import FrozenBatchNorm2d
-
-        frozen: Callable[..., nn.Module] = FrozenBatchNorm2d
-        return frozen
-    return _build_group_norm
-
-
-def _build_group_norm(channels: int) -> nn.Module:
-    return nn.GroupNorm(channels // math.gcd(channels, CHANNELS_PER_GROUP), channels)
-
-
-def _build_feature_pyramid(inputs: Sequence[int], channels: int) -> nn.Module:
-    """Return a feature pyramid network (Lin et al. 2017) with GroupNorm.
-
-    Not every backbone normalises its output; with GroupNorm the features of all levels have the
-    same scale.
-    """
-    from torchvision.ops.feature_pyramid_network import FeaturePyramidNetwork, LastLevelMaxPool
-
-    pyramid: nn.Module = FeaturePyramidNetwork(
-        list(inputs), channels, LastLevelMaxPool(), _build_group_norm
+def _build_proposal_network(
+    channels: int, anchors: Sequence[float], aspect_ratios: Sequence[float]
+) -> Any:
+    head = RPNHead(channels, len(anchors) * len(aspect_ratios))
+    nn.init.constant_(head.cls_logits.bias, -math.log(99))  # a prior of 1 %, for the focal loss
+    return RegionProposalNetwork(
+        AnchorGenerator((tuple(anchors),), (tuple(aspect_ratios),)),
+        head,
+        fg_iou_thresh=0.45,
+        bg_iou_thresh=0.25,
+        batch_size_per_image=0,  # nothing is sampled
+        positive_fraction=0,
+        pre_nms_top_n={"training": 32, "testing": CANDIDATES},
+        post_nms_top_n={"training": 12, "testing": PROPOSALS},
+        nms_thresh=0.7,
     )
-    return pyramid
 
 
-def _build_proposal_network(spec: DetectorSpec, levels: int) -> nn.Module:
-    """Return the region proposal network of Ren et al. 2015, with the settings of FPN.
-
-    An anchor is positive from IoU 0.7 and negative below 0.3; it learns from 256 anchors per image,
-    at most half of them positive.
-    """
-    from torchvision.models.detection.anchor_utils import AnchorGenerator
-    from torchvision.models.detection.rpn import RegionProposalNetwork, RPNHead
-
-    sides = tuple((spec.anchor * 4 * 2**level,) for level in range(levels))
-    anchors = AnchorGenerator(sides, (ASPECT_RATIOS,) * levels)
-    kept = {"training": spec.proposals, "testing": spec.proposals}
-    before = {name: 2 * number for name, number in kept.items()}
-    head = RPNHead(spec.channels, len(ASPECT_RATIOS))
-    network: nn.Module = RegionProposalNetwork(
-        anchors, head, 0.7, 0.3, 256, 0.5, before, kept, nms_thresh=0.7
+def _build_stage(number: int, stride: int, channels: int, hidden: int, classes: int) -> Any:
+    return RoIHeads(
+        ops.RoIAlign(ROI_SIZE, 1 / stride, sampling_ratio=1),
+        TwoMLPHead(channels * ROI_SIZE**2, hidden),
+        FastRCNNPredictor(hidden, classes),
+        fg_iou_thresh=STAGE_IOUS[number],
+        bg_iou_thresh=STAGE_IOUS[number],
+        batch_size_per_image=16,
+        positive_fraction=0.5,
+        bbox_reg_weights=tuple((number + 1.0) * weight for weight in (10, 10, 5, 5)),
+        score_thresh=0.0,
+        nms_thresh=NMS_IOU,
+        detections_per_img=MAX_DETECTIONS,
     )
-    return network
 
 
-def build_detector_network(spec: DetectorSpec, classes: int) -> DetectorNetwork:
-    """Build the network without changing torch's random state."""
-    with torch.random.fork_rng(devices=[]):
-        return DetectorNetwork(spec, classes)
+def _run_stage(stage: Any, features: Tensor, boxes: list[Tensor]) -> tuple[Tensor, Tensor]:
+    """Return logits [n, classes] and box deltas [n, 4 x classes] of the regions of all images."""
+    logits, deltas = stage.box_predictor(stage.box_head(stage.box_roi_pool(features, boxes)))
+    return logits, deltas
+
+
+def _move_boxes(stage: Any, boxes: Tensor, deltas: Tensor, side: int) -> Tensor:
+    """Return each box as each class but the background would have it, [n, classes - 1, 4]."""
+    moved: Tensor = stage.box_coder.decode_single(deltas[:, 4:], boxes)
+    return torch.unflatten(moved, 1, (-1, 4)).clamp(0, side)
+
+
+def _select_best_class(boxes: Tensor, logits: Tensor) -> Tensor:
+    return boxes.gather(1, logits[:, 1:].argmax(1)[:, None, None].expand(-1, 1, 4))[:, 0]
+
+
+def _find_ignored(boxes: Tensor, regions: Tensor) -> Tensor:
+    """Return which boxes lie in one of the regions with more than a quarter of their area."""
+    inside = boxes[:, None].clamp(regions[:, :2].repeat(1, 2), regions[:, 2:].repeat(1, 2))
+    is_ignored: Tensor = (ops.box_area(inside) > ops.box_area(boxes)[:, None] / 4).any(1)
+    return is_ignored

@@ -5,87 +5,211 @@ This module imports no torch, so that reading a scenario is fast.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
+from weakref import WeakValueDictionary
 
+import numpy as np
+from annotated_types import Ge, Interval, Le
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.params import ParameterLayout
-from p2pftl.learning.tasks.detection.config import DetectorSpec
+from p2pftl.core.plugins.requirements import Conflict
+from p2pftl.core.utils.rng import derive_seed
+from p2pftl.data.boxes import BoxCohort
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import Compute, TrainingConfig
+from p2pftl.learning.tasks.box_metrics import HIT_IOU, compute_detection_metrics
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
+    AnswerKind,
+    Batch,
     DataKind,
     DataShape,
-    TaskPolicy,
+    RowIndices,
     TwinSetup,
     join_names,
 )
+from p2pftl.learning.tasks.network_task import NetworkTask
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.networks.flat_module import FlatModule
+
+DETECTION_METRICS = MetricSet(
+    (
+        Metric("map_50", "mAP@0.5", description="average precision as COCO defines it", chance=0.0),
+        Metric(
+            "sensitivity",
+            "sensitivity at 1 FP",
+            description=f"share of the findings that are hit, with an IoU of {HIT_IOU} or more, at"
+            " one false positive per image",
+        ),
+        Metric("map_75", "mAP@0.75"),
+        Metric("map_30", "mAP@0.3"),
+        Metric("map", "mAP@0.5:0.95", description="mean over IoU 0.5 to 0.95"),
+    ),
+)
+ANCHOR_QUANTILES = (0.2, 0.97)
+MIN_ANCHOR, MIN_CROP = 4, 64  # pixels
 
 
 @dataclass(frozen=True)
-class Detection(DetectorSpec, TaskPolicy):
-    """Detect objects in images with a Cascade R-CNN (Cai and Vasconcelos 2018)."""
+class Detection(NetworkTask):
+    """Detect findings with a Cascade R-CNN (Cai and Vasconcelos 2018) on the backbone `model`.
 
+    It learns from crops, and is tested on whole images.
+
+    Attributes:
+        stages: number of stages, each of which improves the boxes of the one before; 1 is Faster
+            R-CNN
+        anchors: sides of the anchor boxes in pixels of `data.size`; empty: from the 20th to the
+            97th percentile of the training boxes. Live mode and DP-SGD need them given
+        aspect_ratios: heights over widths of the anchors; empty: those of the training boxes, or 1
+            if `anchors` are given
+        stride: pixels from one anchor to the next; the backbone is cut behind twice this stride.
+            null: at most half of the middle anchor, and 4, 8 or 16
+        crop: side of the training crops in pixels; null: 2.5 times the largest anchor and at least
+            64, or the whole image if that is more than half of it
+        channels: channels of the feature map
+        hidden: width of the hidden layers in the box heads
+    """
+
+    stages: Annotated[int, Interval(ge=1, le=3)] = 3
+    anchors: tuple[Annotated[int, Interval(ge=MIN_ANCHOR, le=1024)], ...] = ()
+    aspect_ratios: tuple[Annotated[float, Interval(ge=0.125, le=8)], ...] = ()
+    stride: Literal[4, 8, 16, 32] | None = None
+    crop: Annotated[int, Interval(ge=MIN_CROP, le=1024)] | None = None
+    channels: Annotated[int, Ge(8), Le(1024)] = 48
+    hidden: Annotated[int, Ge(8), Le(4096)] = 128
+    metrics: ClassVar[MetricSet] = DETECTION_METRICS
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("boxes",)
     output_names: ClassVar[tuple[str, ...]] = ("boxes",)
-    initial_settings: ClassVar[tuple[str, ...] | None] = ("backbone", "channels", "hidden")
+    initial_settings: ClassVar[tuple[str, ...] | None] = ("channels", "hidden")
+    answer_kind: ClassVar[AnswerKind | None] = "boxes"
+    repeats_inputs: ClassVar[bool] = False
+    max_gradient_norm: ClassVar[float] = 5.0
     unsupported: ClassVar[Mapping[str, str]] = {
-        "model": "a detector has its own backbone, which is a key of `task`",
         **{
             setting: reason
             for setting, reason in UNSUPPORTED_SETTINGS.items()
-            if setting != "save_predictions=true"
+            if setting not in ("save_predictions=true", "model.backbone", "model.windows")
         },
+        "model.levels": "task.stride decides which depths a detector sees",
+        "model.layers": "the layer groups of a detector are the blocks of its backbone",
         "source.head": "a detector takes only the backbone of a classifier",
         "arrivals": "new studies have no boxes, which a detector needs",
-        "compute.precision=bf16": "a detector is computed in 32 bits",
-        "compute.device=cuda": "a detector is computed on the CPU",
-        "training.views": "a detector shifts images anew every time, so there are no fixed views",
+        "training.shift": "crops are cut at random places anyway",
         "training.loss": "a detector has its own losses",
         "training.augment": "a detector has its own augmentation",
     }
-    has_own_weights: ClassVar[bool] = True
+
+    @property
+    def keys_from_data(self) -> tuple[str, ...]:
+        return () if self.anchors else ("anchors",)
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if scenario.uses_dp_sgd and not self.anchors:
+            problem = "no noise covers the training boxes, from which the anchors would follow"
+            fix = "give the expected sides of findings in pixels, such as task.anchors: [6, 11, 22]"
+            yield Conflict("task.anchors", problem, fix)
+        if scenario.evaluate.threshold == "youden":
+            problem = "Youden's index needs true negatives, which a detector does not have"
+            yield Conflict("evaluate.threshold", problem)
+
+    def fit_to_data(self, size: int, read_examples: Callable[[], BoxCohort]) -> Self:
+        """Return the task with anchors, stride and crop; raise E304 if no image has a box."""
+        anchors, ratios = (self.anchors, (1.0,)) if self.anchors else _fit_anchors(read_examples())
+        ratios = self.aspect_ratios or ratios
+        middle = np.median(anchors)
+        stride = self.stride or (16 if middle >= 32 else 8 if middle >= 16 else 4)
+        crop = max(MIN_CROP, 2 * stride * math.ceil(2.5 * max(anchors) / (2 * stride)))
+        crop = min(size, self.crop or (size if crop > size / 2 else crop))
+        return replace(self, anchors=anchors, aspect_ratios=ratios, stride=stride, crop=crop)
 
     def describe_network(self) -> str:
-        overlaps = ", ".join(f"{stage.iou:g}" for stage in self.cascade)
-        kind = f"Cascade R-CNN of {self.stages} stages" if self.stages > 1 else "Faster R-CNN"
-        repeats = f", applied {self.repeats} times" if self.repeats > 1 else ""
-        return f"{kind} on {self.backbone}, IoU {overlaps}{repeats}"
+        return f"Cascade R-CNN of {self.stages} stages" if self.stages > 1 else "Faster R-CNN"
 
     def describe_source_network(self) -> str:
-        return self.backbone
+        return ""
+
+    def describe_settings(self) -> str:
+        ratios = ", ".join(f"{ratio:g}" for ratio in self.aspect_ratios)
+        return (
+            f"anchors: {[*self.anchors]}, aspect_ratios: [{ratios}], stride: {self.stride},"
+            f" crop: {self.crop}"
+        )
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to find {join_names(classes[1:])}"
 
-    def get_layout(self, data: DataShape) -> ParameterLayout:
-        return _get_layout(self, len(data.classes))
+    def build_network(self, data: DataShape) -> nn.Module:
+        import torch
 
-    def build_saved_network(
-        self, data: DataShape, shapes: Mapping[str, tuple[int, ...]]
-    ) -> nn.Module:
-        from p2pftl.learning.tasks.detection.saved_network import SavedDetector
+        from p2pftl.learning.networks.custom_model import explain_errors
+        from p2pftl.learning.tasks.detection.backbone import FeatureExtractor
+        from p2pftl.learning.tasks.detection.network import CascadeRcnn
 
-        # The card names no file of weights; a backbone that began with one has frozen BatchNorm.
-        is_pretrained = any(name.endswith(".running_mean") for name in shapes)
-        spec = replace(self, weights="pretrained" if is_pretrained else None)
-        return SavedDetector(spec, len(data.classes), data.size)
+        with explain_errors(data.model, "use a convolutional network for images of any size"):
+            if self.stride is None:
+                raise ValueError("task.stride is not set")
+            body = FeatureExtractor(data.model, self.stride)
+            body.load_weights(data.model)
+        # Libraries draw different numbers of values for their layers.
+        torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "detector"))
+        keys = ("anchors", "aspect_ratios", "stages", "channels", "hidden")
+        return CascadeRcnn(body, len(data.classes), data.size, **{k: vars(self)[k] for k in keys})
+
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        import torch
+
+        from p2pftl.learning.networks.build import NetworkBuilder
+        from p2pftl.learning.training_loop import use_own_random_state
+
+        # The backbone has its weights already.
+        spec = data.model if data.model.head else replace(data.model, weights=None)
+        with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
+            builder = NetworkBuilder(spec, self.make_example(data), compute, data.transfer)
+            return builder.wrap(self.build_network(data), name=self.describe_network())
+
+    def make_batch(
+        self,
+        cohort: BoxCohort,
+        rows: RowIndices,
+        recipe: TrainingConfig,
+        generator: np.random.Generator,
+    ) -> Batch:
+        from p2pftl.learning.tasks.detection.crops import draw_crops
+
+        assert self.crop is not None
+        return draw_crops(cohort, rows, self.crop, recipe.flip, generator)
+
+    def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
+        """Return the sum of the losses, which are the output of the network in training."""
+        return outputs.sum()
+
+    def score(self, network: Callable[[Tensor], Tensor], cohort: BoxCohort) -> Mapping[str, Any]:
+        return compute_detection_metrics(self.predict(network, cohort, {})["boxes"], cohort)
+
+    def list_answers(
+        self, network: Callable[[Tensor], Tensor], cohort: BoxCohort
+    ) -> tuple[Any, Any]:
+        """Return the cohort, which has the findings, and the boxes [k, 6] of each image."""
+        return cohort, self.predict(network, cohort, {})["boxes"]
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[object]]:
-        """Return the boxes that a run would score."""
-        from p2pftl.learning.tasks.detection.cascade import MIN_SCORE
-        from p2pftl.learning.tasks.image_network import compute_answers
+    ) -> Mapping[str, Sequence[Any]]:
+        """Return the boxes that a run would score, also those below the model's threshold."""
+        from p2pftl.learning.tasks.detection.network import detect_boxes
 
-        tables = compute_answers(network, cohort).numpy()
-        return {"boxes": [rows[rows[:, 4] > MIN_SCORE] for rows in tables]}
+        return {"boxes": [detect_boxes(network, cohort.images([k])) for k in range(len(cohort))]}
 
     def list_source_parameters(
         self, data: DataShape, source: ParameterLayout, *, head: bool
@@ -95,26 +219,22 @@ class Detection(DetectorSpec, TaskPolicy):
         return [name for name in source.names if name not in last]
 
     def build_task(self, setup: TwinSetup) -> Task:
-        from p2pftl.learning.tasks.detection.model import Detector, init_detector_vector
-        from p2pftl.learning.tasks.detection.task import DetectionTask
+        from p2pftl.learning.tasks.detection.learner import DetectionLearner
+        from p2pftl.learning.tasks.network_learner import list_learner_fields
 
-        classes, seed = len(setup.data.classes), setup.seed
-        start = setup.make_once("start", lambda: init_detector_vector(self, classes, seed))
-        return DetectionTask(
-            setup.name,
-            setup.make_once("model", lambda: Detector(self, classes, seed, start=start)),
-            start,
-            setup.cohorts,
-            setup.recipe,
-            setup.transfer,
-            seed,
-            preview_path=setup.preview_path,
-            last_round=setup.last_round,
-        )
+        known = setup.make_once("detections", WeakValueDictionary)
+        return DetectionLearner(**list_learner_fields(self, setup), known=known)
 
 
-@lru_cache
-def _get_layout(spec: DetectorSpec, classes: int) -> ParameterLayout:
-    from p2pftl.learning.tasks.detection.model import Detector
-
-    return Detector(spec, classes, 0).layout  # loads the weights, and so checks that they fit
+def _fit_anchors(examples: BoxCohort) -> tuple[tuple[int, ...], tuple[float, ...]]:
+    """Return sides and aspect ratios that cover the boxes, in steps of a factor of about 2."""
+    boxes = np.concatenate([np.empty((0, 4)), *examples.boxes])
+    if not len(boxes):
+        problem, fix = "no training image has a box", "check the boxes and data.classes"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data", fix=fix)
+    widths, heights = (boxes[:, 2:] - boxes[:, :2]).T
+    low, high = np.quantile(np.sqrt(widths * heights), ANCHOR_QUANTILES).clip(MIN_ANCHOR)
+    sides = np.geomspace(low, high, max(3, 1 + round(math.log2(high / low))))
+    flat, tall = np.quantile(np.log2(heights / widths), (0.1, 0.9)).clip(-3, 3).tolist()
+    ratios = tuple(2.0**step for step in range(round(flat), round(tall) + 1))
+    return tuple(sorted({round(side) for side in sides.tolist()})), ratios

@@ -11,7 +11,7 @@ import numpy as np
 from p2pftl.core.utils.terminal_text import escape_control_characters, pluralize
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.devices import list_scanner_charts
-from p2pftl.reporting.report.figures.evaluation import list_classifier_charts
+from p2pftl.reporting.report.figures.evaluation import list_classifier_charts, list_detector_charts
 from p2pftl.reporting.report.figures.exchange import list_exchange_charts, list_timeline
 from p2pftl.reporting.report.figures.figure import Charts, Figure, collect_figures
 from p2pftl.reporting.report.figures.intensities import list_intensity_charts
@@ -56,12 +56,14 @@ def list_run_figures(run: RunRecord) -> dict[str, Figure]:
     charts = [list_charts(run) for list_charts in groups]
     charts.append(list_intensity_charts(run.profiles))
     charts += [list_classifier_charts(run.classifier)] if run.classifier else []
+    charts += [list_detector_charts(run.detector)] if run.detector else []
     return collect_figures((group, note) for group in charts)
 
 
 def list_test_figures(run: RunRecord) -> dict[str, Figure]:
     """Return the figures that show the final models on the test set."""
     charts = [list_classifier_charts(run.classifier)] if run.classifier else []
+    charts += [list_detector_charts(run.detector)] if run.detector else []
     return collect_figures((group, "") for group in (_list_final_results(run), *charts))
 
 

@@ -1,4 +1,4 @@
-"""Charts of a classifier on the test set: ROC, precision and recall, and calibration."""
+"""Charts of a model on the test set: ROC, precision and recall, calibration, and FROC."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from p2pftl.reporting.report.figures.figure import (
     BLUE,
     COLUMN_WIDTH,
     GREY,
+    PALE,
     PALETTE,
     VERMILION,
     Charts,
@@ -95,6 +96,51 @@ class CalibrationChart:
         counts.spines["top"].set_visible(False)
         counts.tick_params(length=0, labelcolor=GREY)
         _label_unit_square(axes, *self.labels)
+
+
+@dataclass(frozen=True)
+class FrocChart:
+    """Sensitivity against false positives per image.
+
+    Attributes:
+        curve, local: false positives, sensitivity, and the limits of its interval or None
+        point: (false positives, sensitivity) at the threshold
+    """
+
+    curve: Sequence[Sequence[Any]]
+    local: Sequence[Sequence[Any]]
+    point: tuple[float, float]
+    size = (COLUMN_WIDTH, 60.0)
+
+    def list_rows(self) -> Iterator[Sequence[object]]:
+        yield "series", "false positives per image", "sensitivity", "low", "high"
+        yield from (("this model", *point) for point in self.curve)
+        yield from ((LOCAL_BASELINE, *point) for point in self.local)
+        yield "at the threshold", *self.point, None, None
+
+    def draw(self, axes: Axes) -> None:
+        rates, values, lows, highs = zip(*self.curve, strict=True)
+        axes.plot(rates, values, c=BLUE, lw=1.6, zorder=3, label="sensitivity")
+        if None not in lows:
+            axes.fill_between(rates, lows, highs, color=PALE, lw=0, label="95 % interval")
+        if self.local:
+            local = [point[1] for point in self.local]
+            axes.plot(rates, local, c=VERMILION, lw=1.1, ls="--", label=LOCAL_BASELINE)
+        if rates[0] <= self.point[0] <= rates[-1]:
+            style: dict[str, Any] = {"c": BLUE, "mec": "white", "ms": 7, "zorder": 4}
+            axes.plot(*self.point, "o", label="at the threshold", **style)
+        axes.set_xscale("log", base=2)
+        axes.xaxis.set_major_formatter(lambda x, _: f"{x:g}" if x >= 1 else f"1/{1 / x:g}")
+        axes.set(xlabel="false positives per image", ylabel="sensitivity", ylim=(-0.035, 1.035))
+        axes.grid()
+
+
+def list_detector_charts(detector: Mapping[str, Any]) -> Charts:
+    """Yield the charts of the entry `evaluation.detector` of a summary."""
+    if detector["froc"]:
+        point = detector["all"]["false_positives"][0], detector["all"]["found"][0]
+        local = detector.get("local_baseline", {}).get("froc", ())
+        yield "froc", "FROC curve", FrocChart(detector["froc"], local, point)
 
 
 def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:

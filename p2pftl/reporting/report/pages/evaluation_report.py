@@ -11,7 +11,7 @@ from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.figures.catalog import list_test_figures
 from p2pftl.reporting.report.narrative import describe_rates
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.report.pages import performance, verdict
+from p2pftl.reporting.report.pages import detection, performance, verdict
 from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_sentence
@@ -30,11 +30,12 @@ def render_evaluation_report(document: SummaryDict) -> str:
         run=run,
         verdict=_judge_model(run),
         tested=_count_data(run),
-        tables={} if run.classifier else _tabulate_task(run),
+        tables={} if run.classifier or run.detector else _tabulate_task(run),
         is_external=True,
         has_models=False,
         take_figure=figures.get,
         max_subgroups=MAX_SUBGROUPS,
+        detection=detection,
         performance=performance,
     )
 
@@ -77,6 +78,8 @@ def _count_data(run: RunRecord) -> str:
 
 
 def _list_key_figures(run: RunRecord) -> list[verdict.KeyFigure]:
+    if run.detector:
+        return verdict.judge_detector(run)[2]
     scores = run.summary["evaluation"]["scores"]
     return [verdict.make_key_figure(one.title, scores[one.key], one) for one in run.metrics]
 
@@ -84,6 +87,8 @@ def _list_key_figures(run: RunRecord) -> list[verdict.KeyFigure]:
 def _judge_model(run: RunRecord) -> verdict.RunAssessment:
     if run.classifier:
         quality, _, figures = verdict.judge_classifier(run)
+    elif run.detector:
+        quality, _, figures = verdict.judge_detector(run)
     else:
         figures = _list_key_figures(run)
         quality = f"On {_count_data(run)}, the model's {figures[0].name} is {figures[0].value}."

@@ -13,11 +13,11 @@ from p2pftl.reporting.report.figures.catalog import list_run_figures
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.report.pages import benefit, performance, protocol, twins
+from p2pftl.reporting.report.pages import benefit, detection, performance, protocol, twins
 from p2pftl.reporting.report.pages.verdict import judge_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
-from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
+from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS
 from p2pftl.reporting.results.finished_run import RunRecord, load_run
 from p2pftl.reporting.results.formatting import format_test_sets
 from p2pftl.reporting.results.profiles import tabulate_profiles
@@ -84,13 +84,14 @@ def render_run_report(run: RunRecord) -> str:
         has_models=any(run.folder.glob("models/*.safetensors")),
         scanners=build_scanner_sections(run),
         take_figure=take_figure,
-        first_charts=["roc", *first],
+        first_charts=["roc", "froc", *first],
         cloud_result=narrative.describe_cloud_result(run.summary, run.incident_spans),
         test_sets=format_test_sets(run.facts.data),
         profiles=tabulate_profiles(run.profiles, with_histograms=False),
         max_subgroups=MAX_SUBGROUPS,
         rounds_for_suspicion=ROUNDS_FOR_SUSPICION,
         benefit=benefit,
+        detection=detection,
         narrative=narrative,
         performance=performance,
         privacy=privacy,

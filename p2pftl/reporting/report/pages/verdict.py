@@ -10,7 +10,11 @@ from typing import Any, NamedTuple
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import join_names
 from p2pftl.learning.lda.head_choice import BLEND, OWN, SHARED
-from p2pftl.reporting.report.narrative import describe_run_status, describe_site_scores
+from p2pftl.reporting.report.narrative import (
+    describe_detections,
+    describe_run_status,
+    describe_site_scores,
+)
 from p2pftl.reporting.report.pages.protocol import Audit
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
@@ -58,7 +62,7 @@ class RunAssessment:
 def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     """Return the verdict on a run."""
     judge = judge_classifier if run.classifier else _judge_leading_metric
-    quality, comparison, figures = judge(run)
+    quality, comparison, figures = judge_detector(run) if run.detector else judge(run)
     faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
     if audit:
         found = format_sentence(f"privacy audit: {audit.verdict[0]}")
@@ -110,11 +114,9 @@ def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
         make_key_figure(f"{mean}AUROC", scores["auroc"], AUROC),
     ]
     difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
-    comparison = _describe_margin(run, AUROC, difference)
-    # What counts for a hospital is its own patients, unless there are too few to tell.
-    within, title = run.benefit.get("mean", {}), "AUROC gain over local"
-    if within.get("difference") and (not difference or within["patients"] >= FEW_TEST_PATIENTS):
-        difference, comparison = within["difference"], _describe_benefit(run, AUROC)
+    difference, comparison = _compare_with_local(run, AUROC, difference)
+    title = "AUROC gain over local"
+    if difference and difference is run.benefit.get("mean", {}).get("difference"):
         choices = run.benefit["choices"]
         if any(choice["head"] != SHARED for choice in choices.values()):
             title = "AUROC, shared − own"  # the other figures are of another model
@@ -159,6 +161,23 @@ def _describe_classifier(run: RunRecord) -> str:
     )
 
 
+def judge_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+    """Return how good a detector is, how it compares with local training, and its key figures."""
+    scores, lead = run.detector["all"], run.metrics["map_50"]
+    figures = [
+        make_key_figure("sensitivity", scores["found"], _SHARE),
+        make_key_figure("FP per image", scores["false_positives"], Metric("rate", is_share=False)),
+        make_key_figure(f"test {lead.title}", scores[lead.key], lead),
+    ]
+    margin = run.detector.get("local_baseline", {}).get("difference", {}).get(lead.key)
+    margin, comparison = _compare_with_local(run, lead, margin)
+    if margin:
+        figures.append(make_key_figure(f"{lead.title} against local", margin, lead, "+"))
+    figures.append(make_key_figure("sensitivity at 1 FP", scores["sensitivity"], _SHARE))
+    quality = format_sentence(describe_detections(run.detector))
+    return quality, comparison, figures
+
+
 def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     summary, (lead, *others) = run.summary, run.metrics.headline
     estimated = summary.get("evaluation", {}).get("leading", {})
@@ -186,6 +205,15 @@ def _describe_mean(run: RunRecord) -> str:
     if worst and abs((weakest := summary["twins"][worst]["test"][lead.key]) - value) > 1e-6:
         text += f", and that of the weakest, {worst}, is {format_value(weakest, lead)}"
     return f"{text}."
+
+
+def _compare_with_local(run: RunRecord, metric: Metric, margin: Interval) -> tuple[Interval, str]:
+    """Return the gain over local training, and a sentence; `margin` is that on all patients."""
+    # What counts for a hospital is its own patients, unless there are too few to tell.
+    within = run.benefit.get("mean", {})
+    if within.get("difference") and (not margin or within["patients"] >= FEW_TEST_PATIENTS):
+        return within["difference"], _describe_benefit(run, metric)
+    return margin, _describe_margin(run, metric, margin)
 
 
 def _describe_benefit(run: RunRecord, metric: Metric) -> str:
@@ -262,6 +290,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
             yield f"{metric.heading}: {format_value(value, metric)}."
     yield from list_classifier_limits(run)
+    if run.detector:
+        yield "False positives are per image, so a whole scan has many times more."
     state, honest = run.state, run.state.honest_rows
     if state.status and (early := sum(row.round < state.rounds for row in honest)):
         yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."

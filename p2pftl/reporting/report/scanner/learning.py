@@ -117,8 +117,6 @@ def _list_pictures(run: RunRecord, name: str) -> list[tuple[str, Path]]:
             incident = f"{match[1].replace('_', ' ')}{match[2] or ''}"
             files.append((f"{incident}: before and after, and what changed", file))
     results = "what its model makes of test images"
-    if run.has_detections:
-        results = "findings in green, as many surest detections in orange"
     files.append((f"at the end: {results}", previews / f"{name}-found.png"))
     pictures, bytes_left = [], MAX_PICTURE_BYTES
     for caption, file in files:

@@ -121,6 +121,8 @@ def _list_overview(
     if confounding := assess_sites(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
     yield "model", _describe_model(facts)
+    if settings := facts.model.get("settings"):
+        yield "task", settings
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
     yield "policies", policies
     if facts.privacy:

@@ -26,6 +26,7 @@ from p2pftl.core.intervals import (
 CURVE_POINTS = 200
 MANY_IMAGES = 500  # then the calibration plot has 10 bins, else 5
 
+MAX_SUBGROUPS = 24  # of one kind: the largest ones
 Estimates = dict[str, Estimate | None]
 Curve = tuple[list[float], list[float]]
 

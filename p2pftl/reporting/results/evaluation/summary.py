@@ -31,11 +31,22 @@ from p2pftl.reporting.results.evaluation.confounding import (
     assess_sites,
     measure_site_share,
 )
+from p2pftl.reporting.results.evaluation.detections import (
+    DetectorAnswers,
+    ScoredDetections,
+    compare_detections,
+    summarize_detections,
+)
 from p2pftl.reporting.results.evaluation.partial_scores import average_twins
-from p2pftl.reporting.results.evaluation.predictions import Estimates, ScoredPredictions
+from p2pftl.reporting.results.evaluation.predictions import (
+    MAX_SUBGROUPS as MAX_SUBGROUPS,
+)
+from p2pftl.reporting.results.evaluation.predictions import (
+    Estimates,
+    ScoredPredictions,
+)
 from p2pftl.reporting.results.run_state import RunState
 
-MAX_SUBGROUPS = 24  # of one kind: the largest ones
 MAX_CURVES = 7  # with more classes no curves are kept
 
 
@@ -96,10 +107,11 @@ class TwinAnswers:
 
 @dataclass
 class RunAnswers:
-    """The test set of a run, and the answers of its honest twins if they are classifiers."""
+    """The test set of a run, and the answers of its honest classifiers or detectors."""
 
     test: HeldOutSet
     twins: dict[str, TwinAnswers] = field(default_factory=dict)
+    detectors: dict[str, DetectorAnswers] = field(default_factory=dict, kw_only=True)
     at_sites: dict[str, Estimate | None] = field(default_factory=dict, kw_only=True)
     """Of other tasks, the leading metric of each twin at its own site."""
     local: RunAnswers | None = field(default=None, kw_only=True)
@@ -112,6 +124,23 @@ class RunAnswers:
             key: {name: own[name] for name in own if name != twin} for key, own in by_twin.items()
         }
         return RunAnswers(test, **kept, local=self.local and self.local.without(twin, test))
+
+    def add(self, twin: str, answers: TwinAnswers | DetectorAnswers) -> None:
+        """Keep the answers of a twin."""
+        if isinstance(answers, DetectorAnswers):
+            self.detectors[twin] = answers
+        else:
+            self.twins[twin] = answers
+
+    def join_detections(self) -> list[ScoredDetections]:
+        """Return the boxes of each twin, or at a site those of all as one; empty if some lack."""
+        owners = [*dict.fromkeys(self.test.owners)]
+        if not (self.detectors.keys() >= {*owners} and len(self.test.patients)):
+            return []
+        return [
+            ScoredDetections.join([self.detectors[name] for name in names], self.test.patients)
+            for names in ([owners] if owners else [[name] for name in self.detectors])
+        ]
 
     def join(self) -> ScoredPredictions | None:
         """Return the answers of all twins; None if there are none, or some images have none."""
@@ -162,6 +191,8 @@ def summarize_evaluation(
         labels = state.facts.data.get("site_labels")
         if found := labels and assess_sites(labels, _measure_site_share(run)):
             summary["confounding"] = asdict(found)
+    elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
+        summary["detector"] = detector
     elif leading := _estimate_leading_metric(run.test, state):
         local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
         margin = (leading - local_value).interval if local_value else None
@@ -207,6 +238,19 @@ def _compare_within_sites(
             patients = np.unique(run.test.patients[is_own], return_inverse=True)[1]
             estimates[name] = estimate_site_aurocs(logits, twin.labels[rows], patients)
     return estimates
+
+
+def summarize_detector(
+    run: RunAnswers, classes: Sequence[str], baseline: RunAnswers | None = None
+) -> dict[str, Any]:
+    """Return the entry `detector`, which is empty unless all test images have been answered."""
+    if not (models := run.join_detections()):
+        return {}
+    detector = summarize_detections(models, run.test.subgroups, classes)
+    detector["thresholds"] = {name: asdict(one.threshold) for name, one in run.detectors.items()}
+    if local := baseline and baseline.join_detections():
+        detector["local_baseline"] = compare_detections(models, local)
+    return detector
 
 
 def summarize_classifier(

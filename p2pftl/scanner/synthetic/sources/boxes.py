@@ -105,6 +105,7 @@ class SyntheticBoxes(PhantomSource):
             pixel_mm=float(np.median(sides)) if sides and self.view == "ct" else 0.0,
             boxes=tuple(boxes),
             kinds=tuple(kinds),
+            spacings=tuple(sides) if self.view == "ct" else (),
         )
 
     def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> SyntheticCase:

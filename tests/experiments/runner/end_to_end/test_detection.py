@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
-from p2pftl.data.previews import PREDICTED_BOX_RGB, TRUE_BOX_RGB
+from p2pftl.data.previews import TRUE_BOX_RGB
 from p2pftl.scenario.load import load_scenario
 
 SCENARIO = """
@@ -23,7 +23,7 @@ rounds: 1
 topology: {use: ring, twins: 2}
 data:
   {use: synthetic_boxes, task: nodule, patients: 8, slices: 1, size: 64, test: 0.3, validation: 0.3}
-task: {use: detection, channels: 8, hidden: 16, proposals: 16, sampled: 8}
+task: {use: detection, channels: 8, hidden: 16}
 training: {optimizer: adam, lr: 0.001, batch: 2}
 device: {}
 """
@@ -36,7 +36,7 @@ def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) 
 
     def finished(name: str) -> Path:
         file = tmp_path / "finding.yaml"
-        file.write_text(SCENARIO)
+        file.write_text(f"{SCENARIO}local_baseline: true")
         result = CliRunner().invoke(
             app, ["run", str(file), "--executor", "local", "--out", str(tmp_path / name), "-q"]
         )
@@ -47,6 +47,7 @@ def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) 
     return finished
 
 
+@pytest.mark.slow
 def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_what_it_found(
     run: Run,
 ) -> None:
@@ -57,7 +58,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
     for twin in found["twins"].values():
         assert all(
             0 <= twin["test"][key] <= 1
-            for key in ("map", "map_50", "map_70", "map_strict", "recall", "accuracy")
+            for key in ("map", "map_50", "map_75", "map_30", "sensitivity")
         )
         assert "loss" not in twin["test"]
         assert twin["device"]["lifecycle"] == "active"
@@ -84,8 +85,13 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
             )
         }
         assert TRUE_BOX_RGB in colours
-        assert PREDICTED_BOX_RGB not in colours
-        assert (first / "previews" / f"{name}-found.png").is_file()
+    detector = found["evaluation"]["detector"]
+    for key in ("map_50", "sensitivity"):
+        assert detector["all"][key][0] == pytest.approx(found["mean"][key], abs=1e-6)
+    assert "FROC curve" in page
+    margin = found["local_baseline"]["margin"]["map_50"]
+    assert detector["local_baseline"]["difference"]["map_50"][0] == pytest.approx(margin, abs=1e-5)
+    assert found["evaluation"]["benefit"]["metric"] == "map_50"
     again = json.loads((run("again") / "summary.json").read_text())
     assert again["digest"] == found["digest"]
 
@@ -97,11 +103,11 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         ("data={use: synthetic_ct}", "task: detection"),
         ("arrivals={}", "no boxes"),
         ("feature_cache={memory: 5}", "ever new"),
-        ("compute={precision: bf16}", "32 bits"),
-        ("compute={device: cuda}", "on the CPU"),
-        ("model={backbone: resnet18}", "its own backbone"),
+        ("compute={precision: bf16}", "classifiers"),
+        ("privacy={epsilon: 8}", "anchors"),
+        ("evaluate={threshold: youden}", "true negatives"),
         ("knowledge={use: mutual}", "common classes"),
-        ("training={views: 2}", "shifts"),
+        ("training={views: 2}", "classifiers"),
     ],
 )
 def test_what_is_built_for_classifiers_is_refused_beside_a_detector(
@@ -119,7 +125,7 @@ def test_weights_of_a_detector_are_checked_before_anything_is_read(tmp_path: Pat
     file = tmp_path / "finding.yaml"
     file.write_text(SCENARIO)
     with pytest.raises(P2pftlError) as caught:
-        load_scenario(file, ("task.weights=resnet.pt",))
+        load_scenario(file, ("model.weights=resnet.pt",))
     assert caught.value.code == "E127"
 
 

@@ -83,6 +83,11 @@ CASES: dict[str, dict[str, Any]] = {
     | {"task": {"use": "segmentation", "dimensions": 3, "patch": [8, 32, 32]}},
     "segmentation-mutual": SEGMENTATION | {"knowledge": "mutual"},
     "segmentation-dp-sgd": SEGMENTATION | PRIVATE,
+    "detection": {
+        "task": {"use": "detection", "channels": 8, "hidden": 16},
+        "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 64},
+        "evaluate": {"threshold": 0.01},
+    },
     "masked_images": {"task": {"use": "masked_images", "width": 8}, "data": DOMAINS},
     "universal": {
         "task": {"use": "universal", "width": 8},
@@ -128,7 +133,7 @@ def predict(ran: Ran, images: Path) -> list[float]:
 
 def write_new_image(folder: Path, data: dict[str, Any]) -> Path:
     """Return a file of the kind that a model of these data takes."""
-    if data["use"] == "synthetic_slices":
+    if data["use"] in ("synthetic_slices", "synthetic_boxes"):
         return Path(get_testdata_file("CT_small.dcm"))
     pixels = stripes(8, 2, size=32, seed=9).pixels
     if data["use"] == "synthetic_volumes":

@@ -198,7 +198,7 @@ TASKS: dict[str, dict[str, Any]] = {
         "data": {**SLICES, "use": "synthetic_volumes"},
     },
     "detection": {
-        "task": {"use": "detection", "stages": 1, "proposals": 16, "sampled": 16},
+        "task": {"use": "detection", "stages": 1, "anchors": [6, 12]},
         "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 128},
     },
     "masked images": {"task": "masked_images", "data": SYNTHETIC},

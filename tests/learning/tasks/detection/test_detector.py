@@ -1,3 +1,5 @@
+"""Test the detector's defaults, backbones, crops and losses."""
+
 from __future__ import annotations
 
 from dataclasses import replace
@@ -7,181 +9,154 @@ import numpy as np
 import pytest
 import torch
 from safetensors.numpy import save_file
+from torchvision.models.detection.image_list import ImageList
 
-from p2pftl.core.errors import ScenarioError
-from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.tasks.detection.config import DetectorBackbone, DetectorSpec
-from p2pftl.learning.tasks.detection.geometry import GroundTruth
-from p2pftl.learning.tasks.detection.model import BODY_PREFIX, Detector, init_detector_vector
-from p2pftl.learning.tasks.detection.network import BACKBONE_CUTS
-from p2pftl.learning.transfer import FedBN, FedPer, Head
+from p2pftl.core.errors import P2pftlError
+from p2pftl.data.boxes import BoxCohort
+from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec, TrainingConfig
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.build import build_model
+from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
+from p2pftl.learning.networks.pretrained.hub import pin_model
+from p2pftl.learning.tasks.detection.crops import draw_crops
+from p2pftl.learning.tasks.detection.policy import Detection
+from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
+from p2pftl.learning.transfer import Full
+from tests.hub import save_timm_model
+from tests.learning.tasks.detection.squares import squares
 
-SPEC = DetectorSpec(channels=16, hidden=16, proposals=32, sampled=16)
-NOTHING = GroundTruth(torch.empty(0, 4), torch.empty(0, dtype=torch.int64))
-SOMETHING = GroundTruth(torch.tensor([[8.0, 8, 24, 24]]), torch.tensor([1]))
-
-
-@pytest.fixture(scope="module")
-def detector() -> Detector:
-    return Detector(SPEC, 2, seed=1)
-
-
-def images(n: int = 2, size: int = 64) -> torch.Tensor:
-    return torch.from_numpy(make_generator(0, "images").random((n, 1, size, size), np.float32))
-
-
-@pytest.mark.parametrize("backbone", ["mobilenet_v3_small", "resnet18", "squeezenet1_1"])
-def test_every_backbone_gives_maps_of_strides_4_8_16(backbone: DetectorBackbone) -> None:
-    built = Detector(replace(SPEC, backbone=backbone), 2, seed=1)
-    with torch.no_grad():
-        maps = built.network.features(images(1))
-    strides = [64 // tensor.shape[-1] for tensor in maps.values()]
-    assert strides == [4 * 2**level for level in range(len(BACKBONE_CUTS[backbone].cuts) + 1)]
-    assert {tensor.shape[1] for tensor in maps.values()} == {16}
-    assert built.layout.depth == len(BACKBONE_CUTS[backbone].cuts) + 3
+TASK = Detection(anchors=(12, 20), aspect_ratios=(1,), stride=4, crop=64, channels=16, hidden=32)
+CLASSES = ("nothing", "bright", "dark")
+IMAGES = torch.from_numpy(squares(2).images())
+COMPACT = ModelSpec()
 
 
-@pytest.mark.parametrize("backbone", ["mobilenet_v3_small", "resnet18", "squeezenet1_1"])
-@pytest.mark.slow_after_first
-def test_a_fine_detector_pools_small_regions_at_stride_2_and_proposes_as_before(
-    backbone: DetectorBackbone,
-) -> None:
-    plain, fine = (
-        Detector(replace(SPEC, backbone=backbone, fine=chosen), 2, seed=1)
-        for chosen in (False, True)
+def build(model: ModelSpec = COMPACT, task: Detection = TASK, seed: int = 0) -> FlatModule:
+    return task.build_inference_network(DataShape(CLASSES, 64, model), seed)
+
+
+def pin_folder(folder: Path) -> ModelSpec:
+    weights, config = str(folder / "model.safetensors"), str(folder / "config.json")
+    return pin_model(PretrainedSpec("local/tiny", weights, config_file=config))
+
+
+@pytest.mark.parametrize(
+    ("sides", "expected"),
+    [
+        ([(6, 6), (24, 24)], ((6, 12, 24), (1,), 4, 64)),
+        ([(40, 40), (100, 225)], ((40, 77, 150), (1, 2), 16, 256)),
+    ],
+)
+def test_anchors_stride_and_crop_follow_from_the_boxes(sides: list, expected: tuple) -> None:
+    boxes = np.array([(0, 0, *side) for side in sides * 20], np.float32)
+    task = Detection().fit_to_data(256, lambda: replace(squares(1), boxes=(boxes,)))
+    assert (task.anchors, task.aspect_ratios, task.stride, task.crop) == expected
+    assert task.fit_to_data(256, pytest.fail) == task
+
+
+def test_data_without_any_box_are_refused() -> None:
+    with pytest.raises(P2pftlError, match="E304"):
+        Detection().fit_to_data(64, lambda: squares(4).select([3]))
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        ModelSpec("squeezenet1_1"),
+        ModelSpec("mobilenet_v3_small"),
+        CustomModelSpec("torchvision.models:regnet_x_400mf"),
+    ],
+    ids=lambda model: model.backbone,
+)
+def test_a_backbone_keeps_only_layers_that_the_loss_reaches(model: ModelSpec) -> None:
+    network = build(model)
+    assert [level.shape[-1] for level in network.module.body(IMAGES)] == [16, 8]
+    network.set_trainable(network.layout.names)
+    batch = draw_crops(squares(2), np.arange(2), 64, False, np.random.default_rng(0))
+    loss = network.module.compute_losses(batch.inputs, batch.targets).sum()
+    gradients = torch.autograd.grad(loss, [*network.parameters.values()])  # raises for unused ones
+    assert all(gradient.isfinite().all() for gradient in gradients)
+
+
+def test_a_hub_backbone_gives_the_feature_maps_of_timm(tmp_path: Path) -> None:
+    theirs = save_timm_model(tmp_path / "cnn").eval()
+    body = build(pin_folder(tmp_path / "cnn")).module.body
+    expected = theirs.forward_intermediates(body.normalise(IMAGES), [1, 2], intermediates_only=True)
+    torch.testing.assert_close(body(IMAGES), expected, atol=1e-4, rtol=1e-4)
+    save_timm_model(tmp_path / "vit", "test_vit")
+    with pytest.raises(P2pftlError, match="E128"):
+        build(pin_folder(tmp_path / "vit"))
+
+
+def test_a_detector_starts_from_a_classifier_or_from_another_detector(tmp_path: Path) -> None:
+    classifier, file = build_model(COMPACT, 2, 5), str(tmp_path / "start.safetensors")
+    names = TASK.list_source_parameters(DataShape(CLASSES, 64), classifier.layout, head=False)
+    tensors = classifier.layout.unflatten(classifier.to_vector())
+    save_file({name: tensors[name] for name in names}, file)
+    first = build(ModelSpec(weights=file))
+    assert first.module.body.backbone.block2[0].weight.equal(classifier.module.block2[0].weight)
+    save_file(first.layout.unflatten(first.to_vector()), file)
+    assert build(ModelSpec(weights=file, head=True), seed=1).flat.equal(first.flat)
+    with pytest.raises(P2pftlError, match="E127"):
+        build(ModelSpec("squeezenet1_1", file))
+
+
+@torch.no_grad()
+def test_the_boxes_of_one_stage_are_those_of_torchvision() -> None:
+    network = build(task=replace(TASK, stages=1)).to_module()
+    network.proposals.head.cls_logits.weight.mul_(300)  # so that no scores tie
+    image, sizes, (stage,) = IMAGES[:1], [(64, 64)], network.stages
+    features = network.compute_features(image).contiguous()
+    proposals, _ = network.proposals(ImageList(image, sizes), {"0": features})
+    outputs = stage.box_predictor(stage.box_head(stage.box_roi_pool(features, proposals)))
+    found = stage.postprocess_detections(*outputs, proposals, sizes)
+    expected, (rows,) = torch.column_stack([part[0] for part in found]), network(image)
+    assert len(expected) > 4
+    torch.testing.assert_close(rows[rows[:, 4] > 0], expected)
+
+
+@pytest.mark.parametrize("side", [64, 128])
+def test_the_boxes_of_crops_lie_on_their_findings(side: int) -> None:
+    batch = draw_crops(squares(40, 128), np.arange(80) % 40, side, True, np.random.default_rng(0))
+    assert sum(len(target["boxes"]) for target in batch.targets) > 20
+    for (image,), target in zip(batch.inputs, batch.targets, strict=True):
+        boxes = torch.cat((target["boxes"], target["ignored"])).round().int().tolist()
+        for left, top, right, bottom in boxes[: len(target["boxes"])]:
+            assert image[top:bottom, left:right].mean() > 0.74
+        for left, top, right, bottom in boxes:
+            image[top:bottom, left:right] = 0
+        assert (image > 0.72).sum() == 0
+
+
+def test_crops_do_not_depend_on_other_patients_as_dp_sgd_requires() -> None:
+    cohort, rows = squares(20, 128), np.zeros(30, np.int64)
+    crops = [
+        draw_crops(own, rows, 64, True, np.random.default_rng(0)).inputs
+        for own in (cohort, cohort.select([0]))
+    ]
+    assert torch.equal(*crops)
+
+
+def test_an_ignored_region_is_not_learnt_as_background() -> None:
+    network, empty = build().module, squares(4).select([3, 3])
+
+    def compute_loss(cohort: BoxCohort) -> float:
+        batch = draw_crops(cohort, np.arange(2), 64, False, np.random.default_rng(0))
+        return float(network.compute_losses(batch.inputs, batch.targets).sum())
+
+    everything = np.array([[-64, -64, 128, 128, 1]], np.float32)
+    assert (
+        compute_loss(replace(empty, ignored=(everything,) * 2)) < 1e-5 < 0.1 < compute_loss(empty)
     )
-    with torch.no_grad():
-        maps = fine.network.features(images(1))
-        assert [64 // tensor.shape[-1] for tensor in maps.values()][:2] == [2, 4]
-        _, proposals = fine.network.propose_regions(images(1))
-        assert torch.equal(proposals[0], plain.network.propose_regions(images(1))[1][0])
-        fine.network.cascade.pool(maps, proposals, [(64, 64)])
-        levels = fine.network.cascade.pool.map_levels(
-            [torch.tensor([[0.0, 0, 20, 20], [0, 0, 60, 60], [0, 0, 120, 120]])]
-        )
-    assert levels.tolist() == [0, 1, 2]
-    assert set(fine.layout.names) - set(plain.layout.names) == {
-        "fine.lateral.weight",
-        "fine.norm.weight",
-        "fine.norm.bias",
-    }
-    assert list(fine.layout.groups) == sorted(fine.layout.groups)
-    assert fine.layout.depth == plain.layout.depth
-    shared = plain.layout.unflatten(plain.to_vector())
-    assert all(
-        np.array_equal(tensor, shared[name])
-        for name, tensor in fine.layout.unflatten(fine.to_vector()).items()
-        if name in shared
-    )
 
 
-def test_a_vector_there_and_back_is_the_same_detector(detector: Detector) -> None:
-    other = make_generator(3, "vector").standard_normal(detector.layout.size, np.float32)
-    before = detector.to_vector()
-    detector.load(other)
-    assert np.array_equal(detector.to_vector(), other)
-    state = detector.network.state_dict()
-    tensors = detector.layout.unflatten(other)
-    assert all(np.array_equal(state[name].numpy(), tensor) for name, tensor in tensors.items())
-    detector.load(before)
-    assert np.array_equal(detector.layout.flatten(detector.layout.unflatten(before)), before)
-
-
-def test_the_same_seed_gives_the_same_start_and_leaves_torchs_random_state_alone() -> None:
-    state = torch.random.get_rng_state()
-    assert np.array_equal(init_detector_vector(SPEC, 2, 4), init_detector_vector(SPEC, 2, 4))
-    assert not np.array_equal(init_detector_vector(SPEC, 2, 4), init_detector_vector(SPEC, 2, 5))
-    assert torch.equal(torch.random.get_rng_state(), state)
-
-
-def test_a_single_stage_starts_as_the_first_stage_of_the_cascade(detector: Detector) -> None:
-    single = Detector(replace(SPEC, stages=1), 2, seed=1)
-    mine, whole = (
-        single.layout.unflatten(single.to_vector()),
-        detector.layout.unflatten(init_detector_vector(SPEC, 2, 1)),
-    )
-    assert set(mine) < set(whole)
-    assert all(np.array_equal(tensor, whole[name]) for name, tensor in mine.items())
-
-
-def test_the_heads_of_all_stages_are_the_head_that_policies_speak_of(detector: Detector) -> None:
-    layout = detector.layout
-    assert all(name.startswith("cascade.heads.") for name in Head().plan(0, layout).shared)
-    private = set(layout.names) - set(FedPer().plan(0, layout).shared)
-    assert private == {name for name in layout.names if name.startswith("cascade.")}
-    norms = set(layout.names) - set(FedBN().plan(0, layout).shared)
-    assert any(name.startswith(BODY_PREFIX) for name in norms)
-    assert all(name.endswith((".weight", ".bias")) for name in norms)
-    assert list(layout.groups) == sorted(layout.groups)
-
-
-def test_gradients_flow_into_what_is_trained_and_nowhere_else(detector: Detector) -> None:
-    for trained in (
-        detector.layout.names_in_groups(detector.layout.depth - 1),
-        detector.layout.names,
-    ):
-        detector.set_trainable(trained)
-        detector.grad.zero_()
-        torch.manual_seed(0)
-        torch.stack([*detector.losses(images(), [SOMETHING, NOTHING]).values()]).sum().backward()  # type: ignore[no-untyped-call]
-        moved = {
-            name
-            for name, values in detector.layout.unflatten(detector.grad.numpy()).items()
-            if values.any()
-        }
-        assert moved <= set(trained)
-        assert {name.partition(".")[0] for name in moved} == {
-            name.partition(".")[0] for name in trained
-        }
-    detector.set_trainable(())
-
-
-def test_images_without_a_finding_have_a_finite_loss(detector: Detector) -> None:
-    losses = detector.losses(images(), [NOTHING, NOTHING])
-    assert all(bool(torch.isfinite(loss)) for loss in losses.values())
-
-
-def test_detections_lie_in_the_image_the_surest_first(detector: Detector) -> None:
-    for found in detector.detect(images()):
-        assert len(found.boxes) <= 100
-        assert bool(
-            (found.boxes >= 0).all()
-            and (found.boxes <= 64).all()
-            and (found.boxes[:, 2:] > found.boxes[:, :2]).all()
-        )
-        assert found.scores.tolist() == sorted(found.scores.tolist(), reverse=True)
-
-
-def test_an_image_is_seen_the_same_in_company(detector: Detector) -> None:
-    both, alone = detector.detect(images(2)), detector.detect(images(2)[:1])
-    assert torch.allclose(both[0].boxes, alone[0].boxes, atol=1e-3)
-
-
-def test_weights_of_a_classifier_become_the_body_and_its_norms_stay_fixed(tmp_path: Path) -> None:
-    from torchvision.models import mobilenet_v3_small
-
-    state = {name: tensor.numpy() for name, tensor in mobilenet_v3_small().state_dict().items()}
-    state["features.0.1.running_mean"] += 0.25
-    save_file(state, tmp_path / "some.safetensors")
-    spec = replace(SPEC, weights=str(tmp_path / "some.safetensors"))
-    built = Detector(spec, 2, seed=1)
-    tensors = built.layout.unflatten(built.to_vector())
-    assert all(
-        np.array_equal(tensor, state[name.removeprefix(BODY_PREFIX)])
-        for name, tensor in tensors.items()
-        if name.startswith(BODY_PREFIX)
-    )
-    before = built.to_vector()
-    elsewhere = Detector(
-        replace(spec, weights="not on this machine.safetensors"), 2, seed=1, start=before
-    )
-    assert elsewhere.layout == built.layout
-    assert np.array_equal(elsewhere.to_vector(), before)
-    built.losses(images(), [SOMETHING, NOTHING])
-    assert np.array_equal(built.to_vector(), before)  # no running mean has moved
-    kinds = dict(zip(built.layout.names, built.layout.kinds, strict=True))
-    assert kinds[BODY_PREFIX + "features.0.1.running_mean"] == "statistic"
-    assert BODY_PREFIX + "features.0.1.weight" not in built.parameters
-    with pytest.raises(ScenarioError) as refused:
-        Detector(replace(spec, backbone="resnet18"), 2, seed=1)
-    assert refused.value.code == "E127"
+def test_a_detector_learns_to_find_two_kinds_of_squares() -> None:
+    cohorts = {"train": squares(64, kinds=2), "test": squares(16, seed=1, kinds=2)}
+    recipe, data = TrainingConfig("adam", 0.005, batch=4, steps=80), CurrentData()
+    shape = DataShape(CLASSES, 64)
+    setup = TwinSetup("a", shape, cohorts, recipe, Full(), 1, CPU_FP32, 0, None, lambda _, f: f())
+    learner = TASK.build_task(setup)
+    start = learner.initial_parameters()
+    trained = learner.train_locally(start, 0, data, None).vector
+    before, after = (learner.score(one, "test", data, 0)["map_50"] for one in (start, trained))
+    assert before < 0.2 < 0.8 < after

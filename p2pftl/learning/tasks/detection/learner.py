@@ -1,0 +1,86 @@
+"""What a detector adds to the common learner: a loss that needs the targets, and a threshold."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import UserDict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+from torch import Tensor
+
+from p2pftl.core.metrics import compute_metrics
+from p2pftl.core.params import Vector
+from p2pftl.data.boxes import BoxCohort
+from p2pftl.learning.config import TrainingConfig
+from p2pftl.learning.interfaces import Batch, CurrentData
+from p2pftl.learning.tasks.box_metrics import (
+    Detections,
+    compute_detection_metrics,
+    match_detections,
+)
+from p2pftl.learning.tasks.detection.network import CascadeRcnn, detect_boxes
+from p2pftl.learning.tasks.network_learner import NetworkLearner
+from p2pftl.learning.tasks.network_objective import NetworkObjective
+from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
+from p2pftl.learning.training_loop import TrainingKey
+
+KnownBoxes = UserDict[bytes, np.ndarray]
+"""The detections of one model, by the hash of the image."""
+
+
+class DetectionObjective(NetworkObjective):
+    """Gives the network the targets too, by which it samples the regions to learn from."""
+
+    def compute_outputs(self, batch: Batch) -> Tensor:
+        assert isinstance(self.network.module, CascadeRcnn)
+        images = self.network.prepare_input(batch.inputs)
+        return self.network.module.compute_losses(images, batch.targets)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DetectionLearner(NetworkLearner):
+    """A learner that remembers detections, since a whole image costs as much as many crops.
+
+    Attributes:
+        known: by the hash of the model; the twins of a process share it
+        recent: keeps those of this twin's last and best model in `known`
+    """
+
+    known: WeakValueDictionary[bytes, KnownBoxes]
+    recent: deque[KnownBoxes] = field(default_factory=lambda: deque(maxlen=2))
+
+    def make_objective(
+        self, cohort: BoxCohort, recipe: TrainingConfig, key: TrainingKey
+    ) -> DetectionObjective:
+        return DetectionObjective(self.cache, self.policy, cohort, recipe, key)
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        cohort = self.cohort(split, data)
+        if not len(cohort):
+            return {}
+        found = self.detect(vector, cohort)
+        extra = compute_metrics(self.extra_metrics, cohort, found)
+        return compute_detection_metrics(found, cohort) | extra
+
+    def detect(self, vector: Vector, cohort: BoxCohort) -> Detections:
+        """Return the detections of the model `vector` in each image."""
+        known = self.known.setdefault(hashlib.sha256(vector.tobytes()).digest(), UserDict())
+        if not any(known is other for other in self.recent):
+            self.recent.append(known)
+        keys = [hashlib.sha256(image.tobytes()).digest() for image in cohort.pixels]
+        self.model.load(vector)
+        self.model.freeze()
+        for row, key in enumerate(keys):
+            if key not in known:
+                known[key] = detect_boxes(self.model, cohort.images([row]))
+        return [known[key] for key in keys]
+
+    def choose_threshold(self, rule: ThresholdRule, vector: Vector, data: CurrentData) -> Threshold:
+        """Return the score above which a box is reported, from the validation patients."""
+        cohort = self.cohort("validation", data)
+        matches = match_detections(self.detect(vector, cohort), cohort)
+        return rule.choose_for_boxes(matches.finding_scores, matches.false_scores)

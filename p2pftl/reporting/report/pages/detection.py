@@ -1,0 +1,83 @@
+"""Tables for the entry `evaluation.detector` of a summary."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from p2pftl.core.metrics import Metric
+from p2pftl.learning.tasks.box_metrics import FROC_RATES
+from p2pftl.reporting.report.pages.performance import make_cell
+from p2pftl.reporting.results.table import Table
+
+FOUND, SENSITIVITY = Metric("found", "sensitivity"), Metric("sensitivity", "sensitivity at 1 FP")
+FALSE_POSITIVES = Metric("false_positives", "FP per image", is_share=False)
+PRECISIONS = Metric("map_30", "mAP@0.3"), Metric("map_50", "mAP@0.5"), Metric("map_75", "mAP@0.75")
+
+Detector = Mapping[str, Any]
+
+
+def tabulate_scores(detector: Detector) -> Table:
+    """Return the scores on all test images; also of local training, and the differences."""
+    local = detector.get("local_baseline")
+    rows = [("all test images", detector["all"], "")]
+    if local:
+        rows += [("local training", local["all"], ""), ("difference", local["difference"], "+")]
+    metrics = (FOUND, FALSE_POSITIVES, SENSITIVITY, *PRECISIONS)
+    return Table(
+        ["", *(f">{metric.title}" for metric in metrics)],
+        [[name, *(make_cell(own[m.key], m, sign) for m in metrics)] for name, own, sign in rows],
+    )
+
+
+def tabulate_froc(detector: Detector) -> Table:
+    """Return the sensitivity at fixed numbers of false positives, in all and by site."""
+    sites = detector["subgroups"].get("site", {})
+    curves = [("all test images", detector), *(sites.items() if len(sites) > 1 else ())]
+    curves += [("local training", local)] if (local := detector.get("local_baseline")) else []
+    rows = [
+        [name, *(make_cell(point, FOUND) for rate, *point in own["froc"] if rate in FROC_RATES)]
+        for name, own in curves
+        if own["froc"]
+    ]
+    return Table(["FP per image", *(f">{rate:g}" for rate in FROC_RATES)], rows)
+
+
+def tabulate_subgroups(detector: Detector, group: str) -> Iterator[Table]:
+    """Yield tables by size and class of the findings, and by each kind of subgroup of the images.
+
+    Args:
+        group: what stands for a patient, see `Catalogue.group`
+    """
+
+    def tabulate(kind: str, entries: Detector, counts: Mapping[str, str], *more: Metric) -> Table:
+        metrics = (FOUND, SENSITIVITY, *more)
+        titles = [*counts, *(metric.title for metric in metrics)]
+        rows = [
+            [name, *map(own.get, counts.values()), *(make_cell(own[m.key], m) for m in metrics)]
+            for name, own in entries.items()
+        ]
+        return Table([kind, *(f">{title}" for title in titles)], rows)
+
+    counts = {"findings": "findings"}
+    yield tabulate("diameter", {own["name"]: own for own in detector["sizes"]}, counts)
+    if len(detector["classes"]) > 1:
+        yield tabulate("class", {own["name"]: own for own in detector["classes"]}, counts)
+    counts = {f"{group}s": "patients", "images": "images"} | counts
+    for kind, entries in sorted(detector["subgroups"].items(), key=lambda one: one[0] != "site"):
+        yield tabulate(kind, entries, counts, FALSE_POSITIVES, PRECISIONS[1])
+
+
+def tabulate_thresholds(detector: Detector) -> Table:
+    """Return the threshold of each twin, and what has decided it."""
+    rules = {
+        "f1": "the best F1",
+        "sensitivity": "the target sensitivity",
+        "fixed": "fixed before the run",
+        "default": "the default, for want of findings or hits",
+    }
+    rows = [
+        [name, own["value"], own.get("positives") or None, rules.get(own["rule"], own["rule"])]
+        for name, own in detector["thresholds"].items()
+    ]
+    return Table(["twin", ">threshold", ">validation findings", "chosen as"], rows)
