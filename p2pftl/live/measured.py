@@ -46,7 +46,7 @@ def write_measured_scenario(site: Site, terms: Terms, view: NetworkView, out: Pa
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out --scenario")
     statuses = {name: one for member in view.sites.values() for name, one in member.twins.items()}
     measured = {name: one for name, one in statuses.items() if one.busy_seconds and name != CLOUD}
-    with_files = [twin for twin in site.config.twins.values() if not twin.scanner]
+    with_files = [twin for twin in site.config.twins.values() if not twin.learns_from_scanner]
     if not with_files or not measured:
         problem = "a measured scenario needs this site's images and a finished round"
         fix = "run it later, at a site with a twin that reads a folder"

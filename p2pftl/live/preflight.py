@@ -210,7 +210,8 @@ def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[Finding]:
         return
     check_intake(settings, plan.scenario.data.source)
     yield _check_port("DICOM port", settings.bind_address, "the callers", "pacs.listen")
-    if settings.labels is None and not plan.scenario.data.source.has_masks:
+    source = plan.scenario.data.source
+    if settings.labels is None and not (source.has_masks or source.has_boxes):
         yield Finding("labels", "pacs.labels names no table, so nothing is learnt here", "note")
     elif settings.labels and not settings.labels.exists():
         yield Finding("labels", f"{settings.labels} does not exist yet", "note")

@@ -37,24 +37,22 @@ def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
         UsageError: E640 if the federation cannot use received studies
     """
     check_source(scenario.data.source)
-    assert site.config.pacs is not None
-    for is_wrong, problem, fix in (
-        (
-            scenario.uses_dp_sgd,
-            "the budget of DP-SGD is planned for fixed data",
-            "give the twin a path, or ask the organiser for method: gossip_lda",
-        ),
-        (
-            site.config.pacs.answers and scenario.models != "all",
-            "answers need whole models, and the federation saves none",
-            "ask the organiser for models: all, or remove pacs.answers",
-        ),
-    ):
-        if is_wrong:
-            raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
+    if scenario.uses_dp_sgd:
+        problem = "the budget of DP-SGD is planned for fixed data"
+        fix = "give the twin a path, or ask the organiser for method: gossip_lda"
+        raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
+    check_answers(scenario, site)
     with closing(site.open_store()) as store:
         source = locate_source(scenario.data.source, store, name)
     return replace(scenario, data=replace(scenario.data, source=source))
+
+
+def check_answers(scenario: Scenario, site: Site) -> None:
+    """Raise E640 if the site is to send answers, and the federation gives it no model for that."""
+    if site.config.pacs and site.config.pacs.answers and scenario.models != "all":
+        problem = "answers need whole models, and the federation saves none"
+        fix = "ask the organiser for models: all, or remove pacs.answers"
+        raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
 
 
 def list_received(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pftl.core.utils.terminal_text import format_count
@@ -58,13 +58,17 @@ class Concern(NamedTuple):
     command: str = ""
 
 
-def list_scanner_concerns(overview: SiteOverview, folder: str) -> Iterator[Concern]:
+def list_scanner_concerns(
+    overview: SiteOverview, folder: str, only_answering: Collection[str]
+) -> Iterator[Concern]:
     """Yield the scanners that need attention; `folder` has their logs, quoted for a shell."""
     for name, twin in overview.twins.items():
         scanner = twin.scanner
         title = f"The scanner of {name} is {format_lifecycle(scanner.lifecycle)}"
         reason = f"{format_sentence(scanner.reason)} " if scanner.reason else ""
         effect = "Its twin withholds its updates, and its new studies are kept out of training."
+        if name in only_answering:  # it learns from files
+            effect = "The answers for its studies are marked."
         if scanner.lifecycle in ("quarantined", "offline", "maintenance"):
             advice = f"{reason}{effect} Have it serviced, then report the service:"
             command = f"p2pftl twin service {folder} {name} KIND --by ROLE"

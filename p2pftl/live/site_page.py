@@ -127,7 +127,9 @@ class SitePage:
         if is_last:
             advice = "It receives no studies and sends no answers until it is started again."
             yield Concern("bad", "The node has stopped", advice)
-        yield from content.list_scanner_concerns(overview, shlex.quote(str(self._store.scanners)))
+        twins, logs = self._site.config.twins, shlex.quote(str(self._store.scanners))
+        only_answering = [name for name, twin in twins.items() if not twin.learns_from_scanner]
+        yield from content.list_scanner_concerns(overview, logs, only_answering)
         yield from content.list_answer_concerns(overview.answers, now)
         yield from content.list_model_concerns(overview)
         yield from content.list_network_concerns(view, self._site.config.name)

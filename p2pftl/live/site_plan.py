@@ -21,7 +21,7 @@ from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.live.privacy.patients import confine_file_names, group_files
-from p2pftl.live.received import list_received, locate_received
+from p2pftl.live.received import check_answers, list_received, locate_received
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.federation import Federation, drop_unused_settings
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
@@ -103,6 +103,10 @@ def load_site_scenario(
         problem = "no site sees all targets, so the scenario must give their scale"
         fix = "set task.mean and task.deviation"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where="task", fix=fix)
+    for key in scenario.task.keys_from_data:
+        problem = "all sites need the same, and no site sees all data"
+        fix = "copy the line `task` of p2pftl plan, run on your own data, into the section task"
+        raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"task.{key}", fix=fix)
     source = replace(scenario.data.source, at_site=True, cache_folder=cache)  # type: ignore[type-var]
     return replace(scenario, data=replace(scenario.data, source=source))
 
@@ -115,13 +119,14 @@ def build_site_federation(
     """Return the federation with the whole graph and only the given samples, by default none."""
     topology = scenario.topology.build(scenario.seed)
     classes = get_declared_classes(scenario.data.source)
-    return Federation(
+    federation = Federation(
         scenario=scenario,
         world=SimulatedNetwork(topology, scenario.links, seed=scenario.seed),
         catalogue=catalogue or Catalogue((), classes, synthetic=False, unit="HU"),
         acquired_shards=shards or {},
         acquired_by={name: scenario.build_scanner(name) for name in topology.names},
-    ).check_operating_point()
+    )
+    return federation.check_operating_point().fit_task()
 
 
 def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, Federation]:
@@ -228,13 +233,15 @@ def _list_twin(
 ) -> Federation:
     """Return the federation with the data of one twin; see `split_patients` for `keep`."""
     twin, cache = site.config.twins[name], str(site.folder.absolute() / SITE_CACHE)
-    if twin.scanner:
+    if twin.learns_from_scanner:
         scenario = locate_received(load_site_scenario(values, path), site, name)
         studies = list_received(scenario, site, name, keep=keep)
         return build_site_federation(scenario, studies.catalogue, {name: studies.shard})
     if twin.files_per_patient and values["data"].get("use") == "images":
         values = {**values, "data": values["data"] | {"block": None}}  # the site knows better
     scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
+    if twin.scanner:
+        check_answers(scenario, site)
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":

@@ -384,7 +384,7 @@ class _SiteRun:
             if not received:
                 raise
             return  # a patient was withdrawn just now, which begins another cycle
-        if received and self.pacs and plan.scenario.models == "all":
+        if name in self.node.site.config.scanners and self.pacs and plan.scenario.models == "all":
             file = self.folder / MODELS_FOLDER / f"{name}.safetensors"
             self.pacs.offer_model(name, file.absolute(), completed, plan)
         if completed % self.node.outline.rounds == 0:
@@ -519,7 +519,7 @@ class _SiteRun:
             identities = plan.catalogue.map_identities()
             factory = replace(factory, open_ledger=opener, identities=identities)
         build: Callable[[str], Any] = factory
-        if name in site.config.scanners:
+        if name in site.config.scanners and site.config.twins[name].learns_from_scanner:
             plain_site = Site(site.folder, replace(site.config, sinks=()))
             build = ReceivingFactory(replace(factory, shards={}, identities={}), plain_site)
         return HostedParticipant(

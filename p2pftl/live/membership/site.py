@@ -61,7 +61,8 @@ class SiteTwin:
         manifest: table of its images and labels
         boxes: folder with Pascal VOC files
         annotations: COCO file
-        scanner: instead of files: the scanner whose studies it receives, see `pacs`
+        scanner: instead of files: the scanner whose studies it receives, see `pacs`. With `path`
+            and `boxes` it learns from those, and only answers the scanner's studies
         max_samples: most training samples that it will ever have; others refuse a higher claim
         files_per_patient: for data that name no patients: how many neighbouring files of a folder
             are one patient
@@ -74,6 +75,11 @@ class SiteTwin:
     scanner: Annotated[ScannerRule, Section()] | None = None
     max_samples: Annotated[int, Interval(ge=1, le=10**9)] = DEFAULT_MAX_SAMPLES
     files_per_patient: Annotated[int, Ge(1)] | None = None
+
+    @property
+    def learns_from_scanner(self) -> bool:
+        """Whether its data are received studies. These have no boxes, so a detector's are not."""
+        return self.scanner is not None and not (self.path and self.boxes)
 
 
 @dataclass(frozen=True)
@@ -168,7 +174,9 @@ class SiteConfig:
         odd = [name for name in names if not NAME_PATTERN.fullmatch(name)]
         has_url = re.fullmatch(URL_PATTERN, self.url or "") and split_address(self.url, 443)
         proxy, rules = self.proxy or "", [*self.scanners.values()]
-        mixed = [n for n in self.scanners if self.twins[n].path or self.twins[n].manifest]
+        mixed = [
+            n for n, t in self.twins.items() if t.learns_from_scanner and (t.path or t.manifest)
+        ]
         for is_wrong, problem, fix in (
             (odd, f"{odd[:1]} is no name", "use up to 64 letters, digits, '.', '_' and '-'"),
             (CLOUD in self.twins, f"a twin cannot be called {CLOUD}", "use --cloud"),

@@ -71,6 +71,8 @@ def check_source(source: DataSource) -> None:
     if not (is_plain or isinstance(source, LabelledVolumes | Volumes)):
         problem = "the federation's data source cannot be filled with received studies"
         fix = "it must be dicom (without label and block), labelled_volumes or volumes"
+        if source.has_boxes:
+            fix = "with dicom_boxes, also give the twin path and boxes to learn from"
         raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)
     if isinstance(source, SiteSource) and source.columns.covariates:
         problem = "the federation's model needs covariates, and a study arrives without them"

@@ -68,7 +68,8 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
                 twin.try_training(ledger, training)
             return 0
         counts = [twin.count_budgets(ledger, training) for twin, _, training in twins]
-    if not any(left for left, _ in counts) and not site.config.scanners:  # these get new patients
+    gets_patients = any(twin.learns_from_scanner for twin in site.config.twins.values())
+    if not any(left for left, _ in counts) and not gets_patients:
         raise twins[0][0].refuse_exhausted(counts[0][1])
     return sum(exhausted for _, exhausted in counts)
 

@@ -35,7 +35,9 @@ def read_old_accounts(site: Site, twin: str) -> dict[str, float]:
 
 def _name_account(twin: SiteTwin) -> str:
     folder = os.path.realpath(twin.path or os.path.dirname(twin.manifest or ""))
-    return hashlib.sha256(os.fsencode(PACS_FOLDER if twin.scanner else folder)).hexdigest()[:16]
+    return hashlib.sha256(
+        os.fsencode(PACS_FOLDER if twin.learns_from_scanner else folder)
+    ).hexdigest()[:16]
 
 
 def _read_account(file: Path) -> dict[str, float]:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+MAX_FINDINGS = 50  # nobody reads more, and each delays the answer
 _UNUSUAL = {True: "yes", False: "no", None: "not checked"}
 
 
@@ -70,8 +71,8 @@ def prepare_model(twin: str, file: Path) -> None:
     from p2pftl.live.pacs.answers.report import load_standard
 
     model = load_serving(twin, file)
-    if model.task.is_detector or model.card["input"]["unit"] != "HU":
-        problem = "only models that classify, measure or segment CT in HU can answer"
+    if model.card["input"]["unit"] != "HU":
+        problem = "only models that were trained on CT in HU can answer"
         raise UsageError(codes.CANNOT_USE_MODEL, problem)
     import_module("p2pftl.experiments.inference.prediction")
     load_standard()
@@ -85,6 +86,8 @@ def compose_answer(order: Order) -> Answer:
     """
     model = load_serving(order.twin, order.model)
     with hide_error_text("answering"):
+        if model.task.is_detector:
+            return _compose_detections(model, order)
         compose = _compose_segmentation if "masks" in model.task.data_kinds else _compose_report
         return compose(model, order)
 
@@ -114,6 +117,23 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
     findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images, keys)
     label = _complete_label(model, order, is_unusual, predictions.notes)
     return Answer(encode_report(findings, files, label, order.replaces), is_unusual, label.number)
+
+
+def _compose_detections(model: TrainedModel, order: Order) -> Answer:
+    from p2pftl.experiments.inference.findings import join_boxes
+    from p2pftl.experiments.inference.prediction import predict_files
+    from p2pftl.live.pacs.answers.report import Findings, encode_report
+
+    predictions = predict_files(model, [order.folder], order.folder, "series")
+    _take_only([*{row["series"] for row in predictions.slices}])
+    slices = {(Path(row["file"]), row["frame"]) for row in predictions.slices}
+    found, notes = join_boxes(predictions.slices), predictions.notes
+    if len(found) > MAX_FINDINGS:
+        notes.append(f"only the {MAX_FINDINGS} findings with the highest scores are marked")
+    numbers = {"Findings": len(found), "Threshold for the score": model.threshold}
+    findings = Findings({}, numbers, len(slices), located=found[:MAX_FINDINGS])
+    files, label = sorted({file for file, _ in slices}), _complete_label(model, order, None, notes)
+    return Answer(encode_report(findings, files, label, order.replaces), None, label.number)
 
 
 def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:

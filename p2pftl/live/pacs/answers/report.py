@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import highdicom
+import numpy as np
 from highdicom import sr
 from pydicom.dataset import Dataset
 from pydicom.sr.codedict import codes as concepts
@@ -24,8 +25,10 @@ from p2pftl.data.dicom.derived_object import (
 )
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import silence_pydicom
+from p2pftl.experiments.inference.findings import Finding
 
 SCHEME = "99P2PFTL"  # DICOM has no codes for the classes of a user's model
+_IMAGES = Code("{images}", "UCUM", "images")
 _WHERE = "an image of the series"
 
 
@@ -38,12 +41,14 @@ class Findings:
         numbers: name -> value, without a unit
         images: number of images that the model has seen
         key_slices: file and frame of each, the most telling first; frame 0 if the file has one
+        located: those of a detector, which get image regions
     """
 
     choices: Mapping[str, str]
     numbers: Mapping[str, float]
     images: int
     key_slices: Sequence[tuple[Path, int]] = ()
+    located: Sequence[Finding] = ()
 
 
 def load_standard() -> None:
@@ -89,11 +94,11 @@ def encode_report(
                 studies[0].ReferencedSeriesSequence[0].ReferencedSOPSequence.extend(images)
             report.CurrentRequestedProcedureEvidenceSequence = studies
         texts = [*findings.choices.values(), *findings.numbers, *label.remarks]
+        texts += [finding.name for finding in findings.located]
         return encode_object(report, source, texts)
 
 
 def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> sr.MeasurementReport:
-    count = Code("{images}", "UCUM", "images")
     group = sr.MeasurementsAndQualitativeEvaluations(
         sr.TrackingIdentifier(_derive_uid(label.instance), "whole series"),
         algorithm_id=sr.AlgorithmIdentification(
@@ -104,7 +109,7 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
                 sr.Measurement(_make_code(name), value, concepts.UCUM.NoUnits)
                 for name, value in findings.numbers.items()
             ),
-            sr.Measurement(_make_code("Images"), findings.images, count),
+            sr.Measurement(_make_code("Images"), findings.images, _IMAGES),
         ],
         qualitative_evaluations=[
             sr.QualitativeEvaluation(_make_code(question), _make_code(answer))
@@ -126,7 +131,36 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
     context = sr.ObservationContext(
         observer_device_context=sr.ObserverContext(concepts.DCM.Device, device)
     )
-    return sr.MeasurementReport(context, concepts.LN.CTUnspecifiedBodyRegion, [group])
+    regions = [
+        _describe_finding(finding, number, source, label)
+        for number, finding in enumerate(findings.located, 1)
+    ]
+    return sr.MeasurementReport(context, concepts.LN.CTUnspecifiedBodyRegion, [group, *regions])
+
+
+def _describe_finding(
+    finding: Finding, number: int, source: Dataset, label: ObjectLabel
+) -> sr.PlanarROIMeasurementsAndQualitativeEvaluations:
+    """Return a group of TID 1410 with the finding's largest box, where its diameter is measured."""
+    box, row = finding.boxes[0], finding.to_row(number)
+    (left, top), (right, bottom) = box.corners
+    outline = np.array([(left, top), (right, top), (right, bottom), (left, bottom), (left, top)])
+    image = _read_reference(source, Path(row["file"]))
+    frames = [row["frame"]] if box.header.frames > 1 else None
+    reference = sr.SourceImageForRegion(image.SOPClassUID, image.SOPInstanceUID, frames)
+    mm = concepts.UCUM.Millimeter
+    values = (
+        (concepts.SCT.Diameter, finding.diameter, mm),
+        (_make_code("Score"), round(finding.score, 4), concepts.UCUM.NoUnits),
+        (_make_code("Images"), row["slices"], _IMAGES),
+        *((_make_code(f"Centre {axis}"), row[f"{axis} mm"], mm) for axis in "xyz"),
+    )
+    return sr.PlanarROIMeasurementsAndQualitativeEvaluations(
+        sr.TrackingIdentifier(_derive_uid(f"{label.instance} {number}"), f"finding {number}"),
+        referenced_region=sr.ImageRegion(sr.GraphicTypeValues.POLYLINE, outline, reference),
+        finding_type=_make_code(finding.name),
+        measurements=[sr.Measurement(*one) for one in values if one[1] is not None],
+    )
 
 
 def _name_key_slices(key_slices: Sequence[tuple[Path, int]]) -> list[str]:

@@ -17,6 +17,9 @@ from examples.hospital.pacs import OrthancPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import federate
 from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
+from tests.data.nodules import PLANTED, scan_spheres, write_annotated
+from tests.data.nodules import SLICE_MM as NODULE_SLICE_MM
+from tests.experiments.inference.test_findings import read_regions
 from tests.live.pacs.nodes.sites import (
     ALONE,
     HELD_OUT,
@@ -44,6 +47,16 @@ SEGMENTATION = {
     },
     "task": {"use": "segmentation", "patch": [16, 16]},
     "training": {"optimizer": "adam", "lr": 0.01, "steps": 60},
+}
+DETECTION = {
+    "name": "nodules",
+    "seed": 1,
+    "rounds": 3,
+    "live": {"new_studies": 1},  # so that the node goes on answering
+    "topology": {"use": "complete", "twins": 1},
+    "data": {"use": "dicom_boxes", "size": 64, "validation": 0.4},
+    "task": {"use": "detection", "anchors": [6, 10, 15], "channels": 16, "hidden": 32},
+    "training": {"optimizer": "adam", "lr": 0.003, "schedule": "cosine", "batch": 6, "steps": 70},
 }
 
 
@@ -130,3 +143,21 @@ def test_masks_from_the_pacs_teach_a_segmentation_that_lies_on_its_series(
     ct = highdicom.get_volume_from_series(images)
     by_position = segmentation.get_volume().match_geometry(ct).array.any(-1)
     assert np.mean(by_position == (ct.array > 0)) > 0.99
+
+
+def test_the_regions_of_a_detector_lie_on_the_planted_nodules(tmp_path: Path) -> None:
+    site, new = WatchedSite(tmp_path / "north", "ct-01", "SYNTH"), scan_spheres(99, PLANTED)
+    (scenario := tmp_path / "nodules.yaml").write_text(yaml.safe_dump(DETECTION))
+    with OrthancPacs(tmp_path / "orthanc", [site.station], site.address) as pacs:
+        site.create(answers=pacs.address, labels=None)
+        settings = yaml.safe_load((file := site.folder / "site.yaml").read_text())
+        settings["twins"]["ct-01"] |= write_annotated(tmp_path / "annotated", 70)
+        file.write_text(yaml.safe_dump(settings))
+        with site.run_node(federate([site], scenario=scenario)):
+            send_until_stored(new, site.station, pacs.address)
+            site.wait("the answer", lambda: site.count_sent() == 1)
+        (answer,) = fetch_answers(pacs, new)
+
+    assert list_errors(answer, tmp_path) == []
+    errors = np.abs(read_regions(answer, new) - PLANTED)
+    assert (errors <= (2, 2, NODULE_SLICE_MM, 4)).all()

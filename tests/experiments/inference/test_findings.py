@@ -1,0 +1,117 @@
+"""Test a detector's findings in a series: in the table, on the page, and in the SR."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from io import BytesIO
+from pathlib import Path
+
+import highdicom
+import numpy as np
+import pytest
+import torch
+from pydicom.dataset import Dataset
+from pydicom.sr.codedict import codes
+
+import p2pftl
+from p2pftl.data.boxes import find_bounding_slices, project_boxes
+from p2pftl.data.dicom.derived_object import ObjectLabel
+from p2pftl.data.sources.boxes import DicomBoxes
+from p2pftl.experiments.inference.cases import BoxPage, write_run_cases
+from p2pftl.experiments.inference.prediction import predict_files
+from p2pftl.experiments.inference.trained_model import TrainedModel, load_model
+from p2pftl.live.pacs.answers import compose
+from tests.data.nodules import PIXEL_MM, PLANTED, save_series, scan_spheres, write_annotated
+
+MEASURES = ("x mm", "y mm", "z mm", "diameter mm")
+
+
+def find_bright_spots(images: torch.Tensor) -> torch.Tensor:
+    table = torch.zeros(1, 100, 6)
+    for k, box in enumerate(project_boxes(find_bounding_slices(images[0, 0].numpy() > 0.7, 1))):
+        table[0, k] = torch.tensor([*box, 0.9, 1])
+    return table
+
+
+@pytest.fixture
+def model(detector: p2pftl.Run) -> TrainedModel:
+    """A detector for CT that makes no errors."""
+    model = load_model(detector.path / "models/ct-01.safetensors")
+    images = model.card["input"] | {"unit": "HU", "window": [-550, 1500], "stretch": False}
+    model = replace(model, card={**model.card, "input": images})
+    vars(model)["network"] = find_bright_spots
+    return model
+
+
+def read_regions(report: Dataset, series: Sequence[Dataset]) -> np.ndarray:
+    """Return centre and diameter of each region of an SR as highdicom reads them, lowest first."""
+    images, found = {data.SOPInstanceUID: data for data in series}, []
+    content = highdicom.sr.ComprehensiveSR.from_dataset(report).content
+    for group in content.get_planar_roi_measurement_groups():
+        image = images[group.roi.ContentSequence[0].referenced_sop_instance_uid]
+        corners = highdicom.spatial.ImageToReferenceTransformer.for_image(image)(group.roi.value)
+        (diameter,) = group.get_measurements(codes.SCT.Diameter)
+        found.append((*corners[:4].mean(0), diameter.value))
+    return np.array(sorted(found, key=lambda one: one[2]))
+
+
+@pytest.mark.parametrize("on_side", [False, True])
+def test_findings_have_the_position_and_diameter_of_the_planted_spheres(
+    model: TrainedModel, tmp_path: Path, on_side: bool
+) -> None:
+    series = scan_spheres(1, PLANTED)
+    for data in series if on_side else ():
+        data.PixelData = data.pixel_array.T.tobytes()
+        data.ImageOrientationPatient = [0, 1, 0, 1, 0, 0]
+    save_series(series, tmp_path / "a")
+    save_series(scan_spheres(2, []), tmp_path / "b")
+    result = predict_files(model, [tmp_path / "a", tmp_path / "b"], tmp_path, with_examples=True)
+    *rows, empty = result.rows
+    rows.sort(key=lambda row: row["z mm"])
+    measured = np.array([[row[key] for key in MEASURES] for row in rows])
+    assert measured[:, :3] == pytest.approx(np.array(PLANTED)[:, :3], abs=0.1)
+    assert measured[:, 3] == pytest.approx(np.array(PLANTED)[:, 3], abs=PIXEL_MM)
+    assert [row["slices"] for row in rows] == [3, 5, 3]
+    assert (empty["finding"], result.images) == (None, 20)
+    BoxPage(model).write(tmp_path / "page.html", {"answers": result.examples}, images=20)
+    assert (tmp_path / "page.html").read_text().count('class="found"') == 11
+
+
+def test_boxes_of_slices_without_a_position_are_not_joined(
+    model: TrainedModel, tmp_path: Path
+) -> None:
+    for data in (series := scan_spheres(1, PLANTED[:1])):
+        del data.ImagePositionPatient
+    save_series(series, tmp_path)
+    assert [row["x mm"] for row in predict_files(model, [tmp_path], tmp_path).rows] == [None] * 3
+
+
+@pytest.mark.parametrize("spheres", [PLANTED, ()])
+def test_the_sr_has_a_region_for_each_finding_and_the_mark_of_a_quarantine(
+    model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spheres: tuple
+) -> None:
+    monkeypatch.setattr(compose, "load_serving", lambda *_: model)
+    save_series(series := scan_spheres(1, spheres), tmp_path)
+    order = compose.Order("ct-01", model.path, tmp_path, ObjectLabel(model="a"), quarantine="Yes.")
+    report = highdicom.sr.srread(BytesIO(compose.compose_answer(order).content))
+    assert "QUARANTINE" in report.SeriesDescription
+    assert read_regions(report, series) == pytest.approx(np.array(spheres), abs=PIXEL_MM)
+    assert len(report.get_evidence()) == len(series)
+
+
+def test_the_page_tells_hits_from_misses_and_false_positives(
+    model: TrainedModel, tmp_path: Path
+) -> None:
+    source = DicomBoxes(**write_annotated(tmp_path, 4), size=64)
+    cohort = source.read([one for one in source.list_samples({}, 0).samples if one.label][:2])
+    assert cohort.spacings == (PIXEL_MM,) * 2
+    moved = replace(cohort, boxes=(cohort.boxes[0], cohort.boxes[1] + 20))
+    outcomes = [[mark.outcome for mark in own] for own in BoxPage(model).mark_outcomes(moved)]
+    assert outcomes == [["hit"], ["false positive", "miss"]]
+
+
+def test_the_page_of_a_run_draws_its_test_findings(detector: p2pftl.Run) -> None:
+    page = write_run_cases(detector.path, pytest.fail).read_text()
+    drawn = page.count('class="hit"') + page.count('class="miss"')
+    assert drawn >= detector.summary["evaluation"]["detector"]["all"]["findings"] > 0
