@@ -6,6 +6,7 @@ name from below the folder, as it can be a patient's.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections import Counter, defaultdict
@@ -27,6 +28,7 @@ from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.files import is_text_file
 from p2pftl.data.manifest import Manifest, read_manifest
+from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
 from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import (
@@ -56,6 +58,8 @@ MAX_TABLES = 20
 MAX_CLASSES = 20  # more folders are taken for patients
 FEW_CLASSES, LARGE_CLASS = 4, 500  # more folders than 4 can be patients, unless most are large
 MIN_PATIENT_FOLDERS = 4  # fewer folders in a class are taken for subclasses
+MIN_BOX_PATIENTS = 5  # a category of fewer cannot be both learnt and tested
+AMPLE_BOX_SIDE = 24  # pixels; images are not shrunk so far that the smaller boxes have less
 STRAY_SHARE = 0.1  # of the main format; up to this, pictures are previews or icons
 STRAY_FILES = 2  # of DICOM or NIfTI, beside another main format
 _PICTURE, _DICOM = "picture", "DICOM file"
@@ -123,6 +127,8 @@ def recognise_data(folder: Path) -> RecognisedData:
     if images is slices and not headers:
         problem, fix = f"holds {found}, but no readable CT slice", "give a folder of CT series"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder), fix=fix)
+    if images is pictures and (boxed := _find_coco_file(data, root, files)):
+        return boxed
     if labelled := _find_label_table(data, root, tables, images, headers):
         return labelled
     if images is niftis and (pairs := _pair_masks(base, niftis)):
@@ -382,6 +388,70 @@ def _count_parents(paths: Sequence[Sequence[str]], level: int) -> Counter[str]:
 
 def _name_class(folder: str) -> str:
     return re.sub(r"(?i)\.zip$", "", folder)
+
+
+# ------------------------------------------------------------------------------------------- boxes
+
+
+def _find_coco_file(
+    data: RecognisedData, root: Path, files: Sequence[Path]
+) -> RecognisedData | None:
+    """Return the source `coco_boxes` with the COCO file that names most of the pictures."""
+    present, found = {*files}, []
+    documents = [file for file in files if file.suffix.lower() == ".json"]
+    for file in sorted(documents, key=lambda file: len(file.parts))[:MAX_TABLES]:
+        with suppress(DataError):
+            categories, images = read_coco_file(str(file), ())
+            if not any(image.findings for image in images):
+                continue
+            first = Path(images[0].file).parts
+            places = [
+                one.parents[len(first) - 1] for one in files if one.parts[-len(first) :] == first
+            ]
+            counts = {
+                base: sum(base / image.file in present for image in images)
+                for base in (file.parent, root, data.path, *places[:MAX_TABLES])
+            }
+            base = max(counts, key=counts.__getitem__)
+            found += [(counts[base], file, base, categories, images)] * bool(counts[base])
+    if not found:
+        return None
+    _, file, base, categories, images = max(found, key=lambda one: one[0])
+    data = replace(data, use="coco_boxes", path=base, keys={"annotations": file, **data.keys})
+    data = _describe_boxes(data, categories, images)
+    others = f", the largest of {len(found)}; merge them to use all" * (len(found) > 1)
+    return replace(data, found=f"{data.found}, in a COCO file{others}")
+
+
+def _describe_boxes(
+    data: RecognisedData, categories: Sequence[str], images: Sequence[CocoImage]
+) -> RecognisedData:
+    patients = [image.patient or f"image {image.index}" for image in images]
+    pairs = [*zip(patients, images, strict=True)]
+    counts = Counter(kind for _, kind in {(key, k) for key, image in pairs for k in image.findings})
+    kinds = sorted([kind for kind in counts if counts[kind] >= MIN_BOX_PATIENTS] or counts)
+    shares = [
+        math.sqrt((right - left) * (bottom - top) / (image.width * image.height))
+        for image in images
+        for (left, top, right, bottom), kind in zip(image.edges, image.kinds, strict=True)
+        if kind in kinds
+    ]
+    native = np.median([max(image.width, image.height) for image in images])
+    size = np.clip(min(native, max(128, AMPLE_BOX_SIDE / np.quantile(shares, 0.2))), 64, 1024)
+    classes = [categories[kind - 1] for kind in kinds]
+    found = f"{format_count(len(images), _PICTURE)} with {len(shares):,} boxes"
+    if rare := len(counts) - len(kinds):
+        found += f" (without {rare} of {len(counts)} categories, which too few patients have)"
+    # Sites go before scanners: the mean of fewer and larger twins learns faster.
+    by_scanner = len({image.site for image in images}) < 2
+    return replace(
+        data,
+        found=found,
+        patients=len({*patients}),
+        keys={**data.keys, "classes": classes, "size": 32 * math.ceil(size / 32)},
+        origins=[Sample("", 0, 0, key, i.scanner * by_scanner, site=i.site) for key, i in pairs],
+        has_patients=any(image.patient is not None for image in images),
+    )
 
 
 # ------------------------------------------------------------------------------------------- masks

@@ -5,8 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import json
+import math
 import os
+import re
 import textwrap
+from collections import Counter
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
@@ -28,14 +31,16 @@ from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 PATIENTS_PER_TWIN = 8
 MIN_TWINS, MAX_TWINS = 2, 4
 MIN_PATIENTS = 6  # two for each twin, and two to test on
+MIN_CROPS = 400  # that a typical twin of a detector learns from in a round, if the data allow
 _COMMENT_COLUMN = 32
 _COMMENTS = {
     "manifest": "a CSV table; its files are relative to path",
+    "classes": "the categories to find; boxes of others are background",
     "structures": "name: pattern of its name or number in the masks; found in a few cases",
     "complete": "where a mask lacks one of these, it is absent, not unknown",
     "sites": "the institutes with enough cases for a twin; the others are left out",
     "window": "centre and width of the grey values; guessed from your files",
-    "size": "width and height of the box around the patient, voxels",
+    "size": "width and height of what the network sees, pixels",
     "spacing": "volumes are resampled to this voxel size, mm",
     "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",
     "test": "share of the patients for the common test set",
@@ -142,7 +147,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
 
 
 def _choose_method(data: RecognisedData) -> str:
-    return "gossip_exact" if data.use == "volumes" else "gossip_lda"
+    return "gossip_exact" if data.use in ("volumes", "coco_boxes") else "gossip_lda"
 
 
 def _find_todo(data: RecognisedData, table: Path) -> str:
@@ -186,13 +191,14 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     is_segmented = data.use == "volumes"
     manifest = None if is_segmented else data.keys.get("manifest")
     covariates, subgroups = suggest_columns(read_table(str(manifest))) if manifest else ("", "")
+    learning = _render_detector(data) if data.use == "coco_boxes" else _SEGMENTATION * is_segmented
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
-        rounds=20 if is_segmented else 3,
+        rounds=3 if _choose_method(data) == "gossip_lda" else 20,
         method=_choose_method(data),
         twins=_render_twins(data, sites),
         data="\n".join(lines),
-        learning=_SEGMENTATION if is_segmented else _render_classifier(data, covariates),
+        learning=learning or _render_classifier(data, covariates),
         subgroups=subgroups,
     )
 
@@ -225,6 +231,18 @@ def _render_classifier(data: RecognisedData, covariates: str) -> str:
         from_scratch="lr: 0.001, batch: 4, epochs: 1"
         if is_volume
         else "lr: 0.003, decay: 0.9, batch: 16, steps: 12, shift: 4",
+    )
+
+
+def _render_detector(data: RecognisedData) -> str:
+    images, sizes = len(data.origins), Counter((one.site, one.scanner) for one in data.origins)
+    # The mean model advances about as far as a typical twin, not as far as all of them together.
+    typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
+    names_sides = re.search(r"(?i)left|right", str(data.keys["classes"]))
+    return Template(_read_template("starter_detector.yaml").rstrip()).substitute(
+        batch=12 if images >= MIN_CROPS else 4,
+        epochs=math.ceil(min(MIN_CROPS, images) / typical),
+        flip=_quote(not names_sides),
     )
 
 
