@@ -1,39 +1,153 @@
-"""A device twin with a Cascade R-CNN (Ahmed, Ahmad and Jeon 2022)."""
+"""A Cascade R-CNN on real nodules and radiographs (Ahmed, Ahmad and Jeon 2022)."""
 
 from __future__ import annotations
 
-from p2pftl.reporting.report.figures.figure import Chart
-from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, tabulate_scores
-from studies.study import Experiment, Results, Study
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
-DETECTORS = {
-    "cascade": "cascade, ImageNet",
-    "single": "one stage, ImageNet",
-    "scratch": "cascade, random start",
+import numpy as np
+
+import p2pftl
+from p2pftl.core import codes
+from p2pftl.data.boxes import BoxCohort, label_images
+from p2pftl.data.manifest import read_json
+from p2pftl.reporting.report.figures.figure import Chart
+from p2pftl.reporting.results.evaluation.detections import ScoredDetections
+from p2pftl.reporting.results.table import Table
+from p2pftl.scenario.federation import build_federation
+from p2pftl.scenario.load import load_scenario
+from studies.layout import chart_means, format_interval, format_mean, tabulate_scores
+from studies.study import Results, Study, Variants
+
+SERVER = {"use": "fedavgm", "momentum": 0.5, "deadline": 50}
+RUNS: dict[str, tuple[str, dict[str, Any]]] = {
+    "pooled": ("pooled", {"method": "pooled"}),
+    "single": ("pooled, one stage", {"method": "pooled", "task.stages": 1}),
+    "federated": ("by vendor", {}),
+    "drift": ("by vendor, drift correction", {"training.drift_correction": 0.5}),
+    "momentum": (
+        "by vendor, server momentum",
+        {"exchange": None, "method": "fedavgm", "cloud": SERVER},
+    ),
 }
-VARIANTS = {"real": DETECTORS, "synthetic": {**DETECTORS, "local": "cascade, ImageNet, local"}}
-METRICS = {
-    "map_50": "mAP@0.5",
-    "map_70": "mAP@0.7",
-    "map": "mAP@0.5:0.95",
-    "bytes_sent": "MB sent",
-}
+VENDORS = {"ct-01": "GE", "ct-03": "Siemens", "ct-02": "Philips", "ct-04": "Toshiba"}
+TITLES = {name: title for name, (title, _) in RUNS.items()}
+TITLES |= {vendor: f"{vendor} alone" for vendor in VENDORS.values()}
+METRICS = {"map_50": "AP@0.5", "map_30": "AP@0.3", "map_75": "AP@0.75"}
+METRICS["sensitivity"] = "sensitivity at 1 FP"
+
+
+def measure(scenarios: Path, out: Path, repeats: int) -> Results:
+    """Run each variant with one seed, unless it is done, and score the boxes that it has saved."""
+
+    def run(name: str, file: str, **settings: Any) -> Path:
+        if not (out / name / "detections").exists():
+            p2pftl.run(scenarios / file, out=out / name, executor="local", force=True, **settings)
+        return out / name / "detections"
+
+    radiographs = _read_model(run("radiographs", "radiographs.yaml"))
+    _write_split(out / "data/luna_boxes/coco.json", scenarios / "nodules.json")
+    models = {name: _read_model(run(name, "nodules.yaml", **RUNS[name][1])) for name in RUNS}
+    local = run("local", "nodules.yaml", method="local")
+    models |= {vendor: _read_model(local, twin) for twin, vendor in VENDORS.items()}
+    results = {"nodules": _compare(models, "pooled")}
+    images = json.loads((local / "test.coco.json").read_text())["images"]
+    for twin, vendor in VENDORS.items():
+        if (is_own := np.array([image["site"] == twin for image in images])).any():
+            own = {name: models[name].select(is_own) for name in (vendor, "federated", "pooled")}
+            results[vendor] = _compare(own, vendor)
+    return results | {"radiographs": _score_classes(radiographs, scenarios / "radiographs.yaml")}
+
+
+def _write_split(source: Path, target: Path) -> None:
+    """Copy a COCO file, with every fifth patient as the test set."""
+    content, numbers = read_json(source, str(source), codes.INVALID_LABEL), dict[str, int]()
+    for image in content["images"]:
+        image["split"] = "" if numbers.setdefault(image["patient"], len(numbers)) % 5 else "test"
+    target.write_text(json.dumps(content))
+
+
+def _read_model(folder: Path, twin: str = "*") -> ScoredDetections:
+    """Return the saved boxes of a twin; by default of the first, for runs that have one model."""
+    test = json.loads((folder / "test.coco.json").read_text())
+    patients = np.array([image["patient"] for image in test["images"]])
+
+    def tabulate(boxes: Sequence[Mapping[str, Any]]) -> list[np.ndarray]:
+        rows = [[*one["bbox"], one.get("score", 1), one["category_id"]] for one in boxes]
+        table, images = np.reshape(rows, (-1, 6)), np.array([one["image_id"] for one in boxes])
+        table[:, 2:4] += table[:, :2]
+        return [table[images == row] for row in range(len(patients))]
+
+    findings = tabulate(test["annotations"])
+    boxes, kinds = zip(*((own[:, :4], own[:, 5].astype(int)) for own in findings), strict=True)
+    pixels = np.empty((len(boxes), 0, 0), np.uint8)
+    truth = BoxCohort(pixels, label_images(kinds), "grey", boxes=boxes, kinds=kinds)
+    found = tabulate(json.loads(min(folder.glob(f"{twin}.json")).read_text()))
+    return ScoredDetections(found, truth, patients, np.zeros(len(patients)))
+
+
+def _compare(models: Mapping[str, ScoredDetections], baseline: str) -> Variants:
+    reference, variants = models[baseline].score(), dict[str, dict[str, Any]]()
+    for name, model in models.items():
+        entry = variants[name] = {"findings": len(model.matches.finding_rows)}
+        for key, score in model.score().items():
+            if key in METRICS and score and (other := reference[key]):
+                mean, difference = (
+                    [one.value if end is None else end for end in one.interval]
+                    for one in (score, score - other)
+                )
+                paired = {"difference": difference, "verdict": "undecided"}  # as it is one seed
+                entry[key] = {"seeds": [], "mean": mean, **(paired if name != baseline else {})}
+    return variants
+
+
+def _score_classes(model: ScoredDetections, scenario: Path) -> Variants:
+    """Score each class, and beside it the median training box, which looks at no image."""
+    federation = build_federation(load_scenario(scenario))
+    train: Any = federation.scenario.data.source.read(federation.shards["pool"].train)
+    results, truth = {}, model.truth
+    for kind, name in enumerate(federation.catalogue.classes[1:], 1):
+        boxes = tuple(b[k == kind] for b, k in zip(truth.boxes, truth.kinds, strict=True))
+        own = replace(truth, boxes=boxes, kinds=tuple(k[k == kind] for k in truth.kinds))
+        median = np.median(np.concatenate(train.boxes)[np.concatenate(train.kinds) == kind], 0)
+        answers = {
+            "detector": [found[found[:, 5] == kind] for found in model.detections],
+            "fixed": [np.array([[*median, 1, kind]])] * len(truth),
+        }
+        pair = {key: replace(model, truth=own, detections=one) for key, one in answers.items()}
+        results[name] = _compare(pair, "fixed")
+    return results
 
 
 def build_tables(results: Results) -> dict[str, Table]:
-    return {key: tabulate_scores(results[key], names, METRICS) for key, names in VARIANTS.items()}
+    vendors = [
+        [name, own[name]["findings"], *(format_interval(one["map_50"]) for one in own.values())]
+        for name, own in results.items()
+        if name in VENDORS.values()
+    ]
+    classes = [
+        [
+            name,
+            pair["fixed"]["findings"],
+            *(format_mean(one[key]) for key in ("map_50", "map_75") for one in pair.values()),
+        ]
+        for name, pair in results["radiographs"].items()
+    ]
+    headings = ["class", ">test boxes", ">AP@0.5", ">fixed box", ">AP@0.75", ">fixed box"]
+    return {
+        "nodules": tabulate_scores(results["nodules"], TITLES, METRICS),
+        "vendors": Table(["test slices of", ">nodules", "alone", "by vendor", "pooled"], vendors),
+        "radiographs": Table(headings, classes),
+    }
 
 
 def build_panels(results: Results) -> list[Chart]:
     return [
-        chart_means(results[key], names, "map_50", f"mAP@0.5, {key} images")
-        for key, names in VARIANTS.items()
+        chart_means(results["nodules"], TITLES, k, METRICS[k]) for k in ("map_50", "sensitivity")
     ]
 
 
-STUDY = Study(
-    {key: Experiment(f"{key}.yaml", [*METRICS], "cascade") for key in VARIANTS},
-    build_tables,
-    build_panels,
-)
+STUDY = Study({}, build_tables, build_panels, measure)
