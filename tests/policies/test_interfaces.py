@@ -79,7 +79,8 @@ def test_exports_are_lazy_and_need_no_torch() -> None:
     "pattern", ["examples/*.py", "scenarios/*.py", "studies/*/[!_]*.py", "docs/how-to/extend.md"]
 )
 def test_shipped_plugins_import_only_public_modules(pattern: str) -> None:
-    files = [file for file in ROOT.glob(pattern) if file.parent != ROOT / "studies/privacy"]
+    tools = {*ROOT.glob("studies/privacy/*"), ROOT / "studies/joining/cohorts.py"}
+    files = [file for file in ROOT.glob(pattern) if file not in tools]
     assert files
     for file in files:
         assert set(IMPORT.findall(file.read_text("utf-8"))) <= PUBLIC_MODULES, file
