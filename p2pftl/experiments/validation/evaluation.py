@@ -23,12 +23,11 @@ from p2pftl.experiments.validation.scorers import Answers
 from p2pftl.learning.tasks.estimates import Scores
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
 from p2pftl.reporting.results.evaluation.detections import DetectorAnswers
+from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, list_largest_subgroups
 from p2pftl.reporting.results.evaluation.summary import (
-    MAX_SUBGROUPS,
     HeldOutSet,
     RunAnswers,
     TwinAnswers,
-    list_largest_subgroups,
     summarize_classifier,
     summarize_detector,
 )

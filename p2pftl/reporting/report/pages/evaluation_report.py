@@ -12,7 +12,7 @@ from p2pftl.reporting.report.figures.catalog import list_test_figures
 from p2pftl.reporting.report.narrative import describe_rates
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import detection, performance, verdict
-from p2pftl.reporting.results.evaluation.summary import MAX_SUBGROUPS
+from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_sentence
 from p2pftl.reporting.results.history import build_history

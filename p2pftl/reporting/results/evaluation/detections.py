@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -29,7 +28,11 @@ from p2pftl.learning.tasks.box_metrics import (
     match_detections,
 )
 from p2pftl.learning.tasks.thresholds import Threshold
-from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, Estimates
+from p2pftl.reporting.results.evaluation.predictions import (
+    Estimates,
+    list_intervals,
+    list_largest_subgroups,
+)
 
 CURVE_RATES = tuple(2 ** (step / 4) for step in range(-16, 13))  # they include FROC_RATES
 SIZE_LIMITS = (0, 6, 8, 15, 30, 60, 120, math.inf)  # in mm, the first are those of Lung-RADS
@@ -196,7 +199,7 @@ def compare_detections(models: Models, others: Models) -> dict[str, object]:
 
 def _describe_subgroups(models: Models, names: Sequence[str]) -> dict[str, object]:
     described: dict[str, object] = {}
-    for name, _ in sorted(Counter(filter(None, names)).most_common(MAX_SUBGROUPS)):
+    for name in list_largest_subgroups(names):
         own = [model.select(np.array(names) == name) for model in models]
         described[name] = _describe_images(own) | {"froc": _trace_froc(own, FROC_RATES)}
     return described
@@ -207,14 +210,14 @@ def _describe_images(models: Models) -> dict[str, object]:
         "images": len(models[0].patients),
         "patients": len(np.unique(models[0].patients)),
         "findings": len(models[0].matches.finding_rows),
-        **_list_intervals(_average(models, ScoredDetections.score)),
+        **list_intervals(_average(models, ScoredDetections.score)),
     }
 
 
 def _describe_findings(models: Models, groups: Mapping[str, Bools]) -> list[dict[str, object]]:
     def describe(name: str, counted: Bools) -> dict[str, object]:
         scores = _average(models, lambda model: model.score_findings(counted))
-        return {"name": name, "findings": int(counted.sum()), **_list_intervals(scores)}
+        return {"name": name, "findings": int(counted.sum()), **list_intervals(scores)}
 
     return [describe(name, counted) for name, counted in groups.items() if counted.any()]
 
@@ -237,10 +240,6 @@ def _average(models: Models, score: Callable[[ScoredDetections], Estimates]) -> 
                 influence=np.mean([part.influence for part in parts], axis=0),
             )
     return means
-
-
-def _list_intervals(estimates: Estimates) -> dict[str, object]:
-    return {key: estimate and estimate.interval for key, estimate in estimates.items()}
 
 
 def _name_sizes(low: float, high: float, unit: str) -> str:

@@ -5,7 +5,8 @@ Where several twins answer for one image, each has an equal part of it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -193,3 +194,13 @@ def _simplify_curve(x: Floats, y: Floats) -> Curve:
     is_kept = np.ones(len(points), bool)
     is_kept[1:-1] = (points[2:] != points[:-2]).all(1)
     return points[is_kept, 0].tolist(), points[is_kept, 1].tolist()
+
+
+def list_largest_subgroups(names: Sequence[str]) -> list[str]:
+    """Return the subgroups that are reported, sorted, from that of each image."""
+    return sorted(name for name, _ in Counter(filter(None, names)).most_common(MAX_SUBGROUPS))
+
+
+def list_intervals(estimates: Estimates) -> dict[str, object]:
+    """Return the value and the limits of each estimate, as summary.json has them."""
+    return {key: estimate and estimate.interval for key, estimate in estimates.items()}

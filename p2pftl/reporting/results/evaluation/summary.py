@@ -5,7 +5,6 @@ The answers for single images stay in memory; only counts, rates and curves are 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -39,11 +38,9 @@ from p2pftl.reporting.results.evaluation.detections import (
 )
 from p2pftl.reporting.results.evaluation.partial_scores import average_twins
 from p2pftl.reporting.results.evaluation.predictions import (
-    MAX_SUBGROUPS as MAX_SUBGROUPS,
-)
-from p2pftl.reporting.results.evaluation.predictions import (
-    Estimates,
     ScoredPredictions,
+    list_intervals,
+    list_largest_subgroups,
 )
 from p2pftl.reporting.results.run_state import RunState
 
@@ -294,7 +291,7 @@ def _compare_classifiers(
     }
     return {
         "by_image": _describe(local),
-        "difference": _list_intervals(differences),
+        "difference": list_intervals(differences),
         "classes": _describe_classes(local, classes),
     }
 
@@ -303,7 +300,7 @@ def _compare_auroc(answers: ScoredPredictions, baseline: Floats) -> dict[str, ob
     """Return the AUROC of other probabilities [N, classes], and the model's paired lead."""
     other = replace(answers, probabilities=baseline[None], thresholds=answers.thresholds[:1])
     own, auroc = answers.score()["auroc"], other.score()["auroc"]
-    return _list_intervals({"auroc": auroc, "difference": own - auroc if own and auroc else None})
+    return list_intervals({"auroc": auroc, "difference": own - auroc if own and auroc else None})
 
 
 def _describe(answers: ScoredPredictions) -> dict[str, object]:
@@ -311,7 +308,7 @@ def _describe(answers: ScoredPredictions) -> dict[str, object]:
         "images": len(answers.labels),
         "patients": len(np.unique(answers.patients)),
         "labels": answers.truth.sum(0).astype(int).tolist(),
-        **_list_intervals(answers.score()),
+        **list_intervals(answers.score()),
     }
 
 
@@ -319,7 +316,7 @@ def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dic
     """Return the scores and curves of each judged class against the rest."""
     described: dict[str, object] = {}
     for label in answers.judged_classes:
-        entry = described[classes[label]] = _list_intervals(answers.score_class(label))
+        entry = described[classes[label]] = list_intervals(answers.score_class(label))
         entry["images"] = int(answers.truth[:, label].sum())
         if entry["auroc"]:
             precision = float(answers.compute_precisions(label).mean())
@@ -330,19 +327,10 @@ def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dic
     return described
 
 
-def list_largest_subgroups(names: Sequence[str]) -> list[str]:
-    """Return the subgroups that are reported, sorted, from that of each image."""
-    return sorted(name for name, _ in Counter(filter(None, names)).most_common(MAX_SUBGROUPS))
-
-
 def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dict[str, object]:
     largest = list_largest_subgroups(names)
     of_image = np.array(names)
     return {name: _describe(answers.select(of_image == name)) for name in largest}
-
-
-def _list_intervals(estimates: Estimates) -> dict[str, object]:
-    return {key: estimate and estimate.interval for key, estimate in estimates.items()}
 
 
 def _estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
