@@ -13,6 +13,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.experiments.inference.series import Row
 
 HEADER = "slice header"  # entry in the row of a slice, which no table lists
+MAX_STEP = 1.5  # thicknesses; slices that are further apart have a gap between them
 EDGES = ("left", "top", "right", "bottom")
 BOX_COLUMNS = ("class", "score", *EDGES)
 FINDING_COLUMNS = (
@@ -51,17 +52,18 @@ class SliceBox:
         offset = (self.corners.mean(0) - 0.5) * header.spacing[::-1]  # from a pixel's centre
         return np.asarray(header.corner + offset @ np.reshape(header.orientation, (2, 3)))
 
-    def continues(self, other: SliceBox) -> bool:
+    def continues(self, other: SliceBox, is_next: bool) -> bool:
         """Return whether a box in another slice shows the same finding.
 
         Their centres must be within the larger radius in the plane. Across it, the next slice
         counts, and any within that radius, so that one missed slice does not split a finding.
+        Beyond a gap, the next slice of the series (`is_next`) counts within the diameter.
         """
         if self.centre is None or other.centre is None or self.row["class"] != other.row["class"]:
             return False
         offset, radius = self.centre - other.centre, max(self.diameter, other.diameter) / 2
         within = np.linalg.norm(np.reshape(self.header.orientation or (), (2, 3)) @ offset)
-        reach = max(radius, 1.5 * (self.header.thickness or radius))
+        reach = max(2 * radius if is_next else radius, MAX_STEP * (self.header.thickness or radius))
         is_near = within <= radius and offset @ offset - within**2 <= reach**2
         return bool(is_near) and self.header is not other.header
 
@@ -105,12 +107,16 @@ def join_boxes(rows: Sequence[Row]) -> list[Finding]:
     groups = DisjointSet(range(len(boxes)))
     placed = [number for number, box in enumerate(boxes) if box.centre is not None]
     tree = KDTree(np.array([boxes[number].centre for number in placed]).reshape(-1, 3))
+    ranks = {position: rank for rank, position in enumerate(_list_positions(rows))}
+    places = [ranks.get(box.row[HEADER].position, 0) for box in boxes]
     for number in placed:
         box = boxes[number]
-        reach = box.diameter + 1.5 * (box.header.thickness or 0)
+        reach = 1.5 * box.diameter + MAX_STEP * (box.header.thickness or 0)
         for near in tree.query_ball_point(box.centre, reach):
-            if not groups.connected(number, placed[near]) and box.continues(boxes[placed[near]]):
-                groups.merge(number, placed[near])
+            other = placed[near]
+            is_next = abs(places[number] - places[other]) == 1
+            if not groups.connected(number, other) and box.continues(boxes[other], is_next):
+                groups.merge(number, other)
     findings = [Finding([boxes[number] for number in sorted(own)]) for own in groups.subsets()]
     return sorted(findings, key=lambda finding: -finding.score)
 
@@ -118,9 +124,34 @@ def join_boxes(rows: Sequence[Row]) -> list[Finding]:
 def tabulate_findings(rows: Sequence[Row]) -> list[Row]:
     """Return a row for each finding of each series, and an empty one for a series without any."""
     table = []
-    for group in group_rows((row["study"], row["series"] or row["file"]) for row in rows):
-        first, findings = rows[group[0]], join_boxes([rows[k] for k in group])
+    for group in _group_by_series(rows):
+        first, findings = group[0], join_boxes(group)
         own = [finding.to_row(number) for number, finding in enumerate(findings, 1)]
         empty = dict.fromkeys(FINDING_COLUMNS) | {"file": first["file"]}
         table += [row | {key: first[key] for key in ("study", "series")} for row in own or [empty]]
     return table
+
+
+def describe_gaps(rows: Sequence[Row]) -> list[str]:
+    """Return a note if the slices of some series leave a part of the patient out."""
+    series, gaps = _group_by_series(rows), []
+    for group in series:
+        thickness = max(row[HEADER].thickness or 0 for row in group)
+        step = np.diff(_list_positions(group)).max(initial=0)
+        if thickness and step > MAX_STEP * thickness:
+            gaps.append(step - thickness)
+    if not gaps:
+        return []
+    return [
+        f"{len(gaps)} of {len(series)} series have gaps of up to {max(gaps):.1f} mm between"
+        " slices, where findings can be missed"
+    ]
+
+
+def _group_by_series(rows: Sequence[Row]) -> list[list[Row]]:
+    groups = group_rows((row["study"], row["series"] or row["file"]) for row in rows)
+    return [[rows[k] for k in group] for group in groups]
+
+
+def _list_positions(rows: Sequence[Row]) -> list[float]:
+    return sorted({row[HEADER].position for row in rows} - {None})

@@ -43,7 +43,12 @@ from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
 from p2pftl.experiments.inference.card_checks import make_card_error
 from p2pftl.experiments.inference.covariate_table import read_covariates
-from p2pftl.experiments.inference.findings import BOX_COLUMNS, HEADER, tabulate_findings
+from p2pftl.experiments.inference.findings import (
+    BOX_COLUMNS,
+    HEADER,
+    describe_gaps,
+    tabulate_findings,
+)
 from p2pftl.experiments.inference.series import (
     KEY_SLICES,
     OUTPUTS,
@@ -157,6 +162,7 @@ class Predictions:
             return
         if model.task.is_detector:
             self.rows = tabulate_findings(self.slices)
+            self.notes += describe_gaps(self.slices)
             return
         self.rows = join_rows(model, self.slices, by)
         for row in (row for row in self.rows if KEY_SLICES in row):

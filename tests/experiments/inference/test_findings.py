@@ -115,3 +115,34 @@ def test_the_page_of_a_run_draws_its_test_findings(detector: p2pftl.Run) -> None
     page = write_run_cases(detector.path, pytest.fail).read_text()
     drawn = page.count('class="hit"') + page.count('class="miss"')
     assert drawn >= detector.summary["evaluation"]["detector"]["all"]["findings"] > 0
+
+
+@pytest.mark.parametrize(
+    ("heights", "slices", "has_gaps"),
+    [((0, 1, 2), [3], False), ((0, 10, 20), [3], True), ((0, 1, 40), [1, 2], True)],
+)
+def test_a_gap_between_slices_is_noted_and_splits_only_findings_smaller_than_it(
+    model: TrainedModel, tmp_path: Path, heights: tuple, slices: list, has_gaps: bool
+) -> None:
+    for data, z in zip(series := scan_spheres(1, PLANTED[:1], 3), heights, strict=True):
+        data.ImagePositionPatient, data.SliceThickness = [0, 0, z], 1
+    save_series(series, tmp_path)
+    result = predict_files(model, [tmp_path], tmp_path)
+    assert sorted(row["slices"] for row in result.rows) == slices
+    assert any("gaps" in note for note in result.notes) == has_gaps
+
+
+@pytest.mark.parametrize("on_side", [False, True])
+def test_findings_are_measured_in_mm_where_pixels_are_not_square(
+    model: TrainedModel, tmp_path: Path, on_side: bool
+) -> None:
+    for data in (series := scan_spheres(1, PLANTED[:1], 3)):
+        pixels = (data.pixel_array.T if on_side else data.pixel_array).repeat(2, axis=1)
+        data.PixelData, data.Columns = pixels.tobytes(), pixels.shape[1]
+        data.PixelSpacing = [PIXEL_MM, PIXEL_MM / 2]
+        data.ImagePositionPatient[on_side] -= PIXEL_MM / 4
+        data.ImageOrientationPatient = [0, 1, 0, 1, 0, 0] if on_side else [1, 0, 0, 0, 1, 0]
+    save_series(series, tmp_path)
+    (row,) = predict_files(model, [tmp_path], tmp_path).rows
+    assert [row[key] for key in MEASURES[:3]] == pytest.approx(PLANTED[0][:3], abs=0.1)
+    assert row["diameter mm"] == pytest.approx(PLANTED[0][3], abs=PIXEL_MM)
