@@ -118,11 +118,11 @@ class Notes:
         if count:
             self.findings.append(Finding(code, problem, count, total, unit))
 
-    def make_empty_error(self, thing: str, where: str) -> DataError:
+    def make_empty_error(self, thing: str, where: str, fix: str = "") -> DataError:
         """Return the error for data of which every `thing` was left out, with the main reasons."""
         counts = Counter(why for reasons in self.reasons.values() for why in reasons)
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
-        return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where)
+        return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where, fix=fix)
 
     def format(self, others: Iterable[Finding] = ()) -> tuple[str, ...]:
         """Return the text of the counted reasons, of `others`, and of `findings`."""

@@ -439,7 +439,8 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
             cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey")
             yield [_Origin({"file": str(file)}, restore)], cohort
     if is_empty:
-        raise own.make_empty_error("picture, which this model was trained on", str(path))
+        fix = "this model was trained on pictures: give it PNG or JPEG files, not DICOM or NIfTI"
+        raise own.make_empty_error("picture", str(path), fix)
     notes += own.format()
 
 

@@ -229,6 +229,11 @@ def load_model(
                 provided.enter_context(provide_policy_file(replace(file, is_of_model=True)))
             task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
+        if error.code == codes.UNKNOWN_KEY and not network:  # nobody can correct a key of a card
+            problem = f"is of another version ({error.problem})"
+            fix = "train it anew, or use the version of p2pftl that wrote it"
+            code = codes.INCOMPATIBLE_VERSION
+            raise CheckpointError(code, problem, where=str(path), fix=fix) from None
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
     trust = trust or model.backbone == GIVEN_NETWORK  # it calls only what the user has passed
     if isinstance(model, CustomModelSpec) and not trust and _needs_trust(model):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from dataclasses import replace
 from itertools import product
@@ -11,11 +12,14 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from safetensors.numpy import save_file
 
 import p2pftl
+from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.findings import BOX_COLUMNS
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.learning.networks.model_file import CARD_KEY, read_model_file
 from tests.data.hospital import make_slice, save, write_studies
 from tests.data.sources.test_hospital_files import lay_patient
 from tests.experiments.inference.conftest import describe_pictures, train
@@ -81,6 +85,24 @@ def test_boxes_are_in_the_stored_pixels_of_a_slice_however_the_patient_lay(
         expected.append([*bright.min(0), *bright.max(0) + 1])
     rows = predict_bright_boxes(detector, tmp_path, unit="HU", window=[0, 2000])
     assert [[row[key] for key in EDGES] for row in rows] == expected
+
+
+def test_a_detector_for_pictures_says_that_it_takes_no_dicom(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
+    save(make_slice(np.zeros((64, 64)), 1), tmp_path / "1.dcm")
+    with pytest.raises(P2pftlError, match=r"E301.*DICOM"):
+        predict_bright_boxes(detector, tmp_path)
+
+
+def test_a_model_file_with_keys_of_an_earlier_detector_is_of_another_version(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
+    card, tensors = read_model_file(detector.path / "models/ct-01.safetensors")
+    card["task"]["backbone"] = "resnet18"
+    save_file(tensors, file := tmp_path / "old.safetensors", {CARD_KEY: json.dumps(card)})
+    with pytest.raises(P2pftlError, match="E505"):
+        load_model(file)
 
 
 @pytest.mark.slow
