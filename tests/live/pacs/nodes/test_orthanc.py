@@ -44,6 +44,7 @@ SEGMENTATION = {
         "use": "volumes",
         "structures": {"liver": "liver", "tumour": "tumour"},
         "spacing": [SLICE_MM, PIXEL_MM, PIXEL_MM],
+        "validation": 0.35,  # enough patients to show that the model beats chance
     },
     "task": {"use": "segmentation", "patch": [16, 16]},
     "training": {"optimizer": "adam", "lr": 0.01, "steps": 60},
@@ -91,7 +92,9 @@ def test_late_labels_are_learnt_in_the_next_round_and_each_study_gets_a_report(
     held_out = tested | tap.get_held_out("validation")
     assert {round: {*images} for round, images in learnt} == {
         0: hash_images(early) - held_out,
+        1: hash_images(early) - held_out,  # again, since the key slices are chosen anew
         2: hash_images(studies) - held_out,
+        3: hash_images(studies) - held_out,
     }
     assert hash_images(late) - held_out
     test_patients = [study for study in studies if hash_images([study]) & tested]
