@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import smooth_l1_loss
 from torchvision import ops
 from torchvision.models.detection.anchor_utils import AnchorGenerator
-from torchvision.models.detection.faster_rcnn import FastRCNNPredictor, TwoMLPHead
+from torchvision.models.detection.faster_rcnn import FastRCNNPredictor
 from torchvision.models.detection.roi_heads import RoIHeads, fastrcnn_loss
 from torchvision.models.detection.rpn import (
     RegionProposalNetwork,
@@ -204,7 +204,7 @@ def _build_proposal_network(
 def _build_stage(number: int, stride: int, channels: int, hidden: int, classes: int) -> Any:
     return RoIHeads(
         ops.RoIAlign(ROI_SIZE, 1 / stride, sampling_ratio=1),
-        TwoMLPHead(channels * ROI_SIZE**2, hidden),
+        _build_box_head(channels * ROI_SIZE**2, hidden),
         FastRCNNPredictor(hidden, classes),
         fg_iou_thresh=STAGE_IOUS[number],
         bg_iou_thresh=STAGE_IOUS[number],
@@ -215,6 +215,17 @@ def _build_stage(number: int, stride: int, channels: int, hidden: int, classes: 
         nms_thresh=NMS_IOU,
         detections_per_img=MAX_DETECTIONS,
     )
+
+
+def _build_box_head(inputs: int, hidden: int) -> nn.Module:
+    """Return torchvision's `TwoMLPHead` with layer normalisation.
+
+    Without it, training can switch off every ReLU on findings, which then all get the same score.
+    """
+    layers: list[nn.Module] = [nn.Flatten()]
+    for width in (inputs, hidden):
+        layers += [nn.Linear(width, hidden), nn.LayerNorm(hidden), nn.ReLU()]
+    return nn.Sequential(*layers)
 
 
 def _run_stage(stage: Any, features: Tensor, boxes: list[Tensor]) -> tuple[Tensor, Tensor]:

@@ -152,7 +152,7 @@ def test_an_ignored_region_is_not_learnt_as_background() -> None:
 
 def test_a_detector_learns_to_find_two_kinds_of_squares() -> None:
     cohorts = {"train": squares(64, kinds=2), "test": squares(16, seed=1, kinds=2)}
-    recipe, data = TrainingConfig("adam", 0.005, batch=4, steps=80), CurrentData()
+    recipe, data = TrainingConfig("adam", 0.005, batch=4, steps=120), CurrentData()
     shape = DataShape(CLASSES, 64)
     setup = TwinSetup("a", shape, cohorts, recipe, Full(), 1, CPU_FP32, 0, None, lambda _, f: f())
     learner = TASK.build_task(setup)
@@ -160,3 +160,14 @@ def test_a_detector_learns_to_find_two_kinds_of_squares() -> None:
     trained = learner.train_locally(start, 0, data, None).vector
     before, after = (learner.score(one, "test", data, 0)["map_50"] for one in (start, trained))
     assert before < 0.2 < 0.8 < after
+
+
+@torch.no_grad()
+def test_scores_differ_though_training_has_driven_all_hidden_units_below_zero() -> None:
+    network = build(task=replace(TASK, stages=1)).to_module()
+    for layer in network.stages[0].box_head.modules():
+        if isinstance(layer, torch.nn.Linear):
+            layer.bias.sub_(10)
+    (rows,) = network(IMAGES[:1])
+    scores = rows[rows[:, 5] == 1, 4]
+    assert len(scores.unique()) == len(scores) > 2
