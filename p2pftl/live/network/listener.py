@@ -121,8 +121,15 @@ class Listener:
         for connection, handler in held[:-MAX_CONNECTIONS_PER_SITE]:
             hang_up(connection)
             if handler.transport:  # it may have paused reading
-                handler.transport.abort()
+                abort_transport(handler.transport)
         self._admitted[certificate] = dict(held[-MAX_CONNECTIONS_PER_SITE:])
+
+
+def abort_transport(transport: asyncio.Transport) -> None:
+    """End a TLS connection at once, without waiting for the other end."""
+    # Python 3.11.2, that of Debian 12, raises this if the transport was closed twice.
+    with suppress(AttributeError):
+        transport.abort()
 
 
 def get_certificate(transport: asyncio.BaseTransport | None) -> bytes:

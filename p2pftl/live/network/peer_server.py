@@ -30,7 +30,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.proposals import MAX_FILE_BYTES, MAX_HEAD_BYTES, ProposalStore
-from p2pftl.live.network.listener import Listener, get_certificate
+from p2pftl.live.network.listener import Listener, abort_transport, get_certificate
 from p2pftl.live.network.spool import MessageId, QuotaExceeded
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SWAP_PAUSE_FACTOR, Swap
 from p2pftl.live.network.transport_state import (
@@ -115,7 +115,7 @@ class PeerServer:
         transports = [connection.transport for connection in connections]
         await self._runner.cleanup()
         for transport in filter(None, transports):
-            transport.abort()  # else TLS waits 30 s for a peer that may be gone
+            abort_transport(transport)  # else TLS waits 30 s for a peer that may be gone
 
     def trust_members(self) -> None:
         """Let new members pass the handshake. Removed ones are refused with each request."""
