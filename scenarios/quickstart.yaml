@@ -1,16 +1,18 @@
-# Six CT-scanner twins learn to tell ground-glass opacity from normal lung, each from its own few studies.
+# Six CT-scanner twins learn to tell normal lung, ground glass and consolidation apart, each from its own few studies.
+# They start from a network that was pretrained to tell normal from ill lung in other patients.
 # There is no server; one twin is away for a while, and one link is slow. `make run` runs this.
 name: quickstart
 seed: 7
-rounds: 7
+rounds: 4
+
+source: {scenario: quickstart-source.yaml, baseline: true}   # baseline: also run without it, and report the difference
 
 topology: {use: exponential, twins: 6}
 links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
 
-data: {use: synthetic_ct, task: ggo, patients: 72, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.2}
+data: {use: synthetic_ct, task: opacity_type, patients: 150, slices: 1, size: 128, test: 0.4}
 model: {backbone: compact}
-# Adam: with SGD (lr 0.1 or 0.03) the twins stay near guessing for many rounds with some seeds
-training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
+training: {optimizer: adam, lr: 0.008, decay: 0.85, batch: 8, steps: 8, shift: 8, flip: true, seconds_per_sample: 0.03}
 
 method: gossip_exact         # the mean of FedAvg, over a tree that the twins build; try --method gossip, fedavg or local
 pace: {use: synchronous, deadline: 3}
@@ -27,6 +29,6 @@ device: {}                   # behind each twin a simulated scanner: phantom eve
 
 incidents:
   - {kind: outage, twin: ct-05, at: 5, until: 9}
-  - {kind: slow_link, link: [ct-01, ct-02], at: 3, until: 15, factor: 10}
+  - {kind: slow_link, link: [ct-01, ct-02], at: 3, until: 12, factor: 10}
 
 local_baseline: true         # also run local-only training, and report the difference

@@ -26,6 +26,7 @@ class SourceTask:
         overlap: allow the source task to train on studies that this scenario trains on, and give it
             the same seed; studies that this scenario is tested on are never allowed
         folder: folder of a finished run of the source task, null to run it first
+        baseline: also run this scenario without the source task, and report the difference
     """
 
     scenario: str
@@ -33,6 +34,7 @@ class SourceTask:
     head: bool = False
     overlap: bool = False
     folder: str | None = None
+    baseline: bool = False
 
 
 def prepare_source_scenario(source: S, target: Any) -> S:

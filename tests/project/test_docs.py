@@ -56,7 +56,7 @@ RUN_ELSEWHERE = {
 }
 SMALL = (
     "--executor local --set rounds=2 --set data.split=iid --set data.slices=1 --set"
-    " data.patients=60 --set local_baseline=false"
+    " data.patients=60 --set local_baseline=false --set source=null"
 )
 # start of a command -> options that make it quick
 SHORTENED = {
@@ -444,6 +444,7 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
     assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"} | {
         "records",
         "own_prior",
+        "gains",
         "sites",
         "messages.queued",
     }

@@ -94,6 +94,8 @@ def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     kinds = {(row["kind"], row["twins"][0]) for row in plan.world.timeline()}
     assert len(plan.topology.names) == 6
     assert plan.scenario.local_baseline
+    assert plan.scenario.source is not None
+    assert plan.scenario.source.baseline
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
 
 
@@ -131,5 +133,5 @@ def test_data_variable_finds_a_saved_model(
     weights.touch()
     weights.with_name("config.json").write_text('{"architecture": "resnet18"}')
     monkeypatch.setenv("P2PFTL_DATA", str(tmp_path))
-    scenario = load_scenario(ROOT / "scenarios" / "quickstart.yaml", [change])
+    scenario = load_scenario(ROOT / "scenarios" / "quickstart.yaml", [change, "source=null"])
     assert scenario.model.weights == str(weights)

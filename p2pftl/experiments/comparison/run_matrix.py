@@ -435,6 +435,7 @@ def _prepare_cell_scenario(scenario: Scenario, file: Path, settings: Sequence[st
     return replace(
         pin_scenario(scenario),
         local_baseline=False,
+        source=scenario.source and replace(scenario.source, baseline=False),
         variants={},
         seeds=(),
         tune=None,

@@ -204,6 +204,8 @@ def is_complete(folder: Path, scenario: Scenario) -> bool:
         scenario.local_baseline and "local_baseline" not in document
     ):
         return False
+    if scenario.source and scenario.source.baseline and "gains" not in document:
+        return False
     stop = scenario.stop and asdict(scenario.stop)
     if document.get("stopped_after") and _read_scenario(folder)["stop"] != stop:
         return False

@@ -21,9 +21,11 @@ from p2pftl.reporting.report.narrative import (
     describe_site_scores,
 )
 from p2pftl.reporting.report.pages.benefit import describe_benefit
+from p2pftl.reporting.report.pages.transfer import describe_gains
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.summary import summarize_evaluation
+from p2pftl.reporting.results.evaluation.transfer import EXCHANGE, TRANSFER, summarize_gains
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
 from p2pftl.reporting.results.profiles import read_profiles
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
@@ -72,6 +74,7 @@ def finish_run(
     wall_seconds: float,
     line_prefix: str,
     *,
+    no_transfer: PassOutcome | None = None,
     report: bool = True,
 ) -> RunOutcome:
     """Write summary and report, and return how the run ended.
@@ -81,7 +84,13 @@ def finish_run(
     """
     try:
         document, page = write_results(
-            folder, outcome, local_baseline, executor_name, wall_seconds, report=report
+            folder,
+            outcome,
+            local_baseline,
+            executor_name,
+            wall_seconds,
+            no_transfer=no_transfer,
+            report=report,
         )
     except (OSError, P2pftlError) as error:
         raise outcome.error or error from None
@@ -99,6 +108,7 @@ def write_results(
     executor_name: str,
     wall_seconds: float,
     *,
+    no_transfer: PassOutcome | None = None,
     report: bool = True,
 ) -> tuple[dict[str, object], Path | None]:
     """Write summary and report; return the content of the one and the path of the other."""
@@ -122,6 +132,10 @@ def write_results(
         is_member = state.site and "classifier" in entry
         if is_member and (found := assess_members(state, read_profiles(folder))):
             entry["confounding"] = asdict(found)
+        if no_transfer and no_transfer.answers:
+            without = {TRANSFER: (no_transfer.answers, no_transfer.summary.last_state)}
+            without |= {EXCHANGE: local} if local else {}
+            document["gains"] = summarize_gains((outcome.answers, state), without)
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document, run_report.write_run_report(folder) if report else None
 
@@ -152,6 +166,7 @@ def _format_closing_lines(
                 )
     if detector := document.get("evaluation", {}).get("detector"):
         yield describe_detections(detector)
+    yield from describe_gains(document)
     yield from describe_benefit(document, outcome.summary.last_state.facts.group)
     confounding = document.get("evaluation", {}).get("confounding")
     if confounding and at_site:

@@ -6,7 +6,7 @@ import logging
 import shlex
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
@@ -37,6 +37,7 @@ from p2pftl.experiments.runner.run_pass import PassOutcome, RunPass, create_plan
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
+from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
 from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
@@ -142,6 +143,7 @@ class _Stage:
     Attributes:
         federation: of the scenario, if it is known already
         source: the source task that this stage runs; None for the target
+        no_transfer: the federation without the source task's weights, if it is run as a baseline
     """
 
     scenario: Scenario
@@ -150,6 +152,7 @@ class _Stage:
     sinks: Sequence[SinkPolicy] = ()
     federation: Federation | None = None
     source: SourceStage | None = None
+    no_transfer: Federation | None = None
 
     def write_scenario(self) -> None:
         self.folder.write_scenario(dump_scenario(self.scenario), self.scenario.files)
@@ -174,7 +177,8 @@ def _iterate_stages(
             with closing(RunFolder(path, first.name, force=True, resume=resume)) as folder:
                 yield _Stage(first, folder, resume, federation=source.federation, source=source)
             interrupts.reset()
-    yield replace(target, federation=source.load_target(path))
+    no_transfer = source.target if task.baseline else None
+    yield replace(target, federation=source.load_target(path), no_transfer=no_transfer)
 
 
 @dataclass
@@ -230,14 +234,15 @@ class _StageRunner:
                 federation = stage.federation or build_federation(stage.scenario)
             logger.info("starting the executor %s, and preparing the data", self.executor_name)
             plan = self._make_plan(federation, view)
-            outcome, local_baseline = self._run_passes(stage, plan, view)
+            outcome, baselines = self._run_passes(stage, plan, view)
         return finish_run(
             stage.folder.path,
             outcome,
-            local_baseline,
+            baselines.get(LOCAL_BASELINE_FOLDER),
             self.executor_name,
             outcome.earlier_seconds + time.monotonic() - started,
             "source task: " if stage.source else "",
+            no_transfer=baselines.get(NO_TRANSFER_FOLDER),
             report=self.report,
         )
 
@@ -285,11 +290,11 @@ class _StageRunner:
 
     def _run_passes(
         self, stage: _Stage, plan: Plan, view: RunDisplay
-    ) -> tuple[PassOutcome, PassOutcome | None]:
-        """Run the plan, then the local-only baseline if the scenario asks for it.
+    ) -> tuple[PassOutcome, dict[str, PassOutcome]]:
+        """Run the plan, then the baselines that the scenario asks for.
 
         Returns:
-            The results of both passes; the second is None if it did not run to its end.
+            The result of the plan, and by folder those of the baselines that ran to their end.
         """
         if stage.resume:
             check_same_data(stage.folder.path, create_planned_event(plan))
@@ -325,21 +330,30 @@ class _StageRunner:
         except P2pftlError as error:
             outcome.notes.append(str(error))
         outcome.notes += filter(None, [describe_cache(plan.scenario, plan.layout)])
-        if not (stage.scenario.local_baseline and outcome.ran_to_end):
-            return outcome, None
-        view.show_status("running the local-only baseline")
-        second = replace(
-            first,
-            plan=plan.without_exchange(),
-            folder=stage.folder.path / LOCAL_BASELINE_FOLDER,
-            previews=None,
-        )
-        local_baseline = second.run([_BaselineProgress(view, stage.scenario.rounds)])
-        if local_baseline.ran_to_end:
-            return outcome, local_baseline
-        outcome.error = local_baseline.error
-        outcome.notes.append("the local-only baseline did not finish")
-        return outcome, None
+        baselines = {}
+        for title, one in self._plan_baselines(stage, first) if outcome.ran_to_end else ():
+            view.show_status(f"running the {title}")
+            ended = one.run([_BaselineProgress(view, title, stage.scenario.rounds)])
+            if not ended.ran_to_end:
+                outcome.error = ended.error
+                outcome.notes.append(f"the {title} did not finish")
+                break
+            baselines[one.folder.name] = ended
+        return outcome, baselines
+
+    def _plan_baselines(self, stage: _Stage, first: RunPass) -> Iterator[tuple[str, RunPass]]:
+        """Yield the title and the pass of each baseline."""
+        like = replace(first, previews=None)
+        if stage.scenario.local_baseline:
+            plan, folder = first.plan.without_exchange(), first.folder / LOCAL_BASELINE_FOLDER
+            yield "local-only baseline", replace(like, plan=plan, folder=folder)
+        if stage.no_transfer:
+            prepared = stage.no_transfer.prepare_data(lambda done, total: None)
+            # With `privacy`, its models would be a second release of the same patients.
+            scenario = replace(prepared.scenario, source=None, models="none")
+            plan = add_network(replace(prepared, scenario=scenario), first.executor.run_with_torch)
+            folder = first.folder / NO_TRANSFER_FOLDER
+            yield "baseline without transfer", replace(like, plan=plan, folder=folder, frozen=None)
 
 
 def _create_metric_sinks(executor_name: str) -> list[EventSink]:
@@ -352,19 +366,17 @@ def _create_metric_sinks(executor_name: str) -> list[EventSink]:
 
 
 class _BaselineProgress:
-    """Shows the progress of the local-only baseline in one line."""
+    """Shows the progress of a baseline in one line."""
 
-    def __init__(self, view: RunDisplay, rounds: int) -> None:
-        self.view, self.rounds, self.done, self.twins = view, rounds, 0, 1
+    def __init__(self, view: RunDisplay, title: str, rounds: int) -> None:
+        self.view, self.title, self.rounds, self.done, self.twins = view, title, rounds, 0, 1
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, RunPlanned):
             self.twins = len(event.facts["twins"])
         elif isinstance(event, RoundDone):
             self.done += 1
-            self.view.show_status(
-                f"local-only baseline: round {self.done // self.twins} of {self.rounds}"
-            )
+            self.view.show_status(f"{self.title}: round {self.done // self.twins} of {self.rounds}")
 
 
 def _start_executor(

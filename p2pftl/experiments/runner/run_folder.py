@@ -24,6 +24,7 @@ from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log, summary
 from p2pftl.reporting.results.audit import AUDIT_FILE
 from p2pftl.reporting.results.finished_run import LOCAL_BASELINE_FOLDER as LOCAL_BASELINE_FOLDER
+from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
 from p2pftl.reporting.results.profiles import PROFILES_FILE
 from p2pftl.reporting.results.scanners import device_logs
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
@@ -57,6 +58,7 @@ RUN_SUBFOLDERS = (
     DETECTIONS_FOLDER,
     PREVIEWS_FOLDER,
     LOCAL_BASELINE_FOLDER,
+    NO_TRANSFER_FOLDER,
     TWINS_FOLDER,
     SOURCE_FOLDER,
     START_WEIGHTS_FOLDER,

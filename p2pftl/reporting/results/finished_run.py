@@ -20,6 +20,7 @@ from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.reporting.results.summary import SUMMARY_FILE, RunSummary, SummaryDict, read_metrics
 
 LOCAL_BASELINE_FOLDER = "local_baseline"
+NO_TRANSFER_FOLDER = "no_transfer"
 MAX_LISTED_TWINS = 100
 REQUIRED_SUMMARY_KEYS = frozenset({
     "name", "seed", "digest", "executor", "rounds", "virtual_seconds", "wall_seconds",
@@ -33,12 +34,14 @@ class RunRecord:
 
     Attributes:
         local_baseline: history of the local-only baseline, if it ran to its end
+        no_transfer: the same of the baseline without the source task
     """
 
     folder: Path
     summary: SummaryDict
     history: RunHistory
     local_baseline: RunHistory | None = None
+    no_transfer: RunHistory | None = None
 
     @property
     def state(self) -> RunState:
@@ -157,17 +160,22 @@ class RunRecord:
 
 
 def load_run(folder: Path) -> RunRecord:
-    """Read the events and the summary of a run, and the events of its local-only baseline.
+    """Read the events and the summary of a run, and the events of its baselines.
 
     Raises:
         CheckpointError: E501 or E505 when the events cannot be read
     """
     history = build_history(read_events(folder / EVENTS_FILE))
-    file = folder / LOCAL_BASELINE_FOLDER / EVENTS_FILE
-    baseline = build_history(read_events(file)) if file.is_file() else None
-    if baseline and baseline.last_state.status not in ("done", "degraded"):
-        baseline = None
-    return RunRecord(folder, _load_summary(folder, history, baseline), history, baseline)
+    local = _load_baseline(folder / LOCAL_BASELINE_FOLDER)
+    no_transfer = _load_baseline(folder / NO_TRANSFER_FOLDER)
+    return RunRecord(folder, _load_summary(folder, history, local), history, local, no_transfer)
+
+
+def _load_baseline(folder: Path) -> RunHistory | None:
+    if not (folder / EVENTS_FILE).is_file():
+        return None
+    history = build_history(read_events(folder / EVENTS_FILE))
+    return history if history.last_state.status in ("done", "degraded") else None
 
 
 def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None) -> SummaryDict:

@@ -91,10 +91,12 @@ def _list_curves(run: RunRecord) -> Charts:
     ]
     spans = run.incident_spans if len(run.incident_spans) <= MAX_MARKED_INCIDENTS else []
     clock, marks = run.state.clock_name, [(span.start, span.number) for span in spans]
+    no_transfer = run.no_transfer or RunHistory()
     for name, title, own, baseline in curves:
         if by_round := aggregate_by_round(own):
             lines = _extract_lines(own, "round"), aggregate_by_round(baseline)
-            yield name, f"{title} by round", CurveChart(title, "round", by_round, *lines)
+            bands = aggregate_by_round(no_transfer.test_scores.get(name, {}))
+            yield name, f"{title} by round", CurveChart(title, "round", by_round, *lines, (), bands)
             lines = _extract_lines(own, "t"), aggregate_by_time(baseline)
             chart = CurveChart(title, f"{clock}, s", aggregate_by_time(own), *lines, marks)
             yield f"{name}_by_time", f"{title} by {clock}", chart

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from p2pftl.reporting.report.figures.figure import (
     BLUE,
     COLUMN_WIDTH,
+    GREEN,
     GREY,
     PALE,
     VERMILION,
@@ -27,7 +28,7 @@ X_COLUMNS = {"virtual time, s": "virtual_seconds", "MB sent by all together": "m
 
 @dataclass(frozen=True)
 class CurveChart:
-    """Mean, range and single curves of the twins, and the mean of the local-only baseline.
+    """Mean, range and single curves of the twins, and the means of the baselines.
 
     Attributes:
         twin_curves: twin -> (x, y) points
@@ -40,12 +41,18 @@ class CurveChart:
     twin_curves: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
     baseline_bands: Sequence[CurveBand] = ()
     incident_marks: Sequence[tuple[float, int]] = ()
+    no_transfer_bands: Sequence[CurveBand] = ()
     size = (COLUMN_WIDTH, 54.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
         x_column = X_COLUMNS.get(self.x_label, self.x_label)
         yield "series", x_column, "value", "lowest", "highest", "twins"
-        for series, bands in (("mean", self.bands), ("local-only baseline", self.baseline_bands)):
+        means = {
+            "mean": self.bands,
+            "local-only baseline": self.baseline_bands,
+            "without transfer": self.no_transfer_bands,
+        }
+        for series, bands in means.items():
             for band in bands:
                 yield series, band.x, band.mean, band.low, band.high, band.twins
         for twin, points in self.twin_curves.items():
@@ -60,6 +67,7 @@ class CurveChart:
         means = (
             (self.bands, "mean of the twins", BLUE, "-", "o"),
             (self.baseline_bands, "local-only baseline", VERMILION, "--", "s"),
+            (self.no_transfer_bands, "without transfer", GREEN, "-.", "^"),
         )
         for bands, label, colour, dashes, marker in means:
             if bands:

@@ -13,7 +13,7 @@ from p2pftl.reporting.report.figures.catalog import list_run_figures
 from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.report.pages import benefit, detection, performance, protocol, twins
+from p2pftl.reporting.report.pages import benefit, detection, performance, protocol, transfer, twins
 from p2pftl.reporting.report.pages.verdict import judge_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
@@ -96,5 +96,6 @@ def render_run_report(run: RunRecord) -> str:
         performance=performance,
         privacy=privacy,
         protocol=protocol,
+        transfer=transfer,
         twins=twins,
     )

@@ -190,8 +190,8 @@ def summarize_evaluation(
             summary["confounding"] = asdict(found)
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
-    elif leading := _estimate_leading_metric(run.test, state):
-        local_value = baseline and _estimate_leading_metric(run.test, baseline[1])
+    elif leading := estimate_leading_metric(run.test, state):
+        local_value = baseline and estimate_leading_metric(run.test, baseline[1])
         margin = (leading - local_value).interval if local_value else None
         summary["leading"] = {"value": leading.interval, "margin": margin}
     if sites := _pair_sites(run.test, run.at_sites, alone.at_sites):
@@ -333,7 +333,7 @@ def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dic
     return {name: _describe(answers.select(of_image == name)) for name in largest}
 
 
-def _estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
+def estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
     """Return the mean over parts and images, if the task reports it for each, as it does Dice."""
     scores = {row.name: row.metrics["test"] for row in state.honest_rows if "test" in row.metrics}
     if len(set(test.owners)) > 1:  # their test sets differ

@@ -19,6 +19,7 @@ from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.model_file import CARD_FORMAT, encode_card
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.load import load_scenario, load_source_task
 from p2pftl.scenario.plan import Plan, add_network, compile_plan
@@ -90,6 +91,27 @@ def run_target(place: Path, target: Path) -> Ran:
 
 
 # ---------------------------------------------------------------------- a run
+
+
+def test_gains_are_the_differences_to_runs_without_source_and_without_exchange(
+    target: Path, run_target: Ran, tmp_path: Path
+) -> None:
+    baselines = "--set", "source.baseline=true", "--set", "local_baseline=true"
+    ran = here(target, *baselines, out=tmp_path / "both")
+    scratch = here(target, "--set", "source=null", out=tmp_path / "scratch")
+    record, plain_record = load_run(ran.folder), load_run(scratch.folder)
+    assert ran.digest == run_target.digest
+    assert record.no_transfer is not None
+    assert record.no_transfer.losses == plain_record.history.losses != record.history.losses
+    assert not any(ran.folder.glob("no_transfer/models/*"))
+    others = {"transfer": plain_record.summary, "exchange": record.summary["local_baseline"]}
+    for name, other in others.items():
+        for metric in ("accuracy", "auroc"):
+            gain = record.summary["mean"][metric] - other["mean"][metric]
+            found = record.summary["gains"][metric][name]["difference"][0]
+            assert found == pytest.approx(gain, abs=1e-5)
+        assert f"gain of {name}" in ran.out
+        assert f"{name}: AUROC" in (ran.folder / "report.html").read_text()
 
 
 def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
