@@ -63,7 +63,9 @@ class Estimate:
             int(np.count_nonzero(one.influence)) or one.patients for one in (self, other)
         )
         (first, second), added = stack_influences((self, other)), 0.0
-        if self.sizes and other.sizes and (self.value != other.value or (first != second).any()):
+        # The mean over several equal models differs from one of them by rounding.
+        is_same = np.allclose([self.value, *first], [other.value, *second], rtol=0, atol=1e-12)
+        if self.sizes and other.sizes and not is_same:
             added = _UNSEEN_PATIENTS / (min(self.sizes[0], other.sizes[0]) + 2) ** 2
         return Estimate(self.value - other.value, first - second, patients, added_variance=added)
 
