@@ -24,6 +24,7 @@ from typing import Any
 
 from benchmarks import measure
 from benchmarks.results import ROOT, middle, save
+from benchmarks.rounds import LAYOUTS
 from benchmarks.table import peers_table
 from benchmarks.watch import Watched, watch
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
@@ -89,10 +90,12 @@ def measure_peer(
     runs: list[Watched] = []
     floors: list[measure.Measured] = []
     ours: list[measure.Measured] = []
+    shared: list[measure.Measured] = []
     for turn in range(repeat):
         floors.append(measure.floor(work, archive, "fp32"))
         runs.append(seen())
         ours.append(measure.p2pftl(scenario(work, archive), folder))
+        shared.append(measure.p2pftl(scenario(work, archive), folder, *LAYOUTS["packed in 2"]))
         took = [middle(one) for one in (_rounds(runs[-1]), floors[-1].round_s, ours[-1].round_s)]
         about = f"{work.model} N={work.twins} {turn + 1}/{repeat}"
         print(
@@ -108,19 +111,20 @@ def measure_peer(
         "model": work.model,
         "twins": work.twins,
         "round_s": [value for run in runs for value in _rounds(run)],
-        "x_floor": [
-            middle(_rounds(run)) / middle(floor.round_s)
-            for run, floor in zip(runs, floors, strict=True)
-        ],
-        "p2pftl_faster": [
-            middle(_rounds(run)) / middle(own.round_s) for run, own in zip(runs, ours, strict=True)
-        ],
+        "x_floor": _divide_rounds(runs, floors),
+        "p2pftl_faster": _divide_rounds(runs, ours),
+        "packed_faster": _divide_rounds(runs, shared),
         "first_round_s": [_told(run)["walls"][1] - run.started for run in runs],
         "p2pftl_first_round_s": [own.first_round_s for own in ours],
     }
     if memory:
         row["memory_gb"] = seen(memory=True, every=1.0).memory / measure.GIGABYTE
     return row
+
+
+def _divide_rounds(runs: list[Watched], others: list[measure.Measured]) -> list[float]:
+    pairs = zip(runs, others, strict=True)
+    return [middle(_rounds(run)) / middle(other.round_s) for run, other in pairs]
 
 
 def _told(run: Watched) -> dict[str, Any]:

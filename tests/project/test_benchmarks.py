@@ -104,7 +104,7 @@ def test_the_commands_of_the_performance_page_fill_all_its_tables(tmp_path: Path
     options = {
         "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
         "benchmarks.peers": "--points M1:4 --rounds 3 --repeat 1",
-        "benchmarks.pacs": "--studies 40",
+        "benchmarks.scale": "--twins 4 --rounds 3",
         "benchmarks.table": "page.md",
     }
     markers = re.findall(r"<!-- /?bench.*-->", table.PAGE.read_text())
@@ -117,7 +117,7 @@ def test_the_commands_of_the_performance_page_fill_all_its_tables(tmp_path: Path
         command = [sys.executable, "-m", module, *arguments, *options[module].split()]
         subprocess.run(command, cwd=tmp_path, env=environ, check=True)
     assert table.NOTHING not in page.read_text()
-    for row in ("| p2pftl, auto | M1 | 4 |", "| flower |", "\n| 40 |"):
+    for row in ("| p2pftl, packed in 2 | M1 | 4 |", "| flower |", "| frozen | 4 |"):
         assert row in page.read_text()
 
 
