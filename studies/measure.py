@@ -24,7 +24,7 @@ from p2pftl.experiments.comparison.output.figures import combine_curves
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 from p2pftl.reporting.results.finished_run import load_run
-from studies.study import Experiment, Variants, get_folder
+from studies.study import HOME, Experiment, Variants, get_folder
 
 
 def copy_scenarios(name: str, data: Path, out: Path) -> Path:
@@ -32,13 +32,20 @@ def copy_scenarios(name: str, data: Path, out: Path) -> Path:
     folder, link = out / "scenarios", out / "data"
     others = shutil.ignore_patterns("__*", "results.json")
     shutil.copytree(get_folder(name), folder, ignore=others, dirs_exist_ok=True)
+    shutil.copy(HOME / "lenet.py", folder)
     link.unlink(missing_ok=True)
     link.symlink_to(data.resolve(), target_is_directory=True)
     return folder
 
 
 def run_experiment(experiment: Experiment, scenarios: Path, out: Path) -> Variants:
-    """Run what is missing in the comparison folder `out`, and return its results.
+    """Run what is missing in the comparison folder `out`, and return its results."""
+    compare_variants(experiment, scenarios, out)
+    return summarize_experiment(experiment, out)
+
+
+def compare_variants(experiment: Experiment, scenarios: Path, out: Path) -> None:
+    """Run what is missing in the comparison folder `out`.
 
     Raises:
         P2pftlError: if data are missing or a run fails
@@ -59,7 +66,6 @@ def run_experiment(experiment: Experiment, scenarios: Path, out: Path) -> Varian
     print_text("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
-    return summarize_experiment(experiment, out)
 
 
 def summarize_experiment(experiment: Experiment, out: Path) -> Variants:

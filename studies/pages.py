@@ -44,13 +44,14 @@ def hash_panels(panels: Sequence[Chart]) -> str:
 def save_picture(panels: Sequence[Chart], file: Path) -> None:
     """Draw charts side by side, above the legend of the last."""
     height = max(panel.size[1] for panel in panels) + LEGEND_HEIGHT
-    size = PANEL_WIDTH * len(panels) / MM_PER_INCH, height / MM_PER_INCH
+    size = PANEL_WIDTH * max(1.5, len(panels)) / MM_PER_INCH, height / MM_PER_INCH
     with style.context(STYLE):
         figure = Figure(size, layout="constrained")
         for index, panel in enumerate(panels, 1):
             panel.draw(figure.add_subplot(1, len(panels), index))
-        entries = figure.axes[-1].get_legend_handles_labels()
-        figure.legend(*entries, loc="outside lower center", ncols=3 * len(panels))
+        handles, labels = figure.axes[-1].get_legend_handles_labels()
+        entries = dict(zip(labels, handles, strict=True))
+        figure.legend(entries.values(), entries, loc="outside lower center", ncols=3 * len(panels))
         figure.savefig(file, dpi=DPI, metadata={"Source": hash_panels(panels)})
 
 

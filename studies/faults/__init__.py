@@ -8,11 +8,15 @@ from p2pftl.experiments.comparison.output.charts import VariantCurves
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
 from studies.layout import format_interval, to_percent
-from studies.scanner_twins import METHODS
 from studies.study import Experiment, Results, Study
 
 SERVERLESS = ("gossip-lda", "gossip-exact")
-COMPARED = ("gossip-lda", "server-lda", "gossip-exact", "fedavg")
+METHODS = {
+    "gossip-lda": "gossip, LDA",
+    "server-lda": "server, LDA",
+    "gossip-exact": "exact gossip",
+    "fedavg": "FedAvg",
+}
 FAULTS = {
     "absent": ("% of twins absent", (25, 50)),
     "outage": ("% of rounds without server", (50, 100)),
@@ -31,17 +35,17 @@ def build_tables(results: Results) -> dict[str, Table]:
         for size in sizes
     }
     rows = [
-        [title, *(format_interval(get_accuracy(results, name, *case)) for name in COMPARED)]
+        [title, *(format_interval(get_accuracy(results, name, *case)) for name in METHODS)]
         for title, case in cases.items()
     ]
-    return {"real": Table(["fault", *(METHODS[name] for name in COMPARED)], rows)}
+    return {"real": Table(["fault", *METHODS.values()], rows)}
 
 
 def build_panels(results: Results) -> list[Chart]:
     panels: list[Chart] = []
     for fault, (label, sizes) in FAULTS.items():
         curves = []
-        for index, name in enumerate(COMPARED):
+        for index, name in enumerate(METHODS):
             means = {x: get_accuracy(results, name, fault, x)["mean"][0] for x in (0, *sizes)}
             points = [(x, *to_percent([mean] * 3)) for x, mean in means.items()]
             curves.append((index, METHODS[name], points))

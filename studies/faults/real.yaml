@@ -1,4 +1,4 @@
-# The real CT of the study scanner-twins, in rounds of 4 s.
+# COVID-19 on real lung CT, at eight sites with label skew, in rounds of 4 s.
 name: faults
 seeds: [1, 2, 3, 4, 5]
 rounds: 15

@@ -1,4 +1,4 @@
-"""Whether joining helps a site: like scanners, unlike labels, and confounded sites."""
+"""Whether joining helps a site: a new scanner, unlike labels, and confounded sites."""
 
 from __future__ import annotations
 
@@ -11,16 +11,13 @@ from studies.study import Experiment, Results, Study
 METRIC = "site_auroc"
 EXPERIMENTS = {
     name: Experiment(f"{name}.yaml", [METRIC], "shared", folds=folds)
-    for name, folds in {"nodules": "5", "unlike": "5", "left-out": "sites", "slices": "5"}.items()
+    for name, folds in {"unlike": "5", "left-out": "sites"}.items()
 }
 METHODS = {
     "shared": "shared LDA",
     "chosen": "each site's choice",
     "local-0.9": "local LDA, shrink 0.9",
     "local-0.3": "local LDA, shrink 0.3",
-    "fedavg": "FedAvg, trained head",
-    "diameter": "shared LDA with diameter",
-    **{f"lenet-{rate}": f"FedAvg, LeNet, rate {rate}" for rate in (0.001, 0.003, 0.01)},
 }
 CONFOUNDED = {
     "nodules-100": "nodules as they are",
@@ -54,7 +51,7 @@ def build_tables(results: Results) -> dict[str, Table]:
 def build_panels(results: Results) -> list[Chart]:
     return [
         chart_means(results[key], _name_methods(results, key), METRIC, f"AUROC, {title}")
-        for key, title in (("nodules", "one protocol"), ("unlike", "unlike labels"))
+        for key, title in (("left-out", "new scanner"), ("unlike", "unlike labels"))
     ]
 
 

@@ -44,7 +44,7 @@ def _run(file: Path, table: Path, twins: int, folder: Path) -> None:
     scenario: dict[str, Any] = yaml.safe_load(file.read_text("utf-8"))
     paths = {"path": str(table.with_name("data").absolute()), "manifest": str(table.absolute())}
     scenario["data"] |= {**paths, "block": None, "split": "scanner"}
-    scenario |= {"seed": 1, "variants": {}, "topology": {"use": "complete", "twins": twins}}
+    scenario |= {"seed": 1, "topology": {"use": "complete", "twins": twins}}
     p2pftl.run(scenario, out=folder, executor="local", quiet=True, force=True, models="none")
 
 

@@ -21,12 +21,12 @@ from p2pftl.learning.lda.private_statistics import project_to_sphere
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.tasks.network_learner import NO_CACHE
 from p2pftl.scenario.plan import Plan
-from p2pftl.scenario.public_images import compute_projection, read_public_images
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.twin.secure_aggregation.contributor import CONTRIBUTOR_TYPES
-from studies.privacy import heads, images
+from studies.privacy import heads
 from studies.privacy.folds import compare_heads, deal_patients
 from studies.privacy.heads import Nodules, Release, Sites
+from studies.public_images import check_data, project, write_patches
 from studies.study import Results
 
 EPSILON = 3
@@ -35,13 +35,12 @@ EPSILON = 3
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Return the results of the study, with `repeats` dealings of the patients to folds."""
     data, file = scenarios.parent / "data", scenarios / "nodules.yaml"
-    images.check_data(data)
-    images.write_crops(data, out / "crops")
-    images.write_public_images(data, out / "public")
+    check_data(data)
+    write_patches(data, out / "public")
     p2pftl.run(file, out=out / "exact", force=True, report=False)
     plan = restore_plan(out / "exact")
     nodules = _embed_nodules(plan)
-    projections = {"ct": _project(plan, str(out / "public")), "synthetic": _project(plan, None)}
+    projections = {"ct": project(plan, str(out / "public")), "synthetic": project(plan, None)}
     (public := out.resolve() / "public.safetensors").write_bytes(projections["ct"].to_bytes())
     privacy = {"epsilon": EPSILON, "public": str(public)}
     # A run that can be extended keeps its ledgers, which hold the total; that takes two rounds.
@@ -71,12 +70,6 @@ def _embed_nodules(plan: Plan) -> Nodules:
     cohort = scenario.data.source.read(samples)
     embeddings = compute_embeddings(CachedFeatures(network, NO_CACHE), network.to_vector(), cohort)
     return Nodules(embeddings, cohort.labels, number_patients(samples))
-
-
-def _project(plan: Plan, folder: str | None) -> Projection:
-    scenario, private = plan.scenario, {sample.file for sample in plan.catalogue.samples}
-    public = read_public_images(folder, scenario.data.source, private)
-    return compute_projection(scenario.task, plan.data_shape, scenario.seed, public)
 
 
 def _select_training(plan: Plan, nodules: Nodules) -> Sites:

@@ -1,4 +1,4 @@
-# Benign or malignant lung nodules at nine real scanners. The study writes the crops, and runs this
+# Benign or malignant lung nodules at nine real scanners. The study runs this
 # as it is, and with privacy and a secure sum.
 name: privacy-nodules
 seed: 1
@@ -7,7 +7,7 @@ topology:
   use: ring
   names: [GE-LightSpeed16, GE-LightSpeedPlus, GE-LightSpeedPro16, GE-LightSpeedQXi, GE-LightSpeedUltra,
           GE-LightSpeedVCT, Philips, Siemens, Toshiba]
-data: {use: images, manifest: ../crops/manifest.csv, size: 64, split: scanner}
-model: {use: timm/resnet18.a1_in1k, size: 64, levels: 4}   # 512 features
+data: {use: images, manifest: ../data/lidc_nodules/manifest.csv, size: 64, split: scanner}
+model: {use: timm/resnet18.a1_in1k, size: 64, crop: 0.5, levels: 4}   # 512 features
 method: gossip_lda
 previews: false

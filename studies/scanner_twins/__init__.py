@@ -2,94 +2,88 @@
 
 from __future__ import annotations
 
-import numpy as np
+from pathlib import Path
 
-from p2pftl.experiments.comparison.output.charts import ROUND_AXIS, VariantCurves
 from p2pftl.reporting.report.figures.figure import Chart
+from p2pftl.reporting.report.figures.rows import ScoreChart
 from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, format_interval, tabulate_scores, to_percent
-from studies.study import Experiment, Results, Study, Variants
+from studies.layout import format_difference, format_interval, format_mean
+from studies.study import Results, Study, Variants
 
 METHODS = {
-    "gossip-lda": "gossip, LDA",
-    "server-lda": "server, LDA",
-    "local-lda": "local, LDA",
-    "gossip-exact": "exact gossip",
-    "gossip": "plain gossip",
-    "fedavg": "FedAvg",
-    "fedavgm": "FedAvgM",
-    "scaffold": "SCAFFOLD",
-    "clustered": "clustered FL",
-    "clustered-split": "clustered FL, eager",
+    "gossip": "gossip transfer",
+    **{f"epsilon-{epsilon}": f"private, ε={epsilon}" for epsilon in (8, 3, 1)},
     "local": "local",
+    "fedavg": "FedAvg, same backbone",
+    "clustered": "clustered FL, same backbone",
+    "scratch": "FedAvg from scratch",
+    "pooled": "pooled",
+    "diameter": "diameter alone",
+    "with-diameter": "gossip with diameter",
 }
-MAIN = ("gossip-lda", "gossip-exact", "fedavg", "scaffold", "clustered-split")
-HEADLINE = ("gossip-lda", "server-lda", "local-lda")
-REAL = {
-    "accuracy": "accuracy",
-    "precision": "precision",
-    "recall": "recall",
-    "f1": "F1",
-    "own_accuracy": "own site",
-}
-SYNTHETIC = {**REAL, "left_out_accuracy": "new scanner"}
-TARGET = 0.7
+AUROCS = {"site_auroc": "AUROC within sites", "auroc": "AUROC on all patients"}
+SCORES = {"accuracy": "accuracy", "precision": "precision", "recall": "recall", "f1": "F1"}
+COMMUNICATING = ("gossip", "epsilon-3", "fedavg", "clustered", "scratch")
 
 
-def tabulate_convergence(variants: Variants) -> Table:
-    """Tabulate medians over the seeds; a seed that misses the target counts as the slowest."""
-    rows = []
-    for name, title in METHODS.items():
-        reached = variants[name]["reached"]
-        rounds, seconds, sent = np.median([point or [np.inf] * 3 for point in reached], axis=0)
-        costs = [f"{rounds:g}", f"{seconds:.1f}", f"{sent / 1e6:.1f}"]
-        count = f"{sum(map(bool, reached))} of {len(reached)}"
-        rows.append([title, count, *(costs if np.isfinite(rounds) else [None] * 3)])
-    return Table(["method", f">seeds at {TARGET:.0%}", ">rounds", ">virtual s", ">MB sent"], rows)
+def measure(scenarios: Path, out: Path, repeats: int) -> Results:
+    from p2pftl.learning.torch_setup import prepare_torch
+
+    prepare_torch()  # before anything imports torch
+    from studies.scanner_twins import measurement
+
+    return measurement.measure(scenarios, out, repeats)
 
 
-def tabulate_confusion(variants: Variants) -> Table:
-    classes = variants[MAIN[0]]["classes"]
+def tabulate_aurocs(methods: Variants, *metrics: str) -> Table:
+    formats = format_interval, format_difference
     rows = [
-        [METHODS[name], *(f"{count:.1f}" for row in variants[name]["confusion"] for count in row)]
-        for name in MAIN
+        [title, *(to_text(methods[name][metric]) for metric in metrics for to_text in formats)]
+        for name, title in METHODS.items()
+        if name in methods
     ]
-    return Table(["method", *(f">{true} as {said}" for true in classes for said in classes)], rows)
+    return Table(["method", *(x for m in metrics for x in (AUROCS[m], "difference"))], rows)
+
+
+def tabulate_decisions(methods: Variants, positive: str) -> Table:
+    """Tabulate the scores of the predicted classes, and the four cells of the confusion matrix."""
+    rows = []
+    for name in (name for name in METHODS if name in methods):
+        confusion = methods[name]["confusion"]
+        step = 1 if next(iter(confusion)) == positive else -1
+        cells = [count for row in [*confusion.values()][::step] for count in row[::step]]
+        rows.append([METHODS[name], *(format_mean(methods[name][key]) for key in SCORES), *cells])
+    return Table(["method", *(f">{x}" for x in (*SCORES.values(), "TP", "FN", "FP", "TN"))], rows)
+
+
+def tabulate_convergence(results: Results) -> Table:
+    rows = [
+        [key, METHODS[name], rounds, f"{seconds:.1f}", f"{sent / 1e6:.1f}"]
+        for key, methods in results.items()
+        for name in COMMUNICATING
+        for rounds, seconds, sent in [methods[name]["converged"]]
+    ]
+    return Table(["data", "method", ">rounds", ">virtual s", ">MB sent"], rows)
 
 
 def build_tables(results: Results) -> dict[str, Table]:
-    real, synthetic = results["real"], results["synthetic"]
-    headline = [[METHODS[name], format_interval(real[name]["accuracy"])] for name in HEADLINE]
+    nodules, slices = results["nodules"], results["slices"]
     return {
-        "headline": Table(["method", "accuracy"], headline),
-        "real": tabulate_scores(real, METHODS, REAL),
-        "convergence": tabulate_convergence(real),
-        "confusion": tabulate_confusion(real),
-        "synthetic": tabulate_scores(synthetic, {n: METHODS[n] for n in synthetic}, SYNTHETIC),
+        "nodules": tabulate_aurocs(nodules, "site_auroc"),
+        "nodule-decisions": tabulate_decisions(nodules, "malignant"),
+        "slices": tabulate_aurocs(slices, *AUROCS),
+        "slice-decisions": tabulate_decisions(slices, "COVID"),
+        "convergence": tabulate_convergence(results),
     }
 
 
 def build_panels(results: Results) -> list[Chart]:
-    real = results["real"]
-    curves = [
-        (
-            index,
-            METHODS[name],
-            [(x, *to_percent([mean] * 3)) for x, mean, *_ in real[name]["curve"]],
-        )
-        for index, name in enumerate(MAIN)
+    local, federated = (results["nodules"][name]["sites"] for name in ("local", "gossip"))
+    scores = [
+        (f"{site} ({patients} patients)", 100 * local[site][0], 100 * auroc)
+        for site, (auroc, patients) in federated.items()
     ]
-    return [
-        chart_means(real, METHODS, "accuracy", "accuracy"),
-        VariantCurves(curves, ROUND_AXIS, "mean accuracy, %"),
-    ]
+    return [ScoreChart(scores, "AUROC on the scanner's own patients, %")]
 
 
-STUDY = Study(
-    {
-        "real": Experiment("real.yaml", [*REAL], "fedavg", target=TARGET),
-        "synthetic": Experiment("synthetic.yaml", [*SYNTHETIC], "fedavg"),
-    },
-    build_tables,
-    build_panels,
-)
+STUDY = Study({}, build_tables, build_panels, measure)

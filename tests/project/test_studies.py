@@ -15,12 +15,16 @@ from PIL import Image
 
 from benchmarks.guard import list_hub_models
 from p2pftl.core.errors import UsageError
+from p2pftl.experiments.comparison.analysis.predictions import RunPredictions
+from p2pftl.experiments.comparison.analysis.run_results import Evaluation
 from studies import pages
 from studies.__main__ import main
 from studies.layout import format_difference
 from studies.measure import copy_scenarios, run_experiment, summarize_experiment
 from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
+from studies.scanner_twins import tabulate_decisions
+from studies.scanner_twins.measurement import compare_predictions, find_convergence
 from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
 from tests.hub import require_hub_model
 from tests.live.nodes import SCENARIO, write_pictures
@@ -136,18 +140,48 @@ def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> N
     assert estimate_site_auroc(scores[0], folds[0], nodules, sites).value == 4 / 6
 
 
+@each_study
+def test_page_begins_with_two_sentences(name: str) -> None:
+    conclusion = pages.list_pages(name)[0].read_text("utf-8").split("\n\n")[1]
+    assert len(re.findall(r"\.\**(?:\s|$)", conclusion)) == 2
+
+
+def test_scanner_study_scores_each_image_with_the_model_of_its_site() -> None:
+    labels, sites = np.array([0, 0, 1, 0, 1, 1]), np.array([*"aaabbb"])
+    classes = np.array([[0, 1, 1, 1, 0, 0], [1, 1, 0, 0, 1, 1]])  # wrong at the other site
+    twins = RunPredictions(
+        np.arange(6), labels, sites, 0 * labels, np.eye(2)[classes], classes, classes,
+        np.array([sites == "a", sites == "b"]),
+    )  # fmt: skip
+    found = compare_predictions({"gossip": twins}, ["benign", "malignant"])
+    assert found["gossip"]["sites"] == {"a": [0.75, 3], "b": [1.0, 3]}
+    (row,) = tabulate_decisions(found, "malignant").rows
+    assert list(row[1:]) == ["83.3", "87.5", "83.3", "82.9", 3, 0, 1, 2]
+
+
+def test_convergence_is_after_the_last_dip() -> None:
+    curve = [Evaluation(k, 0, 0, x) for k, x in enumerate([0.9, 0.7, 0.895, 0.92, 0.9], 1)]
+    assert (find_convergence(curve).round, find_convergence(curve[:1]).round) == (3, 1)
+
+
+def read_site_aurocs(study: str, experiment: str) -> dict[str, float]:
+    variants = read_results(study)[experiment]
+    return {name: one["site_auroc"]["mean"][0] for name, one in variants.items()}
+
+
+def test_scanner_study_reaches_what_its_page_concludes() -> None:
+    nodules, slices = (read_site_aurocs("scanner-twins", key) for key in ("nodules", "slices"))
+    assert nodules["gossip"] >= max(0.88, nodules["local"] + 0.015, nodules["pooled"] - 0.01)
+    assert read_results("scanner-twins")["nodules"]["local"]["site_auroc"]["verdict"] == "worse"
+    assert slices["gossip"] >= max(slices["local"] + 0.04, slices["scratch"] + 0.06)
+    assert slices["fedavg"] >= slices["gossip"] - 0.03
+
+
 def test_joining_study_reaches_what_its_page_concludes() -> None:
-    results = read_results("joining")
-    nodules, unlike, left_out, slices = (
-        {name: one["site_auroc"]["mean"][0] for name, one in results[key].items()}
-        for key in ("nodules", "unlike", "left-out", "slices")
-    )
-    assert nodules["shared"] >= max(0.88, nodules["local-0.9"] + 0.015)
-    assert results["nodules"]["local-0.9"]["site_auroc"]["difference"][2] < 0
-    assert left_out["shared"] >= nodules["shared"] - 0.02
-    assert slices["fedavg"] >= slices["shared"] - 0.03
-    for found in (nodules, unlike):
-        assert found["chosen"] >= max(found["shared"], found["local-0.9"]) - 0.01
+    results, members = read_results("joining"), read_site_aurocs("scanner-twins", "nodules")
+    unlike, left_out = (read_site_aurocs("joining", key) for key in ("unlike", "left-out"))
+    assert left_out["shared"] >= members["gossip"] - 0.02
+    assert unlike["chosen"] >= max(unlike["shared"], unlike["local-0.9"]) - 0.01
     assert [case["warns"] for case in results["confounded"].values()] == [False] + [True] * 5
 
 

@@ -10,3 +10,8 @@ def build(num_classes: int) -> nn.Module:
         *(nn.Conv2d(8, 16, 5), nn.MaxPool2d(2), nn.ReLU()),
         *(nn.Flatten(), nn.Linear(400, 64), nn.ReLU(), nn.Linear(64, num_classes)),
     )
+
+
+def build_for_crops(num_classes: int) -> nn.Module:
+    """Return a LeNet for the central 32 x 32 pixels of images of 64 x 64."""
+    return nn.Sequential(nn.ZeroPad2d(-16), *build(num_classes).children())

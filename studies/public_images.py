@@ -1,17 +1,18 @@
-"""Write the crops of the nodules, and a folder of public images that look like them."""
+"""Make the public images of the private runs on nodules, and the projection that they give."""
 
 from __future__ import annotations
 
-import csv
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageOps
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.errors import DataError, codes
+from p2pftl.learning.lda.projection import Projection
+from p2pftl.scenario.plan import Plan
+from p2pftl.scenario.public_images import compute_projection, read_public_images
 
 NODULES, TUMOURS, SLICES = "lidc_nodules", "volumes/msd_lung_patches", "iqothnccd_ct"
 SIZE, PATCH = 64, 32
@@ -20,36 +21,33 @@ LUNG_PATCHES = 960  # with the tumours, as many images as a projection uses
 AIR, LEAST_AIR = 110, 0.4  # a grey level, and the share of a patch that must be darker
 
 
-def check_data(data: Path) -> None:
+def check_data(data: Path, *others: str) -> None:
     """Raise a DataError if a data set is missing."""
-    for folder in (data / name for name in (NODULES, TUMOURS, SLICES)):
+    for folder in (data / name for name in (NODULES, TUMOURS, SLICES, *others)):
         if not folder.is_dir():
             fix = "get the data that docs/results/index.md lists"
             raise DataError(codes.DATA_NOT_FOUND, "is no folder", where=str(folder), fix=fix)
 
 
-def write_crops(data: Path, folder: Path) -> None:
-    """Write the central half of each nodule's picture, and the manifest."""
-    manifest = data / NODULES / "manifest.csv"
-    for line in csv.DictReader(manifest.read_text("utf-8").splitlines()):
-        (file := folder / line["file"]).parent.mkdir(parents=True, exist_ok=True)
-        with Image.open(manifest.parent / line["file"]) as picture:
-            _enlarge(picture, 0.5).save(file)
-    shutil.copyfile(manifest, folder / manifest.name)
-
-
-def write_public_images(data: Path, folder: Path) -> None:
+def write_patches(data: Path, folder: Path) -> None:
     """Write patches of other people's tumours and lungs."""
     folder.mkdir(exist_ok=True)
     for number, picture in enumerate((*_cut_tumours(data), *_cut_lungs(data))):
         picture.save(folder / f"{number:04}.png")
 
 
+def project(plan: Plan, folder: str | None) -> Projection:
+    """Return the projection of a plan's network for the images in `folder`, or for synthetic CT."""
+    scenario, private = plan.scenario, {sample.file for sample in plan.catalogue.samples}
+    public = read_public_images(folder, scenario.data.source, private)
+    return compute_projection(scenario.task, plan.data_shape, scenario.seed, public)
+
+
 def _cut_tumours(data: Path) -> Iterator[Image.Image]:
     with np.load(data / TUMOURS / "patches.npz") as arrays:
         for patch in (*arrays["val_images"], *arrays["test_images"]):
             for turns, share in enumerate(ZOOMS):
-                yield _enlarge(Image.fromarray(np.rot90(patch, turns)), share)
+                yield _frame(Image.fromarray(np.rot90(patch, turns)), share)
 
 
 def _cut_lungs(data: Path) -> Iterator[Image.Image]:
@@ -62,11 +60,12 @@ def _cut_lungs(data: Path) -> Iterator[Image.Image]:
         patch = slices[index][top : top + PATCH, left : left + PATCH]
         if (patch < AIR).mean() > LEAST_AIR:
             count += 1
-            yield _enlarge(Image.fromarray(patch), 1)
+            yield _frame(Image.fromarray(patch), 1)
 
 
-def _enlarge(picture: Image.Image, share: float) -> Image.Image:
-    """Return the central `share` of a square picture, with `SIZE` pixels a side."""
+def _frame(picture: Image.Image, share: float) -> Image.Image:
+    """Return the central `share` of a square picture, in the margin that `model.crop` removes."""
     low, high = picture.width * (1 - share) / 2, picture.width * (1 + share) / 2
     box = low, low, high, high
-    return picture.convert("L").resize((SIZE, SIZE), Image.Resampling.BILINEAR, box)
+    patch = picture.convert("L").resize((PATCH, PATCH), Image.Resampling.BILINEAR, box)
+    return ImageOps.expand(patch, (SIZE - PATCH) // 2)
