@@ -44,7 +44,7 @@ test: $(DEV)
 	$(BIN)/python -m pytest $(PARALLEL) $(TESTS)
 
 test-all: $(VENV)/docs-ready
-	$(INSTALL) --editable '.[mlflow,wandb]'
+	$(INSTALL) --editable '.[lidc,mlflow,wandb]'
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
 
 test-live:

@@ -27,11 +27,11 @@ _PACKAGES = {
     "sklearn": "scikit-learn",
 }
 _MODULES = {package: module for module, package in _PACKAGES.items()}
-_FOR_DEVELOPERS = ("dev", "docs")
+_FOR_DEVELOPERS = ("dev", "docs", "lidc")
 
 
 def list_extras() -> list[str]:
-    """Return the names of our extras, except those that only tests and the documentation need."""
+    """Return the names of our extras, except those that only a clone of the repository uses."""
     extras = metadata("p2pftl").get_all("Provides-Extra") or ()
     return sorted(extra for extra in extras if extra not in _FOR_DEVELOPERS)
 
