@@ -54,6 +54,7 @@ nav:
   - How to:
       - Simulate:
           - how-to/data.md
+          - how-to/lidc.md
           - how-to/whole-studies.md
           - how-to/columns.md
           - how-to/pretrained.md

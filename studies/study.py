@@ -14,7 +14,8 @@ from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
 
 HOME = Path(__file__).parent
-NAMES = tuple(sorted(file.parent.name.replace("_", "-") for file in HOME.glob("*/__init__.py")))
+_FOLDERS = {file.parent.name for file in HOME.glob("*/__init__.py")} - {"lidc"}  # it builds data
+NAMES = tuple(sorted(name.replace("_", "-") for name in _FOLDERS))
 
 Variants = Mapping[str, Mapping[str, Any]]
 """Results of one experiment by variant; `measure.summarize_experiment` lists the keys."""

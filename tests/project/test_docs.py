@@ -52,6 +52,7 @@ RUN_ELSEWHERE = {
     "docs/how-to/node.md": "tests/project/test_docs_live.py",
     "docs/how-to/pacs.md": "tests/project/test_docs_live.py",
     "docs/how-to/pull.md": "tests/project/test_docs_live.py",
+    "docs/how-to/lidc.md": "tests/project/test_lidc.py",
     "docs/how-to/cluster.md": "tests/hosts/test_ray_cluster.py",
 }
 SMALL = (
