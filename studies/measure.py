@@ -24,7 +24,7 @@ from p2pftl.experiments.comparison.output.figures import combine_curves
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 from p2pftl.reporting.results.finished_run import load_run
-from studies.study import Experiment, Variants, get_folder
+from studies.study import HOME, Experiment, Variants, get_folder
 
 
 def copy_scenarios(name: str, data: Path, out: Path) -> Path:
@@ -32,6 +32,7 @@ def copy_scenarios(name: str, data: Path, out: Path) -> Path:
     folder, link = out / "scenarios", out / "data"
     others = shutil.ignore_patterns("__*", "results.json")
     shutil.copytree(get_folder(name), folder, ignore=others, dirs_exist_ok=True)
+    shutil.copy(HOME / "lenet.py", folder)
     link.unlink(missing_ok=True)
     link.symlink_to(data.resolve(), target_is_directory=True)
     return folder
