@@ -23,6 +23,7 @@ from p2pftl.live.membership.model_inputs import check_model_inputs
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
+from p2pftl.live.membership.source_model import describe_source, read_source_weights
 from p2pftl.live.organiser import get_today
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
@@ -85,6 +86,8 @@ def admit(
     if consent.is_given:
         consent.refresh(members)
     _check_own_card(site, members, path)
+    if (source := file.terms.source) and site.config.seats:
+        read_source_weights(site, source)
     if not consent.is_given:
         if get_today() > file.terms.ends:
             problem = f"ended on {file.terms.ends} (this machine's date is {get_today()})"
@@ -92,6 +95,7 @@ def admit(
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
         covered = list_covered_cards(file.terms, members, site, known_cards)
         shown = describe_terms(file, members, site, covered)
+        shown += describe_source(site, source, members.listed.cards) if source else []
         check_fingerprint(ask(shown), format_fingerprint(file.terms.fingerprint), path.name)
         consent.give(file, shown, covered)
     elif site.config.name in members.pending:
@@ -104,7 +108,7 @@ def admit(
 
 def find_run_folder(site: Site, terms: Terms) -> Path:
     """Return the folder of a site's run in a federation."""
-    return site.folder / f"{terms.name}-{terms.fingerprint.hex()[:8]}"
+    return site.folder / terms.folder_name
 
 
 def _claim_folder(folder: Path, fingerprint: str) -> None:

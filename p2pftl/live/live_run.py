@@ -22,6 +22,11 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, RunFlaws, summarize_reasons
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.tasks.network_task import NetworkTask
+from p2pftl.live.membership.source_model import (
+    OMITTED_KEY,
+    list_omitted_tensors,
+    list_source_caveats,
+)
 from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
@@ -110,6 +115,7 @@ class LiveResults:
         self, folder: Path, plan: Plan | None, planned: RunPlanned, sinks: Sequence[EventSink]
     ) -> None:
         self.folder, self.summary = folder, RunSummary()
+        self._caveats = list_source_caveats(plan) if plan else []
         self._answers = RunAnswers(describe_test_set(plan)) if plan and plan.shards else None
         self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
@@ -132,6 +138,8 @@ class LiveResults:
         if plan.scenario.models == "none":
             return
         card = complete_cards(describe_models(plan), state)[name]
+        card[OMITTED_KEY] = list_omitted_tensors(plan)
+        card["caveats"] += self._caveats
         folder, digest = self.folder.absolute() / MODELS_FOLDER, self.journal.digest
         await host.call(
             "save_models", plan.scenario.files, plan, folder, card, digest, min_patients
@@ -190,7 +198,7 @@ class LiveResults:
             self.journal.digest,
             status,
             reasons=summarize_reasons(reasons, error),
-            notes=list(self.journal.failed_sinks),
+            notes=[*self.journal.failed_sinks, *self._caveats],
             error=error,
             answers=self._answers if is_complete or self.summary.last_state.is_endless else None,
         )

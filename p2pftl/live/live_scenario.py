@@ -187,8 +187,8 @@ def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     if scenario.stop:
         yield "stop", "no process sees all sites' scores in live mode", "set stop: null"
     if scenario.source:
-        problem = "a source task does not run in live mode"
-        yield "source", problem, "run it first, and give one of its models as model.weights"
+        problem = "a rehearsal has no earlier experiment to start from"
+        yield "source", problem, "rehearse with --set source=null"
     if scenario.releases_private_statistics and not scenario.exchanges:
         yield "privacy", "without partners there is no release to protect", "choose partners"
     if scenario.aggregator.requires_every_update:

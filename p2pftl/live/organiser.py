@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Sequence
-from dataclasses import MISSING, fields
+from collections.abc import Collection, Sequence
+from dataclasses import MISSING, fields, replace
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -18,23 +18,27 @@ from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, find_policy_files
 from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
+from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.live.live_scenario import make_live_values, outline_plan
 from p2pftl.live.membership.cards import Card, MemberList, Members, check_cards
 from p2pftl.live.membership.consent import ConsentStore, find_paths
 from p2pftl.live.membership.federation_file import (
     SCENARIO_ENTRY,
+    SOURCE_WEIGHTS,
     FederationFile,
     Outline,
     Sequel,
+    SourceModel,
     Terms,
     read_federation,
     write_federation,
 )
 from p2pftl.live.membership.model_inputs import list_approval_notes
 from p2pftl.live.membership.proposals import ProposalStore
-from p2pftl.live.membership.records import RELEASE, Signed
+from p2pftl.live.membership.records import RELEASE, Signed, format_fingerprint
 from p2pftl.live.membership.site import Site
+from p2pftl.live.membership.source_model import choose_source_model
 from p2pftl.live.site_plan import (
     DATA_KEYS,
     SIMULATED_DATA_KEYS,
@@ -48,6 +52,7 @@ from p2pftl.scenario.parsing.yaml_text import read_document
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
+from p2pftl.scenario.source_task import SourceTask, find_source_conflicts
 from p2pftl.topology.graph import CLOUD
 
 PROJECTION_ENTRY = "files/public-projection.safetensors"
@@ -86,8 +91,9 @@ def create_federation(
     Raises:
         P2pftlError: if the scenario cannot run live, or the cards do not fit it
     """
+    scenario, source, source_notes = _resolve_source(scenario, site)
     values, notes = make_live_values(scenario)
-    notes += _localise_data(values)
+    notes += source_notes + _localise_data(values)
     plan = add_network(build_site_federation(load_site_scenario(values, path)))
     outline = outline_plan(plan)
     check_cards(cards, outline.receivers)
@@ -96,7 +102,9 @@ def create_federation(
     values["compute"]["precision"] = plan.compute.precision  # all sites need the same
     if plan.projection:  # sites need the very same, and none of the public images
         values["privacy"]["public"] = None
-    files = _bundle_files(values, plan.scenario)
+    if source:
+        values[scenario.weights_key[0]]["weights"] = SOURCE_WEIGHTS
+    files = _bundle_files(values, plan)
     if plan.projection:
         values["privacy"]["public"] = PROJECTION_ENTRY
         files[PROJECTION_ENTRY] = plan.projection.to_bytes()
@@ -111,6 +119,7 @@ def create_federation(
         cards=tuple(card.fingerprint for card in cards),
         files={entry: hashlib.sha256(content).hexdigest() for entry, content in files.items()},
         sequel=sequel,
+        source=source,
     )
     listed = MemberList(version=1, cards=tuple(cards))
     write_federation(out, terms, files, Signed.sign(listed, site.keys.signing, terms.fingerprint))
@@ -192,6 +201,32 @@ def get_today() -> date:
     return datetime.now(UTC).date()
 
 
+def _resolve_source(
+    scenario: Scenario, site: Site
+) -> tuple[Scenario, SourceModel | None, list[str]]:
+    """Return the scenario with weights in place of `source`, their origin, and notes on it.
+
+    Raises:
+        P2pftlError: E128 if the scenarios do not fit, E165 for the head, see `choose_source_model`
+    """
+    if (task := scenario.source) is None:
+        return scenario, None, []
+    if task.head:
+        problem = "a head may be a site's own, so live mode takes only the backbone"
+        raise UsageError(codes.PRIVACY_LEAK, problem, where="source.head", fix="leave it out")
+    first = replace(load_without_data(Path(task.scenario), ()), source=None)  # it has run already
+    for key, problem, fix in find_source_conflicts(first, scenario):
+        raise UsageError(codes.CONFLICTING_SETTINGS, problem, where=".".join(key), fix=fix)
+    source, weights = choose_source_model(site, first.name)
+    notes = [
+        f"source: each site starts from its own model of {source.name}"
+        f" ({format_fingerprint(source.federation)}); the file holds only its hash"
+    ]
+    if task != SourceTask(task.scenario):
+        notes.append("source: all keys but scenario are ignored, because they steer the simulator")
+    return replace(scenario.with_weights(str(weights), head=False), source=None), source, notes
+
+
 def _check_enough_sites(cards: Sequence[Card], outline: Outline) -> None:
     """Raise E131 if there could be no secure sum, even with a new site in each vacant seat."""
     owners = {seat: card.site for card in cards for seat in card.seats}
@@ -229,12 +264,18 @@ def _localise_data(values: dict[str, Any]) -> list[str]:
     return [f"{', '.join(ignored)}: ignored, because each site has its own data"] * bool(ignored)
 
 
-def _bundle_files(values: dict[str, Any], scenario: Scenario) -> dict[str, bytes]:
+def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
     """Return the files that the values name, by entry, and make the values name the entries."""
+    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
+    takes_head = scenario.model.head or scenario.task.has_own_weights
+    unused = () if takes_head else layout.names_in_groups(layout.depth - 1)
     files = {f"{CODE_FOLDER}/{file.stem}.py": file.source for file in find_policy_files(scenario)}
     for number, (path, text) in enumerate(list(find_paths(values))):
+        if text == SOURCE_WEIGHTS:
+            continue
         if os.path.isfile(text):
-            name, content = re.sub(r"[^\w.-]", "_", Path(text).name)[-100:], _read_file(Path(text))
+            name = re.sub(r"[^\w.-]", "_", Path(text).name)[-100:]
+            content = _read_file(Path(text), unused)
         else:
             name, content = f"{text}.safetensors", _download_weights(scenario)
         if path == ("model", "weights"):
@@ -248,8 +289,10 @@ def _bundle_files(values: dict[str, Any], scenario: Scenario) -> dict[str, bytes
     return files
 
 
-def _read_file(path: Path) -> bytes:
+def _read_file(path: Path, unused: Collection[str]) -> bytes:
     """Return the content of a file; a twin's model gets the frozen layers that lie beside it.
+
+    It loses the `unused` tensors, and its card, which holds statistics of the site's patients.
 
     Raises:
         UsageError: E165 for a model that holds a site's own head
@@ -258,8 +301,9 @@ def _read_file(path: Path) -> bytes:
     if STAYS_AT_SITE in card.get("caveats", ()):
         problem, fix = STAYS_AT_SITE, "name the weights that its run started from"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
-    if "backbone" in card:
-        return safetensors.numpy.save(read_model_file(path)[1])
+    if card:
+        tensors = read_model_file(path)[1]
+        return safetensors.numpy.save({n: t for n, t in tensors.items() if n not in unused})
     return path.read_bytes()
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
@@ -18,8 +19,9 @@ from p2pftl.data.findings import Finding
 from p2pftl.data.holdout.site import get_declared_classes, list_site_samples
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
 from p2pftl.live.membership.descriptions import describe_data
-from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, FederationFile
+from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, SOURCE_WEIGHTS, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
+from p2pftl.live.membership.source_model import read_source_weights
 from p2pftl.live.privacy.patients import confine_file_names, group_files
 from p2pftl.live.received import check_answers, list_received, locate_received
 from p2pftl.live.site_split import split_patients
@@ -143,6 +145,9 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
     """
     with translate_disk_errors("the terms"):
         file.extract(folder / TERMS_FOLDER)
+        if file.terms.source:
+            weights = read_source_weights(site, file.terms.source)
+            write_atomically(folder / TERMS_FOLDER / SOURCE_WEIGHTS, weights)
     path, values = folder / TERMS_FOLDER / SCENARIO_ENTRY, file.scenario.value
     values = values | {"compute": values["compute"] | {"device": site.config.device}}
     federations = {"": build_site_federation(load_site_scenario(values, path))}

@@ -19,7 +19,7 @@ class SourceTask:
     """The pretraining task of two-stage transfer learning.
 
     Attributes:
-        scenario: file of the scenario that is run first
+        scenario: file of the scenario that is run first; live sites must have run it before
         model: which of its final models to start from, "mean" for the mean over its twins, or the
             name of a twin
         head: also start with the head of that model; both scenarios must have the same classes

@@ -19,7 +19,12 @@ from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.terminal_text import format_count, quote_text
 from p2pftl.live.membership.cards import Card, MemberList, Members
-from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
+from p2pftl.live.membership.federation_file import (
+    SOURCE_WEIGHTS,
+    FederationFile,
+    Terms,
+    read_federation,
+)
 from p2pftl.live.membership.model_inputs import describe_model_inputs
 from p2pftl.live.membership.outgoing import list_outgoing_values, list_reconstruction_risks
 from p2pftl.live.membership.privacy_terms import (
@@ -37,6 +42,7 @@ from p2pftl.twin.security.secure_aggregation import SecureAggregation
 
 LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
 """Keys that would write, read or load something at a site, so that no terms may have them."""
+_WEIGHTS_KEYS = (("model", "weights"), ("task", "weights"))
 _ASK_SENDER = "ask its sender for it by telephone, and type it or give --accept FINGERPRINT"
 
 
@@ -204,7 +210,12 @@ def check_terms(file: FederationFile, site: Site) -> None:
             raise _refuse_terms(file, f"its scenario lacks {key}")
     for key in scenario.keys() & {*LOCAL_KEYS}:
         raise _refuse_terms(file, f"its scenario sets {key}, which only a site may choose")
-    for path, text in find_paths(scenario):
+    paths = dict(find_paths(scenario))
+    if file.terms.source:
+        weights = [paths.pop(key) for key in _WEIGHTS_KEYS if key in paths]
+        if weights != [SOURCE_WEIGHTS]:
+            raise _refuse_terms(file, "its scenario starts from other weights than its terms state")
+    for path, text in paths.items():
         if text not in file.terms.files or path[0] == "data":
             raise _refuse_terms(file, f"{'.'.join(map(str, path))} names a file at this site")
 
@@ -300,11 +311,12 @@ def describe_terms(
     if vacant := terms.outline.receivers.keys() - {name for card in cards for name in card.seats}:
         rows.append(("vacant", f"{', '.join(sorted(vacant))}; a site joins only if you confirm it"))
     rows.append(("task", terms.outline.task))
-    weights = [*describe_model_inputs(file, site)] or ["none; a built-in network starts at random"]
+    weights = [f"of {terms.source.name}, see source"] if terms.source else []
+    weights += describe_model_inputs(file, site)
     for title, lines in (
         ("reads", terms.outline.data),
         ("network", terms.outline.network),
-        ("weights", weights),
+        ("weights", weights or ["none; a built-in network starts at random"]),
     ):
         rows += [("" if index else title, line) for index, line in enumerate(lines)]
     if knowledge := terms.outline.knowledge:
@@ -314,9 +326,12 @@ def describe_terms(
         quote_text(name) + f" (SHA-256 {key})" * (name != key)
         for name, key in _list_code(file).items()
     ]
+    privacy = describe_privacy(file.scenario.value, site)
+    if terms.source and _look_up(file.scenario.value, "privacy"):
+        privacy += f"; this does NOT cover what {terms.source.name} has learnt of the same patients"
     rows += [
         ("code", ", ".join(code) or "none besides p2pftl"),
-        ("privacy", describe_privacy(file.scenario.value, site)),
+        ("privacy", privacy),
     ]
     risks = _list_risks(file, site) if site.config.twins else ()
     for title, texts in (("leaves", _list_outgoing(file, cards, site)), ("risks", risks)):

@@ -25,6 +25,7 @@ from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 
 FEDERATION_SUFFIX = ".federation"
 SCENARIO_ENTRY = "scenario.yaml"
+SOURCE_WEIGHTS = "source.safetensors"  # no entry can have this name: each site adds the file
 _TERMS_ENTRY, _MEMBERS_ENTRY = "terms.json", "members.json"
 ENDLESS_ROUNDS = 2**31 - 1  # the most that the header of a message can hold
 _MAX_RECORD_BYTES = 1 << 24
@@ -32,6 +33,7 @@ _MAX_RECORD_BYTES = 1 << 24
 _EntryName = Annotated[
     str, Field(pattern=r"^(scenario\.yaml|code/[\w-]+\.py|files/\w[\w.-]*)$", max_length=128)
 ]
+_Sha256 = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
 class Outline(StrictModel):
@@ -108,6 +110,19 @@ class Sequel(StrictModel):
     number: Annotated[Count, Field(ge=1)]
 
 
+class SourceModel(StrictModel):
+    """The model of an earlier experiment, from which all sites start.
+
+    Attributes:
+        federation: fingerprint of that experiment
+        sha256: of the file SOURCE_WEIGHTS
+    """
+
+    name: Name
+    federation: Key
+    sha256: _Sha256
+
+
 class Terms(StrictModel):
     """What the sites agree on. The SHA-256 of these terms is the federation's fingerprint.
 
@@ -128,14 +143,20 @@ class Terms(StrictModel):
     salt: Key
     outline: Outline
     cards: tuple[Annotated[str, Field(pattern="^[0-9a-f-]{39}$")], ...]
-    files: dict[_EntryName, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]]
+    files: dict[_EntryName, _Sha256]
     sequel: Sequel | None = None
+    source: SourceModel | None = None
 
     @property
     def fingerprint(self) -> bytes:
-        # Files and consents from before there were sequels keep their fingerprints.
-        text = self.model_dump_json(exclude=None if self.sequel else {"sequel"})
-        return hashlib.sha256(text.encode()).digest()
+        # Files and consents from before there were optional keys keep their fingerprints.
+        unset = {key for key, value in self if value is None}
+        return hashlib.sha256(self.model_dump_json(exclude=unset).encode()).digest()
+
+    @property
+    def folder_name(self) -> str:
+        """Name of its run folder at each site."""
+        return f"{self.name}-{self.fingerprint.hex()[:8]}"
 
     @property
     def consortium(self) -> bytes:

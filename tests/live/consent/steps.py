@@ -19,7 +19,7 @@ from tests.live.nodes import federate, p2pftl
 
 def make(desk: Path, **changes: Any) -> str:
     """Write the federation, and return what the organiser is told."""
-    result = federate(desk, **changes)
+    result = federate(desk, "--out=lung.federation", **changes)
     assert result.exit_code == 0, result.output
     return result.output
 

@@ -1,0 +1,158 @@
+"""Start an experiment from the model of an earlier one: the key `source` in live mode.
+
+The terms hold only a hash. Each site takes the weights from its own model of that experiment, so
+none are sent, and the organiser cannot pass off others as them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import safetensors.numpy
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
+from p2pftl.learning.distillation.extension import strip_extra_layout
+from p2pftl.learning.networks.model_file import read_card, read_model_file
+from p2pftl.live.membership.cards import Card
+from p2pftl.live.membership.consent import ConsentStore, list_consents
+from p2pftl.live.membership.federation_file import SOURCE_WEIGHTS, SourceModel, Terms
+from p2pftl.live.membership.records import format_fingerprint
+from p2pftl.live.membership.site import Site
+from p2pftl.scenario.plan import Plan
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+SOURCES_FOLDER = "sources"
+OMITTED_KEY = "source_omits"
+"""Entry of a model's card with the result of `list_omitted_tensors`."""
+EPSILON_CAVEAT = "epsilon does not cover what the source experiment has learnt of the same patients"
+
+
+def list_omitted_tensors(plan: Plan) -> list[str] | None:
+    """Return the tensors of the head; None unless the sites train all others to the same values.
+
+    A site decides this itself: an organiser who chose the tensors could test guesses of its head.
+    """
+    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
+    head = layout.names_in_groups(layout.depth - 1)
+    rounds = [plan.transfer.plan(number, layout) for number in range(scenario.rounds)]
+    trained = {name for one in rounds for phase in one.phases for name in phase.trained} - {*head}
+    ends_in_cloud = scenario.cloud and scenario.rounds % scenario.cloud.every == 0
+    ends_in_mean = ends_in_cloud or (scenario.exchange and scenario.exchange.is_exact_mean)
+    is_common = ends_in_mean and not scenario.fine_tune and trained <= {*rounds[-1].shared}
+    return [*head] if trained and is_common else None
+
+
+def list_source_caveats(plan: Plan) -> list[str]:
+    """Return what the models and the report of a site must add to their privacy guarantee."""
+    has_source = Path(plan.scenario.weights or "").name == SOURCE_WEIGHTS
+    return [EPSILON_CAVEAT] if has_source and plan.scenario.privacy else []
+
+
+def choose_source_model(site: Site, name: str) -> tuple[SourceModel, Path]:
+    """Return the organiser's model of its newest experiment called `name`, and its weights.
+
+    Raises:
+        P2pftlError: E619 without such a model, E645 if the sites have no common one
+    """
+    runs = [store.terms for store in list_consents(site) if store.terms.name == name]
+    if not (runs and _list_models(site, runs[-1])):
+        problem = f"this site has no model of an experiment called {name}"
+        fix = "run that to its end first, with a twin at this site and models: all"
+        raise UsageError(codes.SOURCE_RUN_INCOMPLETE, problem, where="source", fix=fix)
+    for weights in _pack_own_weights(site, runs[-1]):
+        sha256 = hashlib.sha256(weights).hexdigest()
+        source = SourceModel(name=name, federation=runs[-1].fingerprint, sha256=sha256)
+        _keep_own_weights(site, source, weights)
+        return source, _locate_weights(site, source)
+    problem = f"{name} has not trained one backbone that all sites hold"
+    fix = "run it with fedavg or gossip_exact, train and share more than the head, omit fine_tune"
+    raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, where="source", fix=fix)
+
+
+def read_source_weights(site: Site, source: SourceModel) -> bytes:
+    """Return the content of the safetensors file that the terms name by its hash.
+
+    Raises:
+        P2pftlError: E644 if the site has neither such a model nor an approved copy, E502 if its
+            model is damaged, E509 if the disk is full
+    """
+    file, is_own = _locate_weights(site, source), _locate_proof(site, source).exists()
+    is_trusted = is_own or source.sha256 in site.config.limits.code or not site.config.twins
+    problem = f"this site has no model of {source.name}, from which the experiment starts"
+    if file.is_file():
+        with translate_disk_errors("the source model"):
+            weights = file.read_bytes()
+        is_intact = hashlib.sha256(weights).hexdigest() == source.sha256
+        if is_intact and is_trusted:
+            return weights
+        fault = "is not approved" if is_intact else "has another hash than the terms state"
+        problem = f"the copy of the model of {source.name} {fault}"
+    earlier = _find_consent(site, source)
+    for weights in _pack_own_weights(site, earlier.terms) if earlier else ():
+        if hashlib.sha256(weights).hexdigest() == source.sha256:
+            _keep_own_weights(site, source, weights)
+            return weights
+        problem = f"the experiment starts from other weights than {source.name} has left here"
+    # If a second site has them, they are neither forged by the organiser nor private to it.
+    fix = (
+        f"copy {SOURCES_FOLDER}/{file.name} from the folder of a site that has agreed and is not"
+        " the organiser" + ", and add that hash to limits.code" * bool(site.config.twins)
+    )
+    raise UsageError(codes.SITE_LIMIT, problem, where=str(site.folder), fix=fix)
+
+
+def describe_source(
+    site: Site, source: SourceModel, cards: Iterable[Card]
+) -> list[tuple[str, str]]:
+    """Return the rows of the consent on the source model, after `read_source_weights`."""
+    is_own = _locate_proof(site, source).exists()
+    lines = [
+        f"starts from the backbone of {source.name} (fingerprint"
+        f" {format_fingerprint(source.federation)}), which each of its members could shape",
+        ("equal to this site's own model" if is_own else "NOT verified by a model of this site")
+        + f"; SHA-256 {source.sha256}",
+    ]
+    if earlier := _find_consent(site, source):
+        lines.append(f"privacy of {source.name}: {dict(earlier.read().shown).get('privacy')}")
+        if new := sorted({card.site for card in cards} - {*earlier.load_members().cards}):
+            lines.append(f"what it has learnt of your patients now also reaches {', '.join(new)}")
+    return [("" if index else "source", line) for index, line in enumerate(lines)]
+
+
+def _find_consent(site: Site, source: SourceModel) -> ConsentStore | None:
+    stores = {(one.terms.name, one.terms.fingerprint): one for one in list_consents(site)}
+    return stores.get((source.name, source.federation))
+
+
+def _list_models(site: Site, terms: Terms) -> list[Path]:
+    return sorted((site.folder / terms.folder_name / MODELS_FOLDER).glob("*.safetensors"))
+
+
+def _pack_own_weights(site: Site, terms: Terms) -> Iterator[bytes]:
+    """Yield each twin's model without head and card, which hold statistics of its patients."""
+    for file in _list_models(site, terms):
+        if (omitted := (read_card(file) or {}).get(OMITTED_KEY)) is not None:
+            tensors = read_model_file(file)[1]
+            yield safetensors.numpy.save({n: t for n, t in tensors.items() if n not in omitted})
+
+
+def _keep_own_weights(site: Site, source: SourceModel, weights: bytes) -> None:
+    with translate_disk_errors("the source model"):
+        make_private_folder(site.folder / SOURCES_FOLDER)
+        write_atomically(_locate_weights(site, source), weights, durable=True)
+        write_atomically(_locate_proof(site, source), "", durable=True)
+
+
+def _locate_weights(site: Site, source: SourceModel) -> Path:
+    return site.folder.absolute() / SOURCES_FOLDER / f"{source.sha256}.safetensors"
+
+
+def _locate_proof(site: Site, source: SourceModel) -> Path:
+    """Return the mark that the site's own model had this hash; its run folder may be deleted."""
+    claim = hashlib.sha256(source.model_dump_json().encode()).hexdigest()
+    return site.folder / "consents" / f"{claim}.source"

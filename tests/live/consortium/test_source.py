@@ -1,0 +1,227 @@
+"""An experiment starts from the model of an earlier one, which no site sends and none can swap."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import zipfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save, save_file
+
+from p2pftl.core import codes
+from p2pftl.learning.networks.model_file import encode_card, read_model_file
+from p2pftl.live.membership.federation_file import read_federation, write_federation
+from p2pftl.live.membership.records import Signed
+from p2pftl.live.membership.site import open_site
+from p2pftl.live.membership.source_model import EPSILON_CAVEAT, OMITTED_KEY, list_omitted_tensors
+from p2pftl.live.site_plan import build_site_federation, load_site_scenario
+from p2pftl.scenario.plan import add_network
+from tests import hub
+from tests.live.consent.steps import agree, forge, make, read_consent
+from tests.live.consortium.test_proposals import answer, get_store, propose
+from tests.live.consortium.test_years import SITES, stay, wait_for, wait_for_status
+from tests.live.nodes import (
+    SCENARIO,
+    approve,
+    federate,
+    find_free_port,
+    init_sites,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+    write_pictures,
+)
+from tests.live.privacy.test_limits import ALONE
+
+SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, "transfer": "head"}
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Three nodes have run lung, each with a head of its own, and then next, which is private."""
+    desk = tmp_path_factory.mktemp("stages")
+    init_sites(desk, "--files-per-patient=1")
+    shutil.rmtree(desk / "north/ct")
+    write_pictures(desk / "north/ct", 1, count=60)  # so that its card holds the means of features
+    first = read_fingerprint(federate(desk, method="gossip_exact", transfer="fedper"))
+    shutil.copy(desk / "lung.yaml", desk / "first.yaml")
+    with ExitStack() as stack:
+        for site in SITES:
+            stack.enter_context(stay(desk, site, first))
+        for site in SITES:
+            wait_for_status(desk, site, "standing by")
+        second = propose(desk, **SECOND, seed=2, privacy={"epsilon": 3})
+        for site in SITES:
+            wait_for(desk, lambda site=site: get_store(desk, site).read_number() == 1)
+            result = answer(desk, "--accept", second, site=site)
+            assert result.exit_code == 0, result.output
+        for site in SITES:
+            wait_for_status(desk, site, second, "standing by")
+    return desk
+
+
+@pytest.fixture
+def desk(finished: Path, tmp_path: Path) -> Path:
+    """The sites after lung; lung.federation now starts from it, and nobody has agreed."""
+    later = shutil.ignore_patterns("next*", "*.next", "sources", "*.source")
+    desk = shutil.copytree(finished, tmp_path / "desk", ignore=later)
+    make(desk, **SECOND)
+    return desk
+
+
+def find_model(desk: Path, site: str, run: str = "lung") -> Path:
+    (file,) = desk.glob(f"{site}/site/{run}-*/models/*.safetensors")
+    return file
+
+
+def claim_weights(desk: Path, weights: bytes) -> None:
+    """Sign, as the organiser, that these are the model of lung."""
+    file, sha256 = read_federation(desk / "lung.federation"), hashlib.sha256(weights).hexdigest()
+    assert file.terms.source
+    source = file.terms.source.model_copy(update={"sha256": sha256})
+    terms, key = file.terms.model_copy(update={"source": source}), open_site(desk / "north/site")
+    members = Signed.sign(file.list_members().listed, key.keys.signing, terms.fingerprint)
+    with zipfile.ZipFile(file.path) as archive:
+        files = {entry: archive.read(entry) for entry in terms.files}
+    write_federation(file.path, terms, files, members)
+
+
+@pytest.mark.slow
+def test_all_nodes_start_from_the_backbone_that_they_trained(finished: Path) -> None:
+    card, first = read_model_file(find_model(finished, "north"))
+    for site in SITES:
+        file = find_model(finished, site, "next")
+        own_card, second = read_model_file(file)
+        changed = {name for name in first if not np.array_equal(first[name], second[name])}
+        assert changed == {*card[OMITTED_KEY]} < {*first}
+        assert json.loads((file.parents[1] / "summary.json").read_text())["status"] == "done"
+        assert EPSILON_CAVEAT in own_card["caveats"]
+        assert EPSILON_CAVEAT in (finished / f"{site}.log").read_text()
+    assert EPSILON_CAVEAT not in card["caveats"]
+
+
+@pytest.mark.slow
+def test_no_head_and_no_statistics_leave_with_a_start(desk: Path) -> None:
+    card, model = read_model_file(find_model(desk, "north"))
+    assert card["familiar"]
+    backbone = save({name: model[name] for name in model.keys() - {*card[OMITTED_KEY]}})
+    assert [*read_federation(desk / "lung.federation").terms.files] == ["scenario.yaml"]
+    assert [file.read_bytes() for file in desk.glob("north/site/sources/*")] == [backbone]
+    make(desk, model={"backbone": "compact", "weights": str(find_model(desk, "north"))})
+    with zipfile.ZipFile(desk / "lung.federation") as archive:
+        assert archive.read("files/ct-01.safetensors") == backbone
+
+
+@pytest.mark.slow
+def test_consent_names_the_source_its_privacy_and_who_is_new(desk: Path, finished: Path) -> None:
+    (desk / "east").mkdir()
+    p2pftl(desk / "east", "site", "init", "east", "--twin=ct-03=../west/ct", "--via=north")
+    make(desk, **SECOND, sites="north south east", privacy={"epsilon": 3})
+    rows, first = read_consent(desk), read_federation(finished / "lung.federation").terms
+    assert first.fingerprint.hex()[:16] in rows["source"].replace("-", "").replace(" ", "")
+    for part in ("equal to this site's own", "lung: no differential privacy", "reaches east"):
+        assert part in rows["source"]
+    assert "NOT cover what lung" in rows["privacy"]
+    assert "has no model of lung" in read_error(agree(desk, "east"))
+
+
+@pytest.mark.slow
+def test_swapped_source_weights_are_refused(desk: Path) -> None:
+    card, model = read_model_file(file := find_model(desk, "north"))
+    model[min(model.keys() - {*card[OMITTED_KEY]})] += 1
+    forge(desk, {"model": {"weights": "files/w.safetensors"}}, {"files/w.safetensors": save(model)})
+    assert read_error(agree(desk)).startswith(codes.INVALID_FEDERATION)
+    save_file(model, file, encode_card(card, model))
+    make(desk, **SECOND)
+    assert "other weights than lung has left here" in read_error(agree(desk))
+    shutil.copytree(desk / "north/site/sources", desk / "south/site/sources")
+    assert "other weights than lung has left here" in read_error(agree(desk))
+
+
+@pytest.mark.slow
+def test_a_site_confirms_no_guess_of_its_own_head(desk: Path) -> None:
+    claim_weights(desk, save(load_file(find_model(desk, "south"))))
+    assert "other weights than lung has left here" in read_error(agree(desk))
+
+
+@pytest.mark.slow
+def test_a_site_without_the_model_takes_an_approved_copy(desk: Path) -> None:
+    assert agree(desk, "west").exit_code == 0
+    for site in ("south", "west"):
+        find_model(desk, site).unlink()
+    assert agree(desk, "west").exit_code == 0
+    (original,) = desk.glob("west/site/sources/*")
+    assert f"copy sources/{original.name}" in read_error(agree(desk))
+    copy = shutil.copytree(original.parent, desk / "south/site/sources") / original.name
+    assert "is not approved" in read_error(agree(desk))
+    approve(desk / "south/site", original.stem)
+    assert "NOT verified" in read_consent(desk)["source"]
+    save_file({name: part + 1 for name, part in load_file(original).items()}, copy)
+    assert "another hash" in read_error(agree(desk))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({"source": {"scenario": "first.yaml", "head": True}}, codes.PRIVACY_LEAK),
+        ({"model": {"backbone": "resnet18"}}, codes.CONFLICTING_SETTINGS),
+        ({"source": {"scenario": "lung.yaml"}}, codes.SOURCE_RUN_INCOMPLETE),
+    ],
+)
+def test_organiser_is_told_of_a_wrong_source(
+    desk: Path, changes: dict[str, Any], code: str
+) -> None:
+    assert read_error(federate(desk, **SECOND | changes)).startswith(code)
+
+
+@pytest.mark.slow
+def test_lda_starts_from_a_hub_model_that_fedavg_has_tuned(tmp_path: Path) -> None:
+    def run(**changes: Any) -> None:
+        fingerprint = read_fingerprint(
+            federate(tmp_path, "--out=lung.federation", **common, **changes)
+        )
+        options = "--site=north/site", "--executor=local", "--accept", fingerprint
+        result = p2pftl(tmp_path, "run", "lung.federation", *options)
+        assert result.exit_code == 0, result.output
+
+    hub.save_timm_model(tmp_path / "tiny")
+    write_pictures(tmp_path / "north/ct", 1, count=15)
+    options = "--cloud", "--allow-non-private", "--files-per-patient=1", "--twin=ct-01=ct"
+    url = f"--url=https://127.0.0.1:{find_free_port()}"
+    p2pftl(tmp_path / "north", "site", "init", "north", url, *options)
+    hashes = [hashlib.sha256(file.read_bytes()).hexdigest() for file in tmp_path.glob("tiny/*")]
+    approve(tmp_path / "north/site", *hashes)
+    common: dict[str, Any] = {"sites": "north", "topology": ALONE, "model": "./tiny"}
+    run(method="fedavg", transfer="lora")
+    shutil.copy(tmp_path / "lung.yaml", tmp_path / "first.yaml")
+    run(**SECOND, method="fedavg", knowledge="lda")
+    first, second = (read_model_file(find_model(tmp_path, "north", n))[1] for n in ("lung", "next"))
+    changed = {name for name in first if not np.array_equal(first[name], second[name])}
+    assert changed == {"head.weight", "head.bias"}
+    third = federate(tmp_path, **common, **SECOND | {"source": {"scenario": "lung.yaml"}})
+    assert "has not trained one backbone" in read_error(third)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_source"),
+    [
+        ({}, True),
+        ({"transfer": "fedper"}, True),
+        ({"transfer": {"use": "fedper", "layers": 2}}, False),
+        ({"transfer": "head"}, False),
+        ({"fine_tune": 1}, False),
+        ({"method": "gossip"}, False),
+        ({"method": "local"}, False),
+    ],
+)
+def test_only_a_common_backbone_is_a_source(changes: dict[str, Any], is_source: bool) -> None:
+    values = SCENARIO | {"method": "fedavg", "data": SCENARIO["data"] | {"path": None}} | changes
+    plan = add_network(build_site_federation(load_site_scenario(values, Path("s.yaml"))))
+    assert bool(list_omitted_tensors(plan)) == is_source
