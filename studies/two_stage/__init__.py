@@ -1,53 +1,41 @@
-"""Two-stage federated transfer learning on lung CT (arXiv:2203.12803)."""
+"""Two-stage federated transfer learning (arXiv:2203.12803) on lung nodules."""
 
 from __future__ import annotations
 
+from p2pftl.experiments.comparison.output.charts import VariantMeans
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, format_interval, tabulate_scores
-from studies.study import Experiment, Results, Study
+from studies.layout import format_interval, to_percent
+from studies.study import Results, Study
+from studies.two_stage.measurement import ARMS, NO_TASK, TASKS, measure
 
-METHODS = {
-    "fedavg": "FedAvg, stage 1",
-    "imagenet": "FedAvg, ImageNet",
-    "scratch": "FedAvg, random start",
-    "gossip-exact": "exact gossip, stage 1",
-    "gossip-lda": "gossip, LDA, stage 1",
-    "gossip-lda-imagenet": "gossip, LDA, ImageNet",
-    "local": "local, stage 1",
-    "pooled": "pooled, stage 1",
-}
-METRICS = {"accuracy": "accuracy", "f1": "F1", "auroc": "AUROC", "bytes_sent": "MB sent"}
-SPLITS = {"iid": "equal shares", "quantity": "unequal sizes", "one_class": "one class per site"}
-SCHEDULES = {
-    "epochs-1": "FedAvg, 8 x 1 epoch",
-    "epochs-4": "FedAvg, 2 x 4 epochs",
-    "epochs-8": "FedAvg, 1 x 8 epochs",
-    "gossip-lda": "gossip, LDA",
-}
+TITLES = {"lenet": "random", "imagenet": "ImageNet", "lda": "LDA", "fedavg": "FedAvg"}
 
 
 def build_tables(results: Results) -> dict[str, Table]:
-    rows = [
-        [title, *(format_interval(results[split][name]["accuracy"]) for split in SPLITS)]
-        for name, title in SCHEDULES.items()
-    ]
-    return {
-        "methods": tabulate_scores(results["methods"], METHODS, METRICS),
-        "epochs": Table(["method", *SPLITS.values()], rows),
-    }
+    rows = []
+    for arm in ARMS:
+        found = results[arm.name]
+        gains = (to_percent(found[task]["difference"]) for task in TASKS)
+        row = [TITLES[arm.start], TITLES[arm.method], str(arm.patients)]
+        row += [str(len(found["size"]["gains"])), format_interval(found[NO_TASK])]
+        rows.append(row + [f"{x:+z.1f} ({low:+z.1f} to {high:+z.1f})" for x, low, high in gains])
+    header = ["start", "stage 2", ">patients", ">draws", "no stage 1"]
+    return {"gains": Table([*header, *(f'gain of "{task}"' for task in TASKS.values())], rows)}
 
 
 def build_panels(results: Results) -> list[Chart]:
-    return [chart_means(results["methods"], METHODS, k, METRICS[k]) for k in ("accuracy", "auroc")]
+    return [_chart_gains(results, task) for task in TASKS]
 
 
-STUDY = Study(
-    {"methods": Experiment("methods.yaml", [*METRICS], "fedavg", bounds=True)}
-    | {
-        split: Experiment("epochs.yaml", ["accuracy"], "epochs-1", [f"data.split={split}"])
-        for split in SPLITS
-    },
-    build_tables,
-    build_panels,
-)
+def _chart_gains(results: Results, task: str) -> VariantMeans:
+    rows = []
+    for arm in ARMS:
+        found = results[arm.name][task]
+        mean, *interval = to_percent(found["difference"])
+        title = f"{TITLES[arm.start]}, {TITLES[arm.method]}, {arm.patients}"
+        rows.append((0, title, mean, interval, to_percent(found["gains"])))
+    return VariantMeans(rows, f'gain of "{TASKS[task]}", points of AUROC')
+
+
+STUDY = Study({}, build_tables, build_panels, measure)

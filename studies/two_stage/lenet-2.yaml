@@ -1,0 +1,17 @@
+# Stage 2: two sites learn malignancy from few patients. The study sets the table and `source`.
+rounds: 1
+topology: {use: ring, twins: 2}
+data: {use: images, manifest: stage-2.csv, size: 32, split: iid, validation: 0.01}
+model: {use: "lenet.py:build", mean: [0.4], std: [0.3]}
+save_predictions: true
+models: none
+previews: false
+checkpoint: {every: 100, seconds: null}
+
+variants:
+  lda: {method: gossip_lda, knowledge: {use: lda, shrink: 0.9}, exchange: {head: shared}}
+  fedavg:
+    method: fedavg
+    rounds: 30
+    training: {optimizer: adam, lr: 0.005, batch: 32, reset_optimizer: false, loss: balanced, augment: "turns.py:turn"}
+    evaluate: {every: 30}
