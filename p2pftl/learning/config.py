@@ -195,8 +195,9 @@ class PretrainedSpec(ModelSpec):
         head: whether to take the head from the weights too, which must be a model of p2pftl
         embedding: input of the head: `all` is the mean over the image at several depths, `last`
             the backbone's own output
-        levels: number of depths, counted from the input, that the head sees; null for all. Class
-            statistics grow with the square of the embedding's width
+        levels: number of depths, counted from the input, that the head sees; null for all. The
+            backbone ends there for `transfer` too. Class statistics grow with the square of the
+            embedding's width
         revision: branch, tag or commit on the hub; a run writes the commit into its scenario
         config_file: config.json to take instead of the hub's
         config_sha256: hash of the settings in config.json; others are refused. A run writes it into

@@ -72,6 +72,21 @@ def test_fewer_levels_are_the_start_of_the_whole_embedding(tmp_path: Path) -> No
     assert refusal(replace(spec, levels=99)).where == "model.levels"
 
 
+@pytest.mark.parametrize("architecture", ["test_resnet", "test_vit", "test_efficientnet"])
+def test_last_blocks_end_at_the_last_level_and_start_from_cached_features(
+    tmp_path: Path, architecture: str
+) -> None:
+    hub.save_timm_model(tmp_path / "m", architecture)
+    model = build_model(hub.pin_folder(tmp_path / "m", levels=3), 2, 0, transfer=LastBlocks(2))
+    depth = model.layout.depth - 3
+    assert model.nearest_cut(depth) == depth > 0
+    features = model.forward_until(IMAGES, depth)
+    torch.testing.assert_close(model.forward_from(features, depth), model(IMAGES))
+    model.set_trainable(model.layout.names)
+    model.forward_from(features, depth).square().sum().backward()
+    assert all(one.grad.any() for one in model.parameters.values() if one.dim() > 1)  # type: ignore[union-attr]
+
+
 def test_the_head_sees_the_stem_and_every_stage_of_a_resnet(tmp_path: Path) -> None:
     plain = hub.save_timm_model(tmp_path / "m")
     stem, *stages = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)

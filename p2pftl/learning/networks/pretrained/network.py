@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -32,6 +33,7 @@ from p2pftl.learning.networks.structure import (
     iterate_tensors,
     list_used_modules,
 )
+from p2pftl.learning.networks.trial import draw_noise
 from p2pftl.learning.networks.weights import download_torchvision_weights, read_weights_file
 
 Level = tuple[str, bool]
@@ -77,6 +79,10 @@ def build_normalisation(backbone: Backbone, spec: PretrainedSpec) -> Normalise:
     return Normalise(spec.mean * (channels // len(spec.mean) or 1), spec.std)
 
 
+class _LevelsReached(Exception):
+    """Ends a forward pass of the backbone whose rest nobody needs."""
+
+
 class PretrainedNetwork(GroupedNetwork):
     """Resize and normalise images from 0 to 1, embed them with a backbone, and apply a head.
 
@@ -84,7 +90,8 @@ class PretrainedNetwork(GroupedNetwork):
     several depths (Head2Toe, Evci et al. 2022), each scaled to a root mean square of 1. That of a
     volume is the mean and the maximum over its slices: a nodule shows in few of them.
 
-    Its layer groups are the stem, each block, and the head.
+    Its layer groups are the stem, each block, and the head. With `spec.levels` the blocks behind
+    the last level have no effect and count as stem, and the input of a block can be cached.
 
     Attributes:
         image_size: side of the images that the backbone gets, pixels
@@ -102,6 +109,12 @@ class PretrainedNetwork(GroupedNetwork):
         groups, width = self._inspect(multilevel=spec.embedding == "all")
         if spec.levels is not None:
             width = self._keep_levels(spec.levels)
+            last, is_input = self.levels[-1]
+            groups = groups[: [paths[:1] for paths in groups].index([last]) + 1 - is_input]
+        self._blocks = [paths[0] for paths in groups[1:]]
+        self._cuts: dict[int, torch.Size] = {}
+        if spec.levels is not None and not spec.volume_slices:
+            self._find_cuts()
         self.head = nn.Linear(width * (2 if spec.volume_slices else 1), outputs)
         # A generator of its own: libraries draw different numbers of values for their layers.
         generator = torch.Generator().manual_seed(torch.initial_seed())
@@ -110,14 +123,76 @@ class PretrainedNetwork(GroupedNetwork):
         self.groups = (*(tuple(f"backbone.{path}" for path in g) for g in groups), ("head",))
 
     def nearest_cut(self, depth: int) -> int:
-        return depth if depth == len(self.groups) - 1 else 0
+        return depth if depth == len(self.groups) - 1 or depth in self._cuts else 0
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
-        if start == 0 < stop:
+        if stop in self._cuts:
+            return self._run_until(values, stop)
+        if start in self._cuts:
+            values = self._run_from(values, start, self._cuts[start])
+        elif start == 0 < stop:
             values = (
                 self._embed_volumes(values) if values.dim() == 5 else self._embed_slices(values)
             )
         return self.head(values) if stop == len(self.groups) else values
+
+    def compute_last_map(self, images: Tensor) -> Tensor:
+        """Return the features of the last level as [B, C, H, W]."""
+        (features,) = self._read_levels(images, self.levels[-1:])
+        if features.dim() == 3:  # class and register tokens come first
+            side = math.isqrt(int(features.shape[1]))
+            return features[:, -side * side :].mT.unflatten(2, (side, side))
+        is_first = is_channels_first(features.shape, self._channels_last)
+        return features if is_first else features.permute(0, 3, 1, 2)
+
+    def _run_until(self, images: Tensor, depth: int) -> Tensor:
+        """Return the input of a layer group and the summaries of earlier levels, as one matrix."""
+        later = self._blocks[depth - 1 :]
+        levels = [level for level in self.levels if level[0] in self._blocks[: depth - 1]]
+        *earlier, inputs = self._read_levels(images, [*levels, (later[0], True)])
+        return torch.cat([inputs.flatten(1), *map(self._summarize_level, earlier)], 1)
+
+    def _run_from(self, values: Tensor, depth: int, shape: torch.Size) -> Tensor:
+        """Return the embedding for a result of `_run_until` with features of `shape`."""
+        features, parts = values[:, : shape.numel()], [values[:, shape.numel() :]]
+        features = features.unflatten(1, shape).clone()
+        for block in self._blocks[depth - 1 :]:
+            parts += [self._summarize_level(features)] if (block, True) in self.levels else []
+            features = self.backbone.get_submodule(block)(features)
+            parts += [self._summarize_level(features)] if (block, False) in self.levels else []
+        return torch.cat(parts, 1)
+
+    @torch.no_grad()
+    def _find_cuts(self) -> None:
+        """Note the input's shape of the last blocks, as far as each feeds only the next one."""
+        levels = [(block, is_input) for block in self._blocks for is_input in (True, False)]
+        if not levels or self.levels[-1] != levels[-1]:
+            return
+        noise = draw_noise(torch.empty(1, 1, self.image_size, self.image_size))
+        *features, expected = self._read_levels(noise, levels)
+        for depth in range(len(self._blocks), 0, -1):
+            inputs = features[2 * depth - 2]
+            try:
+                output = self.backbone.get_submodule(self._blocks[depth - 1])(inputs.clone())
+            except (TypeError, ValueError, RuntimeError):  # it needs further arguments
+                return
+            if not (isinstance(output, Tensor) and output.equal(expected)):
+                return
+            self._cuts[depth], expected = inputs.shape[1:], inputs
+
+    def _read_levels(self, images: Tensor, levels: Sequence[Level]) -> list[Tensor]:
+        """Return the features of levels, given in the order of use; later layers do not run."""
+        found: list[Tensor] = []
+
+        def keep(features: Tensor) -> Tensor:
+            found.append(features.clone())
+            if len(found) == len(levels):
+                raise _LevelsReached
+            return features
+
+        with suppress(_LevelsReached):
+            self._run_backbone(images, levels, keep)
+        return found
 
     def _embed_volumes(self, volumes: Tensor) -> Tensor:
         slices = self._embed_slices(volumes.transpose(1, 2).flatten(0, 1))
