@@ -62,7 +62,6 @@ def render_methods() -> str:
     rows += [
         [f"`{method}`", *(_try_method(method, keys) for keys in columns.values())]
         for method in METHODS
-        if method != "universal"
     ]
     options = ", ".join(f"`{setting.replace('=', ': ')}`" for setting in OPTIONS.values())
     parts = [
@@ -74,8 +73,8 @@ def render_methods() -> str:
         "\n".join(f"| {' | '.join(row)} |" for row in rows),
         "\\* Without a training setting that the method has by default; the command names it.",
         f"The options are, each alone and for a classifier: {options}.",
-        "`local` and `pooled` send nothing, so options for messages have no effect on them. The"
-        " method `universal` is only for [the task `universal`](../results/universal.md).",
+        "`local` and `pooled` send nothing, so options for messages have no effect on them. With"
+        " the `universal` methods, a secure sum needs `rounds: 1`.",
     ]
     return "\n\n".join(parts) + "\n"
 

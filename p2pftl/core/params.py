@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
@@ -34,6 +34,8 @@ class ParameterLayout:
             use
         frozen: number of the model's elements that no twin trains, and that are not in the vector
         extra: number of tensors at the end that belong to a knowledge policy, not to the model
+        linear_maps: name of the weight of each linear or convolutional layer, and the number of
+            groups that its channels are divided into
     """
 
     names: tuple[str, ...]
@@ -43,6 +45,7 @@ class ParameterLayout:
     channels_last: bool = False
     frozen: int = 0
     extra: int = 0
+    linear_maps: tuple[tuple[str, int], ...] = field(default=(), compare=False)
 
     @property
     def extra_names(self) -> tuple[str, ...]:
@@ -97,7 +100,8 @@ class ParameterLayout:
         entries = zip(self.names, self.shapes, self.kinds, self.groups, strict=True)
         names, shapes, kinds, groups = zip(*(e for e in entries if e[0] in wanted), strict=True)
         kept = ParameterLayout(names, shapes, kinds, groups, self.channels_last)
-        return replace(kept, frozen=self.frozen + self.size - kept.size)
+        maps = tuple(entry for entry in self.linear_maps if entry[0] in wanted)
+        return replace(kept, frozen=self.frozen + self.size - kept.size, linear_maps=maps)
 
     def names_in_groups(self, first: int, last: int | None = None) -> tuple[str, ...]:
         """Return the names in the layer groups first..last (inclusive); None: up to the head."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.params import ParameterLayout, Vector
@@ -128,6 +128,28 @@ class LastRoundTask(Protocol):
 
     def with_last_round(self, round: int) -> Task:
         """Return the task for a run that ends with `round` (from 0)."""
+        ...
+
+
+class FinishedModel(NamedTuple):
+    """A twin's parameters at the end of a round, and what was wrong with the merge, if anything."""
+
+    vector: Vector
+    problem: str = ""
+
+
+@runtime_checkable
+class FinishingTask(Protocol):
+    """A task that computes parameters from the merged ones. It is not asked under DP-SGD."""
+
+    def finish_round(
+        self, vector: Vector, round: int, data: CurrentData, *, is_last: bool
+    ) -> FinishedModel:
+        """Return the parameters that the twin is scored with, and goes on from.
+
+        Args:
+            is_last: whether the round ends the run, or a cycle of continuous learning
+        """
         ...
 
 

@@ -59,6 +59,7 @@ class Transfer(Component, ABC):
     Attributes:
         fixed: True if `shared` is the same in every round
         trains_only_head: True if the features never change
+        shares_head: False if the head stays private
         is_standardised: see `Head`, also for `min_patients`
 
     Example:
@@ -77,6 +78,7 @@ class Transfer(Component, ABC):
 
     fixed: ClassVar[bool] = True
     trains_only_head: ClassVar[bool] = False
+    shares_head: ClassVar[bool] = True
     is_standardised: bool = False
     min_patients: int = 1
 
@@ -138,9 +140,11 @@ class PartialTransfer(Transfer):
 
     @final
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        chosen = {*self.select(layout), *layout.names_in_groups(layout.depth - 1)}
+        head = layout.names_in_groups(layout.depth - 1)
+        chosen = {*self.select(layout), *head}
         trained = tuple(name for name in layout.names if name in chosen)
-        return TrainingPlan((Phase(trained),), trained)
+        shared = tuple(name for name in trained if self.shares_head or name not in head)
+        return TrainingPlan((Phase(trained),), shared)
 
 
 @dataclass(frozen=True)
@@ -189,6 +193,20 @@ class LastBlocks(PartialTransfer):
 
 
 @dataclass(frozen=True)
+class SharedBlocks(LastBlocks):
+    """Train and share the last blocks of the backbone, under a private head.
+
+    BatchNorm stays frozen, since the statistics of unlike images have no useful mean.
+    """
+
+    shares_head: ClassVar[bool] = False
+
+    def select(self, layout: ParameterLayout) -> Iterable[str]:
+        kinds = dict(zip(layout.names, layout.kinds, strict=True))
+        return [name for name in super().select(layout) if kinds[name] == "weight"]
+
+
+@dataclass(frozen=True)
 class FedPer(Transfer):
     """Train all parameters, but keep the last layer groups private (Arivazhagan et al. 2019).
 
@@ -197,6 +215,7 @@ class FedPer(Transfer):
     """
 
     layers: Annotated[int, Ge(1)] = 1
+    shares_head: ClassVar[bool] = False
 
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
         _check_has_body(layout)

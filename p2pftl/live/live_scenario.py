@@ -26,7 +26,6 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
-from p2pftl.twin.cloud_interfaces import PreparableCoordinator
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.keys import KeyStore
 
@@ -180,7 +179,7 @@ def _check_model_files(model: object) -> None:
 
 def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     """Yield key, problem and fix of each setting that live mode cannot have."""
-    lockstep, cloud = scenario.pace.lockstep, scenario.cloud
+    lockstep = scenario.pace.lockstep
     unsure = "needs a sender that knows the fate of each message, and no real one does"
     if scenario.pooled:
         yield "pooled", "one process would read all sites' images", "choose another method"
@@ -198,8 +197,6 @@ def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     if not lockstep and not scenario.live.round_seconds:
         problem = "this pace never waits, so a fast site would end before the others begin"
         yield "pace", problem, "set live.round_seconds to about the slowest site's round"
-    if cloud and isinstance(cloud.coordinator, PreparableCoordinator):
-        yield "cloud", "this cloud needs data of its own", "use another cloud"
     for key, is_used, reason in (
         ("privacy", scenario.uses_dp_sgd, "DP-SGD plans its budget for fixed data and rounds"),
         ("fine_tune", scenario.fine_tune, "there are no last rounds to fine-tune in"),

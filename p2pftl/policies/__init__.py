@@ -57,11 +57,9 @@ _EXPORTS = {
         "ParticipantDown",
     ],
     "twin.cloud_interfaces": [
-        "CheckingCoordinator",
         "Coordinator",
         "CoordinatorMemory",
         "CoordinatorReply",
-        "PreparableCoordinator",
         "Upload",
     ],
     "twin.exchange_policy": ["ExchangeCost", "ExchangePolicy"],

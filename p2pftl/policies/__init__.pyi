@@ -59,11 +59,9 @@ from p2pftl.topology.incidents import LinkDown as LinkDown
 from p2pftl.topology.incidents import LinkSlowdown as LinkSlowdown
 from p2pftl.topology.incidents import NetworkSplit as NetworkSplit
 from p2pftl.topology.incidents import ParticipantDown as ParticipantDown
-from p2pftl.twin.cloud_interfaces import CheckingCoordinator as CheckingCoordinator
 from p2pftl.twin.cloud_interfaces import Coordinator as Coordinator
 from p2pftl.twin.cloud_interfaces import CoordinatorMemory as CoordinatorMemory
 from p2pftl.twin.cloud_interfaces import CoordinatorReply as CoordinatorReply
-from p2pftl.twin.cloud_interfaces import PreparableCoordinator as PreparableCoordinator
 from p2pftl.twin.cloud_interfaces import Upload as Upload
 from p2pftl.twin.exchange_policy import ExchangeCost as ExchangeCost
 from p2pftl.twin.exchange_policy import ExchangePolicy as ExchangePolicy

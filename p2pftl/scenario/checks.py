@@ -185,7 +185,9 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
         return
     name = get_policy_name(knowledge)
     has_embeddings = "model.embedding" not in task.unsupported
-    if not task.has_class_logits:
+    if not (knowledge.needs_common_classes or task.is_classifier):
+        yield Conflict("knowledge", f"{name} is for classifiers, and the task is another one")
+    elif not task.has_class_logits:
         problem = f"{name} compares which class twins predict, and they learn no common classes"
         is_own = get_policy_file(type(task).__module__) is not None
         fix = "if they do, write has_class_logits: ClassVar = True in the task"

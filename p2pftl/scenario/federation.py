@@ -39,7 +39,6 @@ from p2pftl.topology.device_incidents import convert_to_seconds
 from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
 from p2pftl.topology.incidents import draw_absences
 from p2pftl.topology.simulated_network import SimulatedNetwork
-from p2pftl.twin.cloud_interfaces import PreparableCoordinator
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 
 POOLED_TWIN = "pool"
@@ -229,7 +228,7 @@ class Federation:
         return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size)
 
     def prepare_data(self, progress: ProgressCallback) -> Self:
-        """Create the files that the data source and the cloud need.
+        """Create the files that the data source needs.
 
         Args:
             progress: called with the number of finished images and their total
@@ -250,23 +249,7 @@ class Federation:
             left_out_shards = source.prepare(
                 left_out_shards, {**self.acquired_by, **left_out_by}, scenario.seed, progress
             )
-        if scenario.cloud and isinstance(scenario.cloud.coordinator, PreparableCoordinator):
-            twin_places = {
-                sample.location
-                for shard in shards.values()
-                for sample in (*shard.train, *shard.validation, *shard.test)
-            }
-            coordinator = scenario.cloud.coordinator.prepare(
-                scenario.seed,
-                source.size,
-                scenario.weights,
-                twin_places,
-                progress,
-            )
-            scenario = replace(scenario, cloud=replace(scenario.cloud, coordinator=coordinator))
-        return replace(
-            self, acquired_shards=shards, left_out_shards=left_out_shards, scenario=scenario
-        )
+        return replace(self, acquired_shards=shards, left_out_shards=left_out_shards)
 
     @property
     def data_shape(self) -> DataShape:

@@ -91,9 +91,14 @@ METHODS = {
     "fedadam": _no_gossip("FedAvg with Adam on the server (Reddi 2021)", "fedadam"),
     "clustered": _no_gossip("clustered federated learning (Sattler 2020)", "clustered"),
     "universal": Method(
-        "a server fuses encoders by distillation",
-        {"partners": "none", "cloud": "universal"},
-        {"transfer": "fedper"},
+        "local models merged by RegMean through a server (Jin 2023)",
+        {"partners": "none", "cloud": "fedavg", "knowledge": "regmean"},
+        {"transfer": "shared_blocks"},
+    ),
+    "gossip_universal": Method(
+        "local models merged by RegMean over a spanning tree (Jin 2023)",
+        {"partners": "all", "cloud": None, "exchange": "tree", "knowledge": "regmean"},
+        {"transfer": "shared_blocks"},
     ),
     "def_kt": _gossip(
         "mutual learning in pairs (Li 2021)",
@@ -175,7 +180,9 @@ def identify_method(values: Mapping[str, object]) -> str:
         and all(actual[key] == value for key, value in _list_defining_keys(method))
     ]
     fallback = str(actual["cloud"]).rpartition(":")[2]
-    return max(matches, key=lambda name: len(METHODS[name].keys), default=fallback)
+    return max(
+        matches, key=lambda name: len(METHODS[name].keys.keys() - {"training"}), default=fallback
+    )
 
 
 def switch_method(document: Document, name: object, place: str) -> Document:

@@ -276,6 +276,7 @@ class Scenario:
             self.transfer.trains_only_head
             and (self.model.is_pretrained or self.source is not None)
             and (self.task.is_classifier or isinstance(self.task, TargetTask))
+            and not self.task.has_private_heads
             and not (self.knowledge and self.knowledge.has_closed_form_head)
         )
 

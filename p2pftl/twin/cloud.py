@@ -19,7 +19,6 @@ from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CloudCheckpoint, CloudState, PeerCheckpoint
 from p2pftl.twin.cloud_interfaces import (
-    CheckingCoordinator,
     Coordinator,
     CoordinatorMemory,
     CoordinatorReply,
@@ -171,9 +170,7 @@ class Cloud:
             self.close_round(t, self.completed)
 
     def check_message(self, update: ReceivedUpdate) -> None:
-        """Raise a MessageError for a message that the cloud cannot use."""
-        if isinstance(self.coordinator, CheckingCoordinator) and not update.header.withheld:
-            self.coordinator.check_upload(_convert_to_upload(update), self.layout)
+        """Raise a MessageError for a message that the cloud cannot use; a subclass may."""
 
     def close_round(self, t: float, round: int) -> None:
         """Answer the uploads so far, unless `round` is over."""

@@ -6,13 +6,12 @@ A policy gets its memory as an argument and returns it, so that it can be saved 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, runtime_checkable
+from typing import Any, ClassVar
 
 from p2pftl.core.params import ParameterLayout, Ranges, Vector
 from p2pftl.core.plugins.requirements import Component
-from p2pftl.data.cohort import ImageLocation
 from p2pftl.twin.interfaces import Aggregator
 
 CoordinatorMemory = Mapping[str, Any]
@@ -47,44 +46,6 @@ class CoordinatorReply:
     memory: CoordinatorMemory
     groups: tuple[tuple[str, ...], ...] = ()
     metrics: Mapping[str, float] | None = None
-
-
-@runtime_checkable
-class PreparableCoordinator(Protocol):
-    """Server strategy that must be prepared before a run, for example with its own images."""
-
-    def prepare(
-        self,
-        seed: int,
-        size: int,
-        weights: str | None,
-        twin_places: Collection[ImageLocation],
-        progress: Callable[[int, int], None],
-    ) -> Coordinator:
-        """Return the coordinator, ready for one run.
-
-        Args:
-            size: height and width of the twins' images, pixels
-            weights: file with the initial weights; None if they are random
-            twin_places: locations of all images that twins have; the coordinator must not use them
-
-        Raises:
-            DataError: the coordinator cannot use its images
-        """
-        ...
-
-
-@runtime_checkable
-class CheckingCoordinator(Protocol):
-    """Server strategy that validates uploads before it aggregates them."""
-
-    def check_upload(self, upload: Upload, layout: ParameterLayout) -> None:
-        """Check an upload when it arrives; one that is refused does not reach `aggregate`.
-
-        Raises:
-            MessageError: the coordinator cannot merge it
-        """
-        ...
 
 
 class Coordinator(Component, ABC):

@@ -30,6 +30,7 @@ from p2pftl.core.metrics import count_scored_images
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import (
     CurrentData,
+    FinishingTask,
     LastRoundTask,
     OptimizerState,
     Task,
@@ -453,6 +454,16 @@ class Twin:
             self.attack_hooks.start_merge()
             self.exchange.aggregate(t)
 
+    def _finish_model(self, t: float, round: int) -> None:
+        # No noise would cover what the task computes from its images.
+        if self.privacy or not isinstance(self.task, FinishingTask):
+            return
+        task, is_last = self.task, self.settings.ends_cycle(round)
+        vector, problem = task.finish_round(self.vector, round, self.get_data(), is_last=is_last)
+        self.set_vector(vector)
+        if problem:
+            self.emit(events.MergeRejected(t=t, twin=self.name, round=round, reason=problem))
+
     def _score_model(self, t: float, round: int) -> None:
         for event in score_twin_model(
             self.name, t, round, self.task, self.vector, self.get_data(), self.settings
@@ -631,6 +642,7 @@ class Twin:
         if self.drift:
             merged = self.shared_model.vector
             self.drift = self.drift.learn(merged, current.number, self.settings, self.task.layout)
+        self._finish_model(t, current.number)
         done = current.number + 1
         if self.settings.ends_cycle(current.number) or done % self.settings.evaluate == 0:
             self._score_model(t, current.number)

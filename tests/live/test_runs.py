@@ -38,6 +38,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "secure lda": {"method": "gossip_lda", "secure_aggregation": {}},
     "lda": {"transfer": "head", "knowledge": "lda"},
     "gossip_lda": {"method": "gossip_lda"},
+    "universal": {"task": "universal", "method": "gossip_universal"},
     "robust": {"method": "gossip_robust", "training": {"batch": 4}},
     "exact": {"method": "gossip_exact", "topology": {"use": "line", "twins": 3}},
 }

@@ -30,7 +30,6 @@ BASE = {
     "topology": {"use": "complete", "twins": 4},
     "data": {"use": "synthetic_ct", "patients": 24, "slices": 1},
 }
-FOR_CLASSIFIERS = [name for name in METHODS if name != "universal"]
 
 
 def write(folder: Path, **keys: Any) -> Path:
@@ -64,7 +63,7 @@ def test_a_method_equals_its_keys(tmp_path: Path, method: str, keys: dict[str, A
     )
 
 
-@pytest.mark.parametrize("method", FOR_CLASSIFIERS)
+@pytest.mark.parametrize("method", METHODS)
 def test_every_method_is_valid_recognised_and_read_back(tmp_path: Path, method: str) -> None:
     scenario = load_scenario(write(tmp_path, method=method))
     assert identify_method(dump_method(scenario)) == method
@@ -72,7 +71,7 @@ def test_every_method_is_valid_recognised_and_read_back(tmp_path: Path, method: 
     assert load_scenario(tmp_path / "resolved.yaml") == scenario
 
 
-@pytest.mark.parametrize("former", FOR_CLASSIFIERS)
+@pytest.mark.parametrize("former", METHODS)
 def test_nothing_of_the_former_method_is_left_after_a_switch(tmp_path: Path, former: str) -> None:
     """The resolved file spells out every key of the former method."""
     resolved = tmp_path / "resolved.yaml"
@@ -293,7 +292,7 @@ def test_method_defaults_yield_to_given_keys(
         ({"method": "scaffold", "privacy": {"epsilon": 3}}, "privacy"),
         ({"method": "hybrid", "aggregator": "push_sum"}, "aggregator"),
         ({"method": "gossip_robust", "training": {"steps": 5, "epochs": 2}}, "training.steps"),
-        ({"method": "universal"}, "method"),
+        ({"method": "universal", "codec": "int8"}, "codec"),
         ({"method": "scaffold", "training": {"optimizer": "adam"}}, "training.optimizer"),
         ({"exchange": "records"}, "exchange"),
     ],
@@ -307,10 +306,10 @@ def test_conflict_points_at_a_written_key(tmp_path: Path, keys: dict[str, Any], 
     assert named.rpartition(".")[2] in line
 
 
-@pytest.mark.parametrize("former", FOR_CLASSIFIERS)
+@pytest.mark.parametrize("former", METHODS)
 def test_defaults_of_two_methods_do_not_conflict(tmp_path: Path, former: str) -> None:
-    rows = load_methods(write(tmp_path, method=former), (), ",".join(FOR_CLASSIFIERS))
-    assert [identify_method(dump_method(row.scenario)) for row in rows] == FOR_CLASSIFIERS
+    rows = load_methods(write(tmp_path, method=former), (), ",".join(METHODS))
+    assert [identify_method(dump_method(row.scenario)) for row in rows] == [*METHODS]
 
 
 def test_head_of_the_former_method_yields_unless_it_is_written(tmp_path: Path) -> None:

@@ -21,7 +21,6 @@ from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.codecs import Dense
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.server.fedavg import FedAvg
-from p2pftl.policies.server.universal import UniversalFusion
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import Outage, Partition
 from p2pftl.topology.links import Link
@@ -261,11 +260,6 @@ def test_a_negative_variance_of_the_cloud_makes_no_attacker_of_a_twin(
     assert outcome.vectors["ct-01"][11:16].tolist() == [-1, 0, 0, 0, -1]
 
 
-def test_the_cloud_of_the_universal_model_refuses_what_is_no_encoder(tmp_path: Path) -> None:
-    outcome = play(replace(four(cloud=WITH_CLOUD), coordinator=UniversalFusion()), tmp_path)
-    assert {code for _, code in list_accusations(outcome)} == {"E413"}
-
-
 @pytest.mark.parametrize("loss", [None, np.nan])
 def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Path) -> None:
     class Overflows(NormTask):
@@ -281,7 +275,7 @@ def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Pa
 def test_training_in_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -> None:
     class Diverges(FedAvg):
         def aggregate(self, *arguments: Any, **options: Any) -> Any:
-            raise TrainingDiverged("E340", "the fusion of encoders diverged")
+            raise TrainingDiverged("E340", "its training diverged")
 
     outcome = play(replace(four(cloud=WITH_CLOUD), coordinator=Diverges()), tmp_path)
     assert [one.twin for one in outcome.of(events.TrainingRejected)] == [CLOUD] * 3

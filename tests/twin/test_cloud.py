@@ -40,11 +40,9 @@ OURS: tuple[Coordinator, ...] = (
     ClusteredFL(after=0),
     ClusteredFL(after=0, linkage="single", gamma=0.0),
 )
-# fuses universal encoders and takes no other layout: see test_universal.py
-ENCODERS = "universal"
 # answers only a majority with the same layers: tests/policies/test_robust.py
 ROBUST = "robust"
-OTHERS = sorted(list_policies("cloud").keys() - {ENCODERS, ROBUST})
+OTHERS = sorted(list_policies("cloud").keys() - {ROBUST})
 THEIRS = [
     kind()
     for kind in (find_policy("cloud", name) for name in OTHERS)

@@ -56,6 +56,14 @@ class TrainingFinished(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class MergeRejected(Event):
+    """A twin could not use all that it merged; no single sender can be named."""
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class TrainingRejected(Event):
     """Local training gave non-finite parameters; the twin keeps its previous ones."""
 

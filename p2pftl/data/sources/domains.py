@@ -15,7 +15,7 @@ from annotated_types import Ge, Interval, MultipleOf
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
-from p2pftl.core.plugins.registry import NestedPolicy, find_policy, get_policy_name
+from p2pftl.core.plugins.registry import NestedPolicy, find_policy
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.core.utils.terminal_text import rename_patients
@@ -76,8 +76,8 @@ class Domains(DataSource):
         domains: name -> a data source, with the optional keys `keep_classes`, `share` and
             `max_patients`. Twins get the domain of their own name, or, if the names differ, the
             domains in order.
-        left_out: domain that is only used for testing: its twin is scored, but does not train and
-            sends nothing
+        left_out: domain that the encoder does not learn from: its twin sends nothing, and only
+            fits its head
         size: side of the images in pixels
     """
 
@@ -250,14 +250,9 @@ class Domains(DataSource):
         if scenario.save_predictions is True:
             problem = "every twin has its own test images, so predictions cannot be compared"
             yield Conflict("save_predictions", problem)
-        twin = "the twin of the domain in data.left_out"
-        if self.left_out is not None:
-            if scenario.aggregator != find_policy("aggregator", "weighted_mean")():
-                problem = f"{twin} sends no model, which this aggregator needs"
-                yield Conflict("aggregator", problem, "use weighted_mean with its default settings")
-            if scenario.cloud and get_policy_name(scenario.cloud.coordinator) != "universal":
-                problem = f"{twin} uploads no model, and would get no answer"
-                yield Conflict("cloud", problem, "use cloud: universal")
+        if self.left_out and scenario.aggregator != find_policy("aggregator", "weighted_mean")():
+            problem = "the twin of data.left_out sends no model, which this aggregator needs"
+            yield Conflict("aggregator", problem, "use weighted_mean with its default settings")
         if scenario.data.folds == "sites":
             problem = "every twin has a task of its own, which no other model can answer"
             yield Conflict("data.folds", problem, "use a number of folds, or data.left_out")

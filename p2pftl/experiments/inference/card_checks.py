@@ -118,7 +118,7 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
     nested = images.get("nested", {})
     if {*nested}.union(*nested.values()) - {*card["classes"]}:
         raise make_card_error("input.nested", where)
-    if not card["classes"] and task.list_output_classes(("any",), trains=False):
+    if not card["classes"]:
         raise make_card_error("classes", where)
     if card.get("threshold") and len(card["classes"]) != 2 and not task.is_detector:
         raise make_card_error("threshold", where)

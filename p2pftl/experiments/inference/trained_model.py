@@ -67,17 +67,23 @@ class TrainedModel:
         Raises:
             P2pftlError: E620 if its task has no network that answers alone, E502 if parameters lack
         """
-        import torch
-
-        shapes = {name: tensor.shape for name, tensor in self.tensors.items()}
-        with torch.random.fork_rng(devices=[]):
-            network = self.task.build_saved_network(self.data, shapes)
+        network = self.task.build_inference_network(self.data, self.card["seed"])
         if network is None:
-            return self._load_flat_network()
-        state = network.state_dict()
-        self._check_shapes({name: tuple(tensor.shape) for name, tensor in state.items()})
-        network.load_state_dict({name: torch.tensor(self.tensors[name]) for name in state})
-        return network.eval()
+            problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
+            fix = "give the task a method build_inference_network, or read it with safetensors"
+            raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(self.path), fix=fix)
+        layout, state = network.layout, network.module.state_dict()
+        constants = (self.tensors.keys() & state.keys()) - set(layout.names)
+        shapes = dict(zip(layout.names, layout.shapes, strict=True))
+        tensors = dict(self.tensors)
+        if self.task.has_private_heads:
+            last = tensors.keys() & layout.names[-2:]
+            tensors |= {name: tensors[name][: len(self.data.classes)] for name in last}
+        self._check_shapes(tensors, shapes | {name: tuple(state[name].shape) for name in constants})
+        network.load(layout.flatten(tensors))
+        for name in constants:
+            state[name].copy_(state[name].new_tensor(self.tensors[name]))
+        return network.to_module()
 
     @cached_property
     def difference(self) -> float | None:
@@ -88,12 +94,6 @@ class TrainedModel:
     def is_classifier(self) -> bool:
         """Whether it answers with one class for each image or volume."""
         return self.task.is_classifier
-
-    @property
-    def answers_classes(self) -> bool:
-        """Whether it is a classifier, or an encoder with a classifier's head."""
-        has_head = "features" in self.task.output_names and bool(self.data.classes)
-        return self.is_classifier or has_head
 
     @property
     def label_unit(self) -> Unit:
@@ -177,23 +177,10 @@ class TrainedModel:
         with torch.no_grad():
             return list(iterate_tensors(answer(draw_probes(self.task, self.data))))
 
-    def _load_flat_network(self) -> nn.Module:
-        network = self.task.build_inference_network(self.data, self.card["seed"])
-        if network is None:
-            problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
-            fix = "give the task a method build_saved_network, or read the file with safetensors"
-            raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(self.path), fix=fix)
-        layout, state = network.layout, network.module.state_dict()
-        constants = (self.tensors.keys() & state.keys()) - set(layout.names)
-        shapes = dict(zip(layout.names, layout.shapes, strict=True))
-        self._check_shapes(shapes | {name: tuple(state[name].shape) for name in constants})
-        network.load(layout.flatten({name: self.tensors[name] for name in layout.names}))
-        for name in constants:
-            state[name].copy_(state[name].new_tensor(self.tensors[name]))
-        return network.to_module()
-
-    def _check_shapes(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
-        if shapes != {name: self.tensors[name].shape for name in shapes if name in self.tensors}:
+    def _check_shapes(
+        self, tensors: Mapping[str, Vector], shapes: Mapping[str, tuple[int, ...]]
+    ) -> None:
+        if shapes != {name: tensors[name].shape for name in shapes if name in tensors}:
             problem, fix = "does not hold all parameters of its network", "run with models: all"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(self.path), fix=fix)
 

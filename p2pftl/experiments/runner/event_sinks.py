@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from p2pftl.core.events import Event, RunFinished, SinkPolicy, TrainingRejected
+from p2pftl.core.events import Event, MergeRejected, RunFinished, SinkPolicy, TrainingRejected
 from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.reporting.results.event_log import EventRecorder
 
@@ -107,5 +107,7 @@ class DivergedRounds:
         self.reasons: list[str] = []
 
     def __call__(self, event: Event) -> None:
+        if isinstance(event, MergeRejected):
+            self.reasons.append(f"{event.twin}: {event.reason}")
         if isinstance(event, TrainingRejected):
             self.reasons.append(f"local training of {event.twin} diverged and was discarded")

@@ -53,11 +53,10 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         "outputs": dict(scenario.task.describe_outputs(plan.target_scale)),
         "caveats": _list_caveats(plan),
     }
-    inputs, held_out, cards = _describe_inputs(plan), plan.held_out_twins, {}
+    inputs, cards = _describe_inputs(plan), {}
     for twin in plan.shards:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
-        classes = scenario.task.list_output_classes(classes, trains=twin not in held_out)
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
         if pooling := scenario.choose_pooling(classes, guess=plan.label_unit != "image"):
             cards[twin]["pooling"] = {"unit": plan.label_unit, **asdict(pooling)}
@@ -125,7 +124,9 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
 def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
     """Return name and arguments for `torchvision.models.get_model`, None for another network."""
     model, arguments = plan.scenario.model, {"num_classes": len(plan.catalogue.classes)}
-    if plan.scenario.task.describe_network() or model.windows or model.crop < 1:
+    task = plan.scenario.task
+    has_other_layers = task.describe_network() or task.output_names != ("outputs",)
+    if has_other_layers or model.windows or model.crop < 1:
         return None
     if isinstance(model, CustomModelSpec):
         package, _, name = model.backbone.partition(":")

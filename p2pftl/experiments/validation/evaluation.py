@@ -61,7 +61,7 @@ def evaluate_model(
         data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
         answers = Answers(data)
         score = _score_detector if model.task.answer_kind == "boxes" else _score_task
-        scores = (_score_classifier if model.answers_classes else score)(data, answers)
+        scores = (_score_classifier if model.is_classifier else score)(data, answers)
     pooling = data.bags.pooling.describe(model.data.classes) if data.bags else ""
     return {
         "version": __version__,

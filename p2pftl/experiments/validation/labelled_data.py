@@ -72,7 +72,7 @@ class LabelledData:
         if found != wanted:
             problem = f"the images have {found} values, and the model takes {wanted} values"
             raise _refuse(problem, "give files of the kind that it has learnt from")
-        if self.model.answers_classes:
+        if self.model.is_classifier:
             fits = bool((self.labels >= 0).all())
         else:
             first = int(self.source.has_boxes)  # each source has its own name for the background

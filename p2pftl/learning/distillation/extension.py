@@ -104,6 +104,7 @@ def extend_layout(
         layout.channels_last,
         layout.frozen,
         len(extra.names),
+        layout.linear_maps,
     )
 
 

@@ -54,6 +54,7 @@ class DistillationPolicy(Component, ABC):
         shares_sums: whether it sends sums over images, which add up over twins
         has_closed_form_head: whether it computes the head instead of training it
         uses_embeddings: whether the network must provide embeddings
+        needs_common_classes: False if it works between twins with different classes
         disclosure: what its messages reveal, for the consent of a live site's operator
         min_patients: fewest training patients of which it sends statistics, None if it sends none.
             Override it with a field: a live site raises it to its own limit.
@@ -78,6 +79,7 @@ class DistillationPolicy(Component, ABC):
     shares_sums: ClassVar[bool] = False
     has_closed_form_head: ClassVar[bool] = False
     uses_embeddings: ClassVar[bool] = False
+    needs_common_classes: ClassVar[bool] = True
     disclosure: ClassVar[str] = ""
     min_patients: int | None = None
 

@@ -72,6 +72,16 @@ class StagedNetwork(GroupedNetwork):
                 values = self._run_group(depth, values)
         return values
 
+    def compute_last_map(self, images: Tensor) -> Tensor:
+        """Return the last features [B, C, H, W] before they are pooled."""
+        values: Tensor = self.normalise(images)
+        for layer in (self.get_submodule(path) for paths in self.groups[:-1] for path in paths):
+            output = layer(values)
+            if output.dim() < 4 or isinstance(layer, nn.AdaptiveAvgPool2d):
+                break
+            values = output
+        return values
+
     def _run_group(self, depth: int, values: Tensor) -> Tensor:
         values = values if depth else self.normalise(values)
         for path in self.groups[depth]:  # by name, because LoRA replaces modules

@@ -390,6 +390,11 @@ def _make_layout(
         groups=tuple(group for _, group in entries.values()),
         channels_last=not any(map(_breaks_channels_last, module.modules())),
         frozen=sum(part.numel() for name, part in module.named_parameters() if name not in entries),
+        linear_maps=tuple(
+            (f"{path}.weight", 1 if isinstance(layer, nn.Linear) else layer.groups)
+            for path, layer in module.named_modules()
+            if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d)
+        ),
     )
 
 

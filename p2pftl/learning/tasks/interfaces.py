@@ -55,7 +55,6 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "training.loss=balanced": _FOR_CLASSIFIERS,
     "training.own_prior": _FOR_CLASSIFIERS,
     "data.permuted_labels": _FOR_CLASSIFIERS,
-    "cloud=universal": "universal merges universal encoders, and the task is another one",
     "save_predictions=true": _FOR_CLASSIFIERS,
 }
 """What most tasks do not support; see `TaskPolicy.unsupported`."""
@@ -137,6 +136,8 @@ class TaskPolicy(Component, ABC):
             `detect` and `choose_threshold`
         is_classifier: whether it answers with one class for each image; its learner then has
             `compute_logits`, and the policy `tabulate_probabilities`
+        has_private_heads: whether each twin fits the last layer to its own classes, which are the
+            first of its outputs
         checks_inputs: whether a saved model flags inputs that are unlike its training data
         output_names: what a saved network returns, in order; see `is_detector`
         has_own_weights: whether its field `weights` names the initial weights, instead of
@@ -168,6 +169,7 @@ class TaskPolicy(Component, ABC):
     has_class_logits: ClassVar[bool] = False
     is_classifier: ClassVar[bool] = False
     answer_kind: ClassVar[AnswerKind | None] = None
+    has_private_heads: ClassVar[bool] = False
     checks_inputs: ClassVar[bool] = False
     output_names: ClassVar[tuple[str, ...]] = ("outputs",)
     has_own_weights: ClassVar[bool] = False
@@ -262,25 +264,6 @@ class TaskPolicy(Component, ABC):
             seed: seed of the run, from which the network's constants were drawn
         """
         return None
-
-    def build_saved_network(
-        self, data: DataShape, shapes: Mapping[str, tuple[int, ...]]
-    ) -> nn.Module | None:
-        """Return a module whose state is that of a model file; None for `build_inference_network`.
-
-        Args:
-            data: size of the images, and the classes that `list_output_classes` returned
-        """
-        return None
-
-    def list_output_classes(self, classes: tuple[str, ...], *, trains: bool) -> tuple[str, ...]:
-        """Return those of a twin's classes that its saved model answers with.
-
-        Args:
-            classes: names of the classes of the twin's data
-            trains: False for a twin that only receives models
-        """
-        return classes
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Any, card: Mapping[str, Any]

@@ -100,8 +100,8 @@ def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Ve
     return {name: tensor.detach().contiguous().numpy() for name, tensor in constants.items()}
 
 
-def check_embeddings(network: FlatModule, spec: ModelSpec) -> None:
-    """Check that a network has the embeddings that some knowledge policies need.
+def check_embeddings(network: FlatModule, spec: ModelSpec, key: str = "knowledge") -> None:
+    """Check that a network has the embeddings that the policy under `key` needs.
 
     Raises:
         ScenarioError: E128 if its head is not one linear layer
@@ -118,4 +118,4 @@ def check_embeddings(network: FlatModule, spec: ModelSpec) -> None:
     else:
         return
     problem = f"this policy needs a network whose output is that of a linear layer, and {problem}"
-    raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="knowledge", fix=fix)
+    raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where=key, fix=fix)

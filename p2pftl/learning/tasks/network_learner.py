@@ -40,6 +40,7 @@ from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
+    RoundWorkload,
     Teacher,
 )
 from p2pftl.learning.networks.build import NetworkBuilder
@@ -134,6 +135,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         "preview_path": setup.preview_path,
         "last_round": setup.last_round,
         "ledger": setup.ledger,
+        "receive_only": setup.receive_only,
     }
 
 
@@ -158,6 +160,7 @@ class NetworkLearner(LocalTask):
         peer_model: second network, for a received model; shared too
         preview_path: file for a picture of results in test data, None for no picture
         ledger: knows the patients of the statistics that the twin has released
+        receive_only: whether the twin trains and sends nothing
     """
 
     model: FlatModule
@@ -170,11 +173,18 @@ class NetworkLearner(LocalTask):
     preview_path: Path | None = None
     last_round: int = 0
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
+    receive_only: bool = False
 
     @cached_property
     def cache(self) -> CachedFeatures:
         """`features`, or else a cache that stores nothing."""
         return self.features or CachedFeatures(self.model, NO_CACHE)
+
+    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
+        workload = super().workload(round, data)
+        if self.receive_only:
+            return replace(workload, available_samples=0, receive_only=True)
+        return workload
 
     def train_locally(
         self,

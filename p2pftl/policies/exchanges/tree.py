@@ -73,7 +73,7 @@ class SpanningTree(ExchangePolicy):
             "knowledge",
             lambda knowledge: knowledge is None or has_extra_parameters(knowledge),
             "distillation learns from each neighbour's model, but a tree carries means",
-            "use knowledge: null or lda",
+            "use knowledge: null, lda or regmean",
         ),
         Requires(
             "attacks",

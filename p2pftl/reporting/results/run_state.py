@@ -434,6 +434,9 @@ class RunState:
             text = f"{event.twin} has spent its privacy (epsilon {event.epsilon:g}): it only merges"
             self._add_note(event.t, "warn", text)
 
+    def _on_merge_rejected(self, event: events.MergeRejected) -> None:
+        self._add_note(event.t, "warn", f"{event.twin}: {event.reason}", kind=f"merge {event.twin}")
+
     def _on_training_rejected(self, event: events.TrainingRejected) -> None:
         self.get_participant(event.twin).activity = "waiting"
         self._add_note(
@@ -670,6 +673,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.TwinReady: RunState._on_twin_ready,
     events.TrainingStarted: RunState._on_training_started,
     events.TrainingFinished: RunState._on_training_finished,
+    events.MergeRejected: RunState._on_merge_rejected,
     events.TrainingRejected: RunState._on_training_rejected,
     events.PrivacySpent: RunState._on_privacy_spent,
     events.MessageSent: RunState._on_message_sent,

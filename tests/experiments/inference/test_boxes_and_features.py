@@ -132,6 +132,4 @@ def test_each_twin_of_an_encoder_takes_its_own_kind_of_files_and_names_its_own_c
         table = run.twin(twin).predict(files)
         loss = -np.mean([np.log(table[f"p({name})"][k]) for k, name in enumerate(truth)])
         assert loss == pytest.approx(run.summary["twins"][twin]["test"]["loss"], abs=1e-5)
-        assert table.columns[-1] == "feature 128"
-    untrained_head = run.twin("ct-03").predict(root / "1")
-    assert list(untrained_head.columns[:5]) == ["file", "frame", "study", "series", "feature 1"]
+    assert "prediction" in run.twin("ct-03").predict(root / "1").columns

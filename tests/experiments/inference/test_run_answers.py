@@ -19,7 +19,6 @@ import p2pftl
 from p2pftl.core.errors import P2pftlError
 from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.learning.tasks.detection.policy import Detection
-from p2pftl.learning.tasks.encoder.linear_probe import ridge_scores
 from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.probes import measure_difference, select_answers
 from p2pftl.scenario.federation import build_federation
@@ -206,18 +205,10 @@ def score_export(task: str, run: p2pftl.Run, network: Callable[[Tensor], Any]) -
     scenario = load_scenario(run.path / "scenario.yaml")
     shard = build_federation(scenario).prepare_data(lambda *_: None).shards["ct-02"]
     test, card = scenario.data.source.read(shard.test), run.twin("ct-02").card
-    if task in ("regression", "multilabel", "segmentation", "detection"):
+    if task in ("regression", "multilabel", "segmentation", "detection", "masked_images"):
         return dict(replace(scenario.task, **card["outputs"]).score(network, test))
     images, labels = torch.from_numpy(test.images()), torch.from_numpy(test.labels)
-    if task == "masked_images":
-        training = scenario.data.source.read(shard.train)
-        known, new = (
-            network(torch.from_numpy(c.images())).double().numpy() for c in (training, test)
-        )
-        hits = ridge_scores(known, training.labels, new, 2).argmax(1) == test.labels
-        return {"probe": np.mean([hits[test.labels == kind].mean() for kind in (0, 1)])}
-    logits = network(images)[1] if task == "universal" else network(images)
-    return {"loss": nn.functional.cross_entropy(logits, labels).item()}
+    return {"loss": nn.functional.cross_entropy(network(images), labels).item()}
 
 
 SCORES = {
@@ -227,7 +218,7 @@ SCORES = {
     "segmentation": "dice",
     "detection": "map",
     "universal": "loss",
-    "masked_images": "probe",
+    "masked_images": "loss",
 }
 
 

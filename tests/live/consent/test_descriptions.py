@@ -62,6 +62,13 @@ def test_the_anchors_of_a_detector_must_be_given_and_are_in_the_consent(desk: Pa
     assert all(text in shown for text in ("anchors [12, 24]", "stride 8", "crop 64"))
 
 
+def test_consent_names_gram_matrices(desk: Path) -> None:
+    make(desk, task="universal", method="gossip_universal", transfer="shared_blocks")
+    shown = read_consent(desk)
+    assert "Gram matrices" in shown["leaves"]
+    assert "so can any member" in shown["risks"]
+
+
 def test_classes_beside_targets_are_refused(desk: Path) -> None:
     data = SCENARIO["data"] | {"targets": ["hiv"]}
     refused = federate(desk, task="multilabel", data=data)

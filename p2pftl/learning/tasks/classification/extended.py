@@ -57,7 +57,7 @@ class ExtendedParametersTask(Generic[P]):
         available = workload.available_samples
         seen = samples_seen(self.task.recipe, plan, available)
         samples = self.policy.equivalent_samples(seen, available)
-        return RoundWorkload(plan.shared, samples, available)
+        return replace(workload, shared=plan.shared, samples=samples)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the model."""

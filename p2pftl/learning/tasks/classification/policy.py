@@ -6,7 +6,7 @@ This module imports no torch, so that reading a scenario is fast.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
@@ -19,7 +19,6 @@ from p2pftl.data.bags import KEY_SHARE, Floats, Pooling
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
 from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import (
-    UNSUPPORTED_SETTINGS,
     DataKind,
     DataShape,
     TwinSetup,
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
     from p2pftl.learning.networks.flat_module import FlatModule
+    from p2pftl.learning.tasks.classification.task import ClassificationTask
 
 
 @dataclass(frozen=True)
@@ -52,9 +52,7 @@ class Classification(NetworkTask):
     is_classifier: ClassVar[bool] = True
     checks_inputs: ClassVar[bool] = True
     max_gradient_norm: ClassVar[float] = math.inf
-    unsupported: ClassVar[Mapping[str, str]] = {
-        "cloud=universal": UNSUPPORTED_SETTINGS["cloud=universal"]
-    }
+    unsupported: ClassVar[Mapping[str, str]] = {}
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
         return True
@@ -125,15 +123,19 @@ class Classification(NetworkTask):
             columns["with site prior"] = [names[k] for k in (probabilities * prior).argmax(1)]
         return columns
 
-    def build_task(self, setup: TwinSetup) -> Task:
+    def build_learner(self, setup: TwinSetup) -> ClassificationTask:
+        """Return the task of one twin, without the parameters of a knowledge policy."""
         from p2pftl.learning.tasks.classification.task import ClassificationTask
         from p2pftl.learning.tasks.network_learner import list_learner_fields
 
-        task = ClassificationTask(
+        return ClassificationTask(
             **list_learner_fields(self, setup),
             classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,
         )
+
+    def build_task(self, setup: TwinSetup) -> Task:
+        task = self.build_learner(setup)
         if not has_extra_parameters(setup.knowledge):
             return task
         layout = extend_layout(task.layout, setup.data.model, setup.knowledge)
@@ -151,10 +153,3 @@ def choose_classes(
         return np.asarray(probabilities.argmax(1))
     positive = int(threshold["positive"])
     return np.where(probabilities[:, positive] > threshold["value"], positive, 1 - positive)
-
-
-def tabulate_classes(logits: Tensor, classes: Sequence[str]) -> dict[str, list[Any]]:
-    """Return the columns `prediction` and `p(CLASS)` for logits [N, classes]."""
-    shares = logits.double().softmax(1)
-    columns = {f"p({name})": shares[:, k].tolist() for k, name in enumerate(classes)}
-    return {"prediction": [classes[k] for k in shares.argmax(1)], **columns}

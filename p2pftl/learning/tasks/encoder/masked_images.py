@@ -1,193 +1,73 @@
-"""Self-supervised training of an encoder by masked image modelling."""
+"""A common backbone whose head restores the image from the last feature map (Xie et al. 2022)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from functools import cached_property
-from typing import Any
+from dataclasses import replace
 
-import numpy as np
-import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.functional import interpolate, layer_norm, pixel_shuffle
 
-from p2pftl.core import codes
-from p2pftl.core.errors import DataError
-from p2pftl.core.params import Vector
-from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.cohort import Cohort
-from p2pftl.learning.augmentation import augment_images
-from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.interfaces import Batch, CurrentData, RoundWorkload
-from p2pftl.learning.tasks.encoder.config import ENCODER_STRIDE, Masking
-from p2pftl.learning.tasks.encoder.linear_probe import EncoderProbe
-from p2pftl.learning.tasks.encoder.model import UniversalModel
-from p2pftl.learning.tasks.local_task import LocalTask
-from p2pftl.learning.training_loop import Objective, RowIndices, TrainingKey
-
-SCORING_BATCH_SIZE = 64
-Images = npt.NDArray[np.float32]
+from p2pftl.core.utils.rng import derive_seed
+from p2pftl.learning.config import Compute, PretrainedSpec
+from p2pftl.learning.networks.backbones import HEAD_STD, StagedNetwork, build_backbone
+from p2pftl.learning.networks.build import NetworkBuilder
+from p2pftl.learning.networks.custom_model import explain_errors
+from p2pftl.learning.networks.flat_module import FlatModule
+from p2pftl.learning.networks.inputs import GREY_MEAN, GREY_STD
+from p2pftl.learning.networks.pretrained.network import PretrainedNetwork, build_pretrained_network
+from p2pftl.learning.networks.structure import GroupedNetwork
+from p2pftl.learning.tasks.interfaces import DataShape
+from p2pftl.learning.training_loop import use_own_random_state
 
 
-@dataclass(frozen=True)
-class MaskedImageTask(LocalTask):
-    """Trains an encoder to restore masked images of a twin, without their labels.
+class RestoringNetwork(GroupedNetwork):
+    """Map images [B, 1, H, W] to images; a linear head gives the pixels under each position.
+
+    Its tensors have the names of the classifier's, so that each can start from the other.
 
     Attributes:
-        receive_only: whether the twin only receives updates and does not train
-        classes: number of classes of the twin, for a linear probe on its test images; 0: no probe
+        lacks_weights: whether `model.weights` is still to be loaded
     """
 
-    model: UniversalModel
-    masking: Masking = field(default_factory=Masking)
-    receive_only: bool = False
-    classes: int = 0
+    def __init__(self, data: DataShape) -> None:
+        super().__init__()
+        spec, example = replace(data.model, embedding="all"), torch.zeros(1, 1, *[data.size] * 2)
+        classifier: PretrainedNetwork | StagedNetwork
+        if isinstance(spec, PretrainedSpec):
+            with explain_errors(spec, "choose another model.size, or another model"):
+                classifier, self.lacks_weights = build_pretrained_network(spec, 1)
+                _, channels, _, side = classifier.eval().compute_last_map(example).shape
+        else:
+            classifier, self.lacks_weights = build_backbone(spec, 1), True
+            _, channels, _, side = classifier.eval().compute_last_map(example).shape
+        self.groups, self._compute_map = classifier.groups, classifier.compute_last_map
+        self._size, self._stride = data.size, -(-data.size // side)
+        for name, child in classifier.named_children():
+            self.add_module(name, child)
+        head = nn.Linear(channels, self._stride**2)
+        generator = torch.Generator().manual_seed(torch.initial_seed())
+        nn.init.normal_(head.weight, std=HEAD_STD, generator=generator)
+        nn.init.zeros_(head.bias)
+        self.set_submodule(self.groups[-1][0], head)
 
-    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
-        workload = super().workload(round, data)
-        if self.receive_only:
-            return replace(workload, available_samples=0, receive_only=True)
-        return workload
+    def nearest_cut(self, depth: int) -> int:
+        return 0
 
-    def make_objective(
-        self, cohort: Cohort, recipe: TrainingConfig, key: TrainingKey
-    ) -> MaskedImageObjective:
-        """Return the objective.
-
-        Its batches raise DataError: E315, if masks do not fit the images.
-        """
-        return MaskedImageObjective(self.model, cohort, recipe, key, self.masking)
-
-    def score(
-        self, vector: Vector, split: str, data: CurrentData, round: int
-    ) -> Mapping[str, object]:
-        """Return how well `vector` restores masked pixels; empty if the split has no images.
-
-        The masks are the same in every round.
-
-        Returns:
-            "loss": mean absolute error over masked pixels, grey levels in [0, 1]. "gain": 1 - loss
-            / the loss of predicting the mean of the visible pixels. On "test" also the result of
-            `EncoderProbe`; only this uses labels.
-        """
-        cohort = self.cohort(split, data)
-        if not len(cohort):
-            return {}
-        self.model.load(vector)
-        self.model.freeze()
-        generator = make_generator(self.seed, "mask", self.name, split)
-        masks = draw_masks(len(cohort), cohort.pixels.shape[1], self.masking, generator)
-        loss, mean_loss = 0.0, 0.0
-        with torch.no_grad():
-            for start in range(0, len(cohort), SCORING_BATCH_SIZE):
-                rows = slice(start, start + SCORING_BATCH_SIZE)
-                images, mask = torch.from_numpy(cohort.images(rows)), torch.from_numpy(masks[rows])
-                predicted = _compute_visible_mean(images, mask)
-                loss += float(compute_masked_loss(self.model, images, mask)) * len(images)
-                mean_loss += float(_compute_masked_error(predicted, images, mask)) * len(images)
-        metrics = {
-            "loss": _round_to_float32(loss / len(cohort)),
-            "gain": _round_to_float32(1 - loss / mean_loss) if mean_loss else None,
-        }
-        if split == "test" and self.classes:
-            return metrics | self._encoder_probe(vector, split)
-        return metrics
-
-    def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the features of images that a linear probe gets, in 32 bits."""
-        self.model.load(vector)
-        self.model.freeze()
-        with self.model.use_32_bits():
-            return [self.model.compute_pooled_features(images)]
-
-    @cached_property
-    def _encoder_probe(self) -> EncoderProbe:
-        return EncoderProbe(self.model, self.start, self.cohorts, self.classes)
+    def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
+        values = self._compute_map(values) if start == 0 else values
+        if stop < len(self.groups):
+            return values
+        head = self.get_submodule(self.groups[-1][0])
+        assert isinstance(head, nn.Linear)
+        squares = head(layer_norm(values.permute(0, 2, 3, 1), (head.in_features,)))
+        images = pixel_shuffle(squares.permute(0, 3, 1, 2), self._stride)
+        return GREY_MEAN + GREY_STD * interpolate(images, self._size)
 
 
-def draw_masks(n: int, side: int, masking: Masking, generator: np.random.Generator) -> Images:
-    """Draw masks for images, [n, 1, side, side] float32; 1 where a pixel is masked.
-
-    Every image has the same number of masked squares.
-
-    Args:
-        side: side of the images in pixels
-
-    Raises:
-        DataError: E315, if the images cannot be divided into whole squares
-    """
-    if side % ENCODER_STRIDE or side % masking.unit:
-        fix = f"choose a size that both {ENCODER_STRIDE} and masking.unit = {masking.unit} divide"
-        raise DataError(
-            codes.INVALID_IMAGE_SIZE,
-            f"images {side} pixels wide cannot be masked in whole squares",
-            fix=fix,
-        )
-    across = side // masking.unit
-    hidden = max(1, round(masking.ratio * across**2))
-    # which ranks are low is random, and every image has `hidden` of them
-    squares = np.argsort(generator.random((n, across**2)), axis=1) < hidden
-    pixels = squares.reshape(n, 1, across, across).repeat(masking.unit, 2).repeat(masking.unit, 3)
-    return pixels.astype(np.float32)
-
-
-def compute_masked_loss(model: UniversalModel, images: Tensor, mask: Tensor) -> Tensor:
-    """Return the mean absolute error over masked pixels (SimMIM, Xie et al. 2022).
-
-    Args:
-        images: grey images in [0, 1], [B, 1, H, W]
-        mask: 1 where a pixel is masked, else 0, [B, 1, H, W]
-    """
-    images, mask = images.to(model.device), mask.to(model.device)
-    return _compute_masked_error(model.restore_images(images, mask), images, mask)
-
-
-def _compute_masked_error(predicted: Tensor, images: Tensor, mask: Tensor) -> Tensor:
-    return ((predicted - images).abs() * mask).sum() / mask.sum()
-
-
-def _compute_visible_mean(images: Tensor, mask: Tensor) -> Tensor:
-    """Return the mean of the visible pixels of each image, [B, 1, 1, 1]."""
-    visible = 1 - mask
-    count = visible.sum((1, 2, 3), keepdim=True).clamp(min=1)
-    return (images * visible).sum((1, 2, 3), keepdim=True) / count
-
-
-def _round_to_float32(value: float) -> float:
-    """Round a metric to the precision of float32."""
-    return round(value, 7)
-
-
-@dataclass(frozen=True)
-class MaskedImageObjective(Objective):
-    """Batches of images with random masks, and the error of the restored pixels.
-
-    Attributes:
-        key: seed, twin and round
-    """
-
-    model: UniversalModel
-    cohort: Cohort
-    recipe: TrainingConfig
-    key: TrainingKey
-    masking: Masking
-
-    def __len__(self) -> int:
-        return len(self.cohort)
-
-    def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        """Return images and their masks, both [B, 1, H, W]."""
-        seed, twin, round = self.key
-        generator = make_generator(seed, "augment", twin, round, step)
-        images = augment_images(self.cohort.images(rows), self.recipe, generator)
-        generator = make_generator(seed, "mask", twin, round, step)
-        mask = draw_masks(len(images), images.shape[-1], self.masking, generator)
-        inputs, masks = (torch.from_numpy(part).to(self.model.device) for part in (images, mask))
-        return Batch(inputs, (inputs, masks))
-
-    def compute_outputs(self, batch: Batch) -> Tensor:
-        return self.model.restore_images(*batch.targets)
-
-    def compute_loss(self, outputs: Tensor, targets: Any) -> Tensor:
-        return _compute_masked_error(outputs, *targets)
+def build_restoring_network(data: DataShape, seed: int, compute: Compute) -> FlatModule:
+    """Return a `RestoringNetwork` with its initial weights; for errors see `build_model`."""
+    with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
+        network, example = RestoringNetwork(data), torch.zeros(2, 1, data.size, data.size)
+        spec = data.model if network.lacks_weights else replace(data.model, weights=None)
+        return NetworkBuilder(spec, example, compute, data.transfer).wrap(network)

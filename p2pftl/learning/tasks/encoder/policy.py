@@ -6,194 +6,199 @@ This module imports no torch, so that reading a scenario is fast.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-from p2pftl.core.metrics import ImageMetric, MetricSet
-from p2pftl.core.params import ParameterLayout
+import numpy as np
+from annotated_types import Interval
+
+from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.requirements import Conflict
-from p2pftl.learning.tasks.classification.policy import tabulate_classes
-from p2pftl.learning.tasks.encoder.config import (
-    MASKED_METRICS,
-    UNIVERSAL_METRICS,
-    EncoderSpec,
-    Masking,
-)
-from p2pftl.learning.tasks.interfaces import (
-    UNSUPPORTED_SETTINGS,
-    DataKind,
-    DataShape,
-    TaskPolicy,
-    TwinSetup,
-)
-from p2pftl.learning.transfer import FedPer, Full, Head
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.sources.domains import Domains
+from p2pftl.learning.config import Compute, CustomModelSpec, TrainingConfig
+from p2pftl.learning.interfaces import Batch
+from p2pftl.learning.privacy.settings import report_leak
+from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.tasks.interfaces import DataKind, DataShape, RowIndices, TwinSetup
+from p2pftl.learning.tasks.network_task import NetworkTask
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from p2pftl.data.cohort import Cohort
-    from p2pftl.learning.interfaces import Task
-    from p2pftl.learning.tasks.encoder.model import UniversalModel
+    from p2pftl.learning.networks.flat_module import FlatModule
+    from p2pftl.learning.tasks.classification.task import ClassificationTask
 
-_SUPPORTED_SETTINGS = ("compute.precision=bf16", "training.views")
+MASK_GREY = 0.5
 _UNSUPPORTED_SETTINGS = {
-    "model": "the encoder is a network of its own, with its keys in `task`",
-    **{
-        setting: reason
-        for setting, reason in UNSUPPORTED_SETTINGS.items()
-        if setting not in _SUPPORTED_SETTINGS
-    },
     "device": "an encoder cannot react to changes of its scanner yet",
     "arrivals": "an encoder is trained on a fixed set of studies",
-    "source.head": "only the encoder can be taken from the source task, because heads are private",
+    "source.head": "only the encoder can be taken from the source task",
 }
 
 
 @dataclass(frozen=True)
-class EncoderTask(EncoderSpec, TaskPolicy):
-    """Base class of the tasks that train an encoder.
+class UniversalEncoder(Classification):
+    """Train one encoder that all twins share, with a private head for each twin's own classes.
+
+    After the last round each twin fits its head to the shared encoder by LDA; with `privacy` it
+    keeps the trained head.
 
     Attributes:
-        weights: initial values of the encoder: null (random, from the seed), or a .safetensors file
-            of a run with one of these tasks; a head in it is ignored
+        shrink: shrinkage of the covariance for that head; 0.9 suits few labels
     """
 
-    weights: str | None = None
-    data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "domains")
-    output_names: ClassVar[tuple[str, ...]] = ("features", "outputs")
-    initial_settings: ClassVar[tuple[str, ...] | None] = ("width",)
-    has_own_weights: ClassVar[bool] = True
-
-    def describe_network(self) -> str:
-        return "universal encoder"
-
-    def build_saved_network(
-        self, data: DataShape, shapes: Mapping[str, tuple[int, ...]]
-    ) -> nn.Module:
-        from p2pftl.learning.tasks.encoder.network import SavedEncoder
-
-        classes = len(data.classes)
-        return SavedEncoder(self, classes, max((classes, *shapes.get("head.bias", ()))))
-
-    def predict(
-        self, network: Callable[[Tensor], Any], cohort: Cohort, card: Mapping[str, Any]
-    ) -> Mapping[str, Sequence[object]]:
-        """Return the features, and before them the columns of a classifier if there is a head."""
-        import torch
-
-        outputs = network(torch.from_numpy(cohort.images()))
-        features, logits = outputs if card["classes"] else (outputs, None)
-        columns = {f"feature {k}": values for k, values in enumerate(features.T.tolist(), 1)}
-        return columns if logits is None else tabulate_classes(logits, card["classes"]) | columns
-
-    def list_source_parameters(
-        self, data: DataShape, source: ParameterLayout, *, head: bool
-    ) -> list[str]:
-        """Return the names of the encoder and, if the source task has one, of its decoder."""
-        return [name for name in source.names if not name.startswith("head.")]
-
-    def _build_model(self, setup: TwinSetup, classes: int) -> UniversalModel:
-        from p2pftl.learning.tasks.encoder.model import UniversalModel
-
-        return setup.make_once(  # type: ignore[no-any-return]
-            "model",
-            lambda: UniversalModel(self, classes, setup.seed, setup.compute, self.weights),
-        )
-
-
-@dataclass(frozen=True)
-class UniversalEncoder(EncoderTask):
-    """Train one encoder that all twins share, with a private head for each."""
-
-    metrics: ClassVar[MetricSet] = UNIVERSAL_METRICS
-    unsupported: ClassVar[Mapping[str, str]] = {
-        setting: reason
-        for setting, reason in _UNSUPPORTED_SETTINGS.items()
-        if setting not in ("cloud=universal", "training.loss=balanced", "save_predictions=true")
-    } | {"pooled": "a pooled run has a single twin, which cannot have the heads of all twins"}
+    shrink: Annotated[float, Interval(gt=0, le=1)] = 0.3
+    data_kinds: ClassVar[tuple[DataKind, ...]] = (*Classification.data_kinds, "domains")
+    has_private_heads: ClassVar[bool] = True
+    unsupported: ClassVar[Mapping[str, str]] = _UNSUPPORTED_SETTINGS | {
+        "pooled": "a pooled run has a single twin, which cannot have the heads of all twins"
+    }
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
-        transfer = scenario.transfer
-        head_is_private = (
-            isinstance(transfer, FedPer) and transfer.layers == 1
-        ) or not scenario.exchanges
-        if not (head_is_private and isinstance(transfer, FedPer | Head | Full)):
+        if scenario.exchanges and scenario.transfer.shares_head:
             problem = "every twin has its own classes, so the heads must not be shared"
-            yield Conflict("transfer", problem, "use transfer: fedper")
-
-    def accepts_metric(self, metric: ImageMetric) -> bool:
-        return True
+            yield Conflict("transfer", problem, "use transfer: shared_blocks or fedper")
+        if scenario.knowledge and scenario.knowledge.needs_common_classes:
+            problem = "every twin has its own classes, and this policy needs common ones"
+            yield Conflict("knowledge", problem, "use regmean, or leave it out")
+        source = scenario.data.source
+        if scenario.privacy and isinstance(source, Domains) and source.left_out:
+            yield report_leak("data.left_out", "its twin fits a head without noise", "leave it out")
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return "to answer a question of its own with a head of its own"
 
-    def list_output_classes(self, classes: tuple[str, ...], *, trains: bool) -> tuple[str, ...]:
-        return classes if trains else ()
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        from p2pftl.learning.tasks.model_info import check_embeddings
 
-    def get_layout(self, data: DataShape) -> ParameterLayout:
-        from p2pftl.learning.tasks.encoder.model import get_encoder_layout
+        network = super().build_flat_network(data, seed, compute)
+        check_embeddings(network, replace(data.model, image_size=data.size), "task")
+        return network
 
-        return get_encoder_layout(self, len(data.classes))
-
-    def build_task(self, setup: TwinSetup) -> Task:
+    def build_learner(self, setup: TwinSetup) -> ClassificationTask:
         from p2pftl.learning.tasks.encoder.private_heads import PrivateHeadTask
+        from p2pftl.learning.tasks.network_learner import list_learner_fields
 
-        model = self._build_model(setup, len(setup.data.classes))
         return PrivateHeadTask(
-            setup.name,
-            model,
-            setup.make_once("start", model.to_vector),
-            setup.cohorts,
-            setup.recipe,
-            setup.transfer,
-            setup.seed,
-            len(setup.own_classes or setup.data.classes),
-            extra_metrics=setup.extra_metrics,
-            receive_only=setup.receive_only,
-            last_round=setup.last_round,
+            **list_learner_fields(self, setup),
+            classes=len(setup.own_classes or setup.data.classes),
+            own_test_rows=setup.own_test_rows,
+            shrink=self.shrink,
         )
 
 
 @dataclass(frozen=True)
-class MaskedImages(Masking, EncoderTask):
-    """Pretrain an encoder without labels, by masked image modelling (Xie et al. 2022)."""
+class MaskedImages(NetworkTask):
+    """Train the backbone without labels, by masked image modelling (SimMIM, Xie et al. 2022).
 
-    metrics: ClassVar[MetricSet] = MASKED_METRICS
+    Attributes:
+        unit: side of a masked square, pixels
+        ratio: share of the squares that are masked
+    """
+
+    unit: Annotated[int, Interval(ge=4, le=64)] = 8
+    ratio: Annotated[float, Interval(ge=0.1, le=0.9)] = 0.6
+    metrics: ClassVar[MetricSet] = MetricSet(
+        (
+            Metric(
+                "gain",
+                "error reduction",
+                description="how much smaller the error over masked pixels is than with the mean of"
+                " the visible ones",
+            ),
+            Metric(
+                "loss",
+                "error over masked pixels",
+                higher_is_better=False,
+                is_share=False,
+                description="mean absolute error, grey levels in [0, 1]",
+            ),
+        )
+    )
+    data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "domains")
+    output_names: ClassVar[tuple[str, ...]] = ("restored",)
+    initial_settings: ClassVar[tuple[str, ...] | None] = ()
+    repeats_inputs: ClassVar[bool] = False
     unsupported: ClassVar[Mapping[str, str]] = {
+        **{key: text for key, text in NetworkTask.unsupported.items() if key != "model.backbone"},
         **_UNSUPPORTED_SETTINGS,
         "training.loss": "the error over masked pixels is the loss",
         "training.augment": "masked images have their own augmentation",
     }
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
-        if not isinstance(scenario.transfer, Full):
-            problem = "encoder and decoder are always trained and shared as a whole"
-            yield Conflict("transfer", problem, "use full")
+        if isinstance(scenario.model, CustomModelSpec):
+            problem = "the feature maps of a network of your own are not known"
+            yield Conflict("model", problem, "use a built-in network, or one of the hub")
+        if 0 < scenario.data.source.size <= self.unit:
+            yield Conflict(
+                "task.unit", "one square would hide the whole image", "use a smaller one"
+            )
+
+    def describe_network(self) -> str:
+        return ""
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return "to restore masked pixels"
 
-    def list_output_classes(self, classes: tuple[str, ...], *, trains: bool) -> tuple[str, ...]:
-        return ()
+    def build_network(self, data: DataShape) -> nn.Module:
+        from p2pftl.learning.tasks.encoder.masked_images import RestoringNetwork
 
-    def get_layout(self, data: DataShape) -> ParameterLayout:
-        from p2pftl.learning.tasks.encoder.model import get_encoder_layout
+        return RestoringNetwork(data)
 
-        return get_encoder_layout(self, 0)
+    def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
+        from p2pftl.learning.tasks.encoder.masked_images import build_restoring_network
 
-    def build_task(self, setup: TwinSetup) -> Task:
-        from p2pftl.learning.tasks.encoder.masked_images import MaskedImageTask
+        return build_restoring_network(data, seed, compute)
 
-        model = self._build_model(setup, 0)
-        return MaskedImageTask(
-            setup.name,
-            model,
-            setup.make_once("start", model.to_vector),
-            setup.cohorts,
-            setup.recipe,
-            setup.transfer,
-            setup.seed,
-            Masking(self.unit, self.ratio),
-            setup.receive_only,
-            len(setup.own_classes),
-        )
+    def make_batch(
+        self, cohort: Any, rows: RowIndices, recipe: TrainingConfig, generator: np.random.Generator
+    ) -> Batch:
+        return self.mask(super().make_batch(cohort, rows, recipe, generator).inputs, generator)
+
+    def mask(self, images: Tensor, generator: np.random.Generator) -> Batch:
+        """Hide random squares of images [B, 1, H, W]; the targets are images and hidden pixels."""
+        import torch
+
+        side, unit = images.shape[-1], self.unit
+        across = -(-side // unit)
+        count = np.clip(round(self.ratio * across**2), 1, across**2 - 1)
+        squares = generator.random((len(images), across**2)).argsort(1) < count
+        pixels = squares.reshape(-1, 1, across, across).repeat(unit, 2).repeat(unit, 3)
+        is_hidden = torch.from_numpy(pixels[..., :side, :side])
+        return Batch(images.masked_fill(is_hidden, MASK_GREY), (images, is_hidden))
+
+    def compute_loss(self, outputs: Tensor, targets: tuple[Tensor, Tensor]) -> Tensor:
+        """Return the mean absolute error over the hidden pixels."""
+        images, is_hidden = targets
+        return _average_pixels((outputs - images).abs(), is_hidden).mean()
+
+    def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
+        loss, plain = self._measure_errors(network, cohort).mean(0).tolist()
+        return {"loss": loss, "gain": 1 - loss / plain if plain else None}
+
+    def predict(
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
+    ) -> Mapping[str, Sequence[object]]:
+        """Return each image's error over masked pixels."""
+        return {"error": self._measure_errors(network, cohort)[:, 0].tolist()}
+
+    def _measure_errors(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
+        """Return the errors [N, 2] of the network and of the visible mean, with fixed masks."""
+        import torch
+
+        generator, errors = make_generator(0, "mask"), []
+        for rows in cohort.split_for_inference():
+            batch = self.mask(torch.from_numpy(cohort.images(rows)), generator)
+            images, is_hidden = batch.targets
+            plain = _average_pixels(images, ~is_hidden)[..., None, None].expand_as(images)
+            answers = torch.cat((network(batch.inputs), plain), 1)
+            errors.append(_average_pixels((answers - images).abs(), is_hidden))
+        return torch.cat(errors)
+
+
+def _average_pixels(values: Tensor, is_counted: Tensor) -> Tensor:
+    """Return the means [B, C] of values [B, C, H, W] over some pixels [B, 1, H, W]."""
+    return (values * is_counted).sum((2, 3)) / is_counted.sum((2, 3))

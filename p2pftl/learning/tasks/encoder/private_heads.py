@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 
-from torch import Tensor
+import numpy as np
+from torch import Tensor, nn
 
 from p2pftl.core.params import Vector
+from p2pftl.data.cohort import Cohort
 from p2pftl.learning.interfaces import (
     CurrentData,
+    FinishedModel,
     LocalTrainingResult,
     OptimizerState,
-    RoundWorkload,
     Teacher,
 )
-from p2pftl.learning.tasks.classification.policy import Classification
+from p2pftl.learning.lda.class_statistics import (
+    choose_temperature,
+    compute_class_statistics,
+    set_head_from_statistics,
+    sum_log_losses,
+)
+from p2pftl.learning.lda.head_choice import EmbeddedImages
 from p2pftl.learning.tasks.classification.task import ClassificationTask
-from p2pftl.learning.tasks.encoder.linear_probe import EncoderProbe
-from p2pftl.learning.tasks.encoder.model import UniversalModel
-from p2pftl.learning.tasks.interfaces import NetworkPolicy
+
+MIN_CENTRED_BATCH = 8  # smaller batches, and those of a few bags, often hold a single class
 
 
 @dataclass(frozen=True)
@@ -29,23 +35,22 @@ class PrivateHeadTask(ClassificationTask):
     """Classification with a head for the twin's own classes.
 
     The head has as many outputs as the largest label set of the run, so that all twins have the
-    same layout. Loss and score use only the first `classes` of them. The transfer policy must keep
-    the head private (`fedper`).
+    same layout. Loss and score use only the first `classes` of them.
 
     Attributes:
-        cohorts: images by split, with labels 0..classes-1 of the twin's own classes
-        receive_only: whether the twin only receives updates; then it does not train, and its head
-            is not scored
+        shrink: see `fit_linear_discriminant`
     """
 
-    receive_only: bool = False
-    policy: NetworkPolicy = field(default=Classification(), kw_only=True)
+    shrink: float
 
-    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
-        workload = super().workload(round, data)
-        if self.receive_only:
-            return replace(workload, available_samples=0, receive_only=True)
-        return workload
+    @property
+    def _last_layer(self) -> nn.Module:
+        return self.model.module.get_submodule(self.layout.names[-1].rpartition(".")[0])
+
+    @contextmanager
+    def use_model(self) -> Iterator[None]:
+        with self._last_layer.register_forward_hook(lambda *call: call[-1][:, : self.classes]):
+            yield
 
     def train_locally(
         self,
@@ -55,45 +60,48 @@ class PrivateHeadTask(ClassificationTask):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train on the current data.
+        """Train with logits that are centred in each batch; the bias takes over the last mean.
 
-        `teachers` must be empty, because other twins may have other classes.
-
-        Raises:
-            TrainingDiverged: E340
+        Pooled features have a large common part. Without centring, the first steps spend the
+        encoder on moving it (mean-only batch normalisation, Salimans and Kingma 2016).
         """
-        assert not teachers
-        with self.use_model():
-            return super().train_locally(vector, round, data, optimizer_state)
+        means, has_bags = [], self.cohort("train", data).bags is not None
 
-    def use_model(self) -> AbstractContextManager[None]:
-        return self._universal.limit_outputs(self.classes)
+        def centre(_: nn.Module, inputs: object, logits: Tensor) -> Tensor:
+            if has_bags or len(logits) < MIN_CENTRED_BATCH:
+                return logits
+            mean = logits.mean((0, *range(2, logits.dim())), keepdim=True)
+            means.append(mean.detach().flatten())
+            return logits - mean
 
-    def score(
-        self, vector: Vector, split: str, data: CurrentData, round: int
-    ) -> Mapping[str, object]:
-        """Return the metrics for the twin's own classes, and those of `EncoderProbe`."""
-        if self.receive_only:
-            return self._encoder_probe(vector, split)
-        with self._universal.limit_outputs(self.classes):
-            head_metrics = super().score(vector, split, data, round)
-        if head_metrics and split != "train":
-            return {**head_metrics, **self._encoder_probe(vector, split)}
-        return head_metrics
+        with self._last_layer.register_forward_hook(centre), self.use_model():
+            result = super().train_locally(vector, round, data, optimizer_state, teachers)
+        if means:
+            result.vector[self.layout.spans[-1][0] :] -= means[-1].numpy(force=True)
+        return result
+
+    def compute_image_logits(self, vector: Vector, cohort: Cohort, round: int) -> Tensor:
+        return super().compute_image_logits(vector, cohort, round)[:, : self.classes]
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the features of images, and the logits of the twin's classes if it has trained."""
-        with self._universal.limit_outputs(self.classes), self.model.use_32_bits():
-            logits = super().compute_outputs(vector, images)
-            features = self._universal.compute_pooled_features(images)
-        return [features] if self.receive_only else [features, *logits]
+        return [logits[:, : self.classes] for logits in super().compute_outputs(vector, images)]
 
-    @cached_property
-    def _encoder_probe(self) -> EncoderProbe:
-        return EncoderProbe(self._universal, self.start, self.cohorts, self.classes)
+    def finish_round(
+        self, vector: Vector, round: int, data: CurrentData, *, is_last: bool
+    ) -> FinishedModel:
+        """Fit the head to the merged encoder by LDA, unless the next round will train it."""
+        if not ((is_last or self.receive_only) and len(self.cohort("train", data))):
+            return FinishedModel(vector)
+        with np.errstate(all="ignore"):  # an attacker's encoder may overflow
+            fitted = self._fit_head(vector, self.cohort("train", data), round).copy()
+            logits, labels = self.compute_logits(fitted, "validation", data, round)
+            losses = sum_log_losses(logits.double().numpy(), labels, smooth=True)
+            fitted[self.layout.spans[-2][0] :] /= choose_temperature([losses.astype(np.float32)])
+        return FinishedModel(fitted)
 
-    @property
-    def _universal(self) -> UniversalModel:
-        assert isinstance(self.model, UniversalModel)
-        assert self.classes <= self.model.classes
-        return self.model
+    def _fit_head(self, vector: Vector, cohort: Cohort, round: int) -> Vector:
+        embeddings, labels = self.embed_images(vector, cohort, round), cohort.labels
+        own = EmbeddedImages(embeddings, labels, cohort.get_patients(), cohort.bags, self.classes)
+        (outputs,) = self.layout.shapes[-1]
+        statistics = compute_class_statistics(embeddings, labels, outputs, own.is_fitted)
+        return set_head_from_statistics(vector, statistics, self.layout, self.shrink, "diagonal")

@@ -88,19 +88,9 @@ CASES: dict[str, dict[str, Any]] = {
         "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 64},
         "evaluate": {"threshold": 0.01},
     },
-    "masked_images": {"task": {"use": "masked_images", "width": 8}, "data": DOMAINS},
-    "universal": {
-        "task": {"use": "universal", "width": 8},
-        "data": DOMAINS,
-        "transfer": "fedper",
-        "partners": "none",
-        "cloud": {
-            "use": "universal",
-            "steps": 2,
-            "batch": 8,
-            "images": PICTURES | {"path": "c.npz"},
-        },
-    },
+    "masked_images": {"task": "masked_images", "data": DOMAINS},
+    "universal": {"task": "universal", "data": DOMAINS, "method": "universal"},
+    "pretrained-levels": {"model": {"use": "./tiny", "levels": 3}, "method": "universal"},
 }
 
 
@@ -108,7 +98,7 @@ CASES: dict[str, dict[str, Any]] = {
 def folder(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with the files that the cases name."""
     monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
-    for seed, name in enumerate("abc"):
+    for seed, name in enumerate("ab"):
         images = stripes(40, 2, size=32, seed=seed)
         np.savez(tmp_path / f"{name}.npz", train_images=images.pixels, train_labels=images.labels)
     (tmp_path / "network.py").write_text(NETWORK)

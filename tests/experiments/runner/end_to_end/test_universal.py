@@ -1,67 +1,67 @@
-"""Test the universal encoder in whole runs: pretraining, private heads and fusion."""
+"""Test the universal encoder in whole runs: pretraining, private heads and RegMean."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 
 import numpy as np
 import pytest
+import torch
 import yaml
-from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.params import Vector
-from p2pftl.policies.server.universal import UniversalFusion
+from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.networks.model_file import read_model_file
+from p2pftl.policies.knowledge.regmean import GRAM, PRODUCT, UNUSABLE_SUMS, RegMeanTask
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.scheduler import Scheduler
-from p2pftl.topology.graph import CLOUD
-from p2pftl.twin.transport.messages import MAX_HEADER_BYTES
+from tests.hub import save_timm_model, save_transformers_model
 from tests.learning.tasks.encoder.shapes import stripes
 from tests.toys import Wire
 
 NAMES = ("four", "three", "two")
-MASKED = {"use": "masked_images", "width": 8}
+MASKED = {"task": "masked_images", "method": "fedavg"}
+METHODS = ("method=universal", "method=gossip_universal")
 Make = Callable[..., Path]
 
 
 @pytest.fixture
 def make(tmp_path: Path) -> Make:
     """Write stripes in two, three and four directions, and a scenario over them."""
-    for place, (name, classes) in enumerate({"two": 2, "three": 3, "four": 4, "cloud": 2}.items()):
-        cohort = stripes(24 if name == "cloud" else 40, classes, size=32, seed=place)
-        labels = cohort.labels if name != "cloud" else np.arange(24) % 2
-        np.savez(tmp_path / f"{name}.npz", train_images=cohort.pixels, train_labels=labels)
+    for place, (name, classes) in enumerate({"two": 2, "three": 3, "four": 4}.items()):
+        cohort = stripes(20 * classes, classes, size=32, seed=place)
+        np.savez(tmp_path / f"{name}.npz", train_images=cohort.pixels, train_labels=cohort.labels)
 
     def written(name: str = "encoders", **changes: Any) -> Path:
         held = {
-            one: {"use": "npz", "path": str(tmp_path / f"{one}.npz"), "size": 32}
-            for one in ("two", "three", "four", "cloud")
+            one: {"use": "npz", "path": str(tmp_path / f"{one}.npz"), "size": 32} for one in NAMES
         }
         content = {
             "name": name,
             "seed": 1,
-            "rounds": 2,
+            "rounds": 1,
             "topology": {"use": "complete", "names": list(NAMES)},
             "data": {
                 "use": "domains",
                 "size": 32,
                 "test": 0.3,
-                "domains": {one: held[one] for one in NAMES},
+                "domains": held,
             },
-            "task": {"use": "universal", "width": 8},
-            "transfer": "fedper",
-            "partners": "none",
-            "training": {"optimizer": "adam", "lr": 2e-3, "batch": 8, "epochs": 1},
-            "cloud": {"use": "universal", "steps": 3, "batch": 8, "images": held["cloud"]},
+            "task": "universal",
+            "method": "universal",
+            "training": {"optimizer": "adam", "lr": 2e-3, "batch": 8, "steps": 4},
         }
         content = {key: value for key, value in {**content, **changes}.items() if value is not None}
         file = tmp_path / f"{name}.yaml"
@@ -92,178 +92,240 @@ def tapped(file: Path, *changes: str) -> tuple[Any, list[Envelope], dict[str, Ve
     first = executor.start(
         plan.make_participant_factory(None),
         plan.pack_processes(1).workers,
-        CheckpointStore(file.parent / "state"),
+        CheckpointStore(Path(mkdtemp(dir=file.parent))),
     )
     for _ in Scheduler(plan.world, executor, first):
         pass
     return plan, executor.messages, {name: executor.vector(name) for name in plan.topology.names}
 
 
-def test_stage_by_stage_from_masked_images_to_a_universal_encoder(make: Make) -> None:
-    make("stage-0", cloud=None, transfer=None, partners=None, task=MASKED)
-    found = run_summary(make(source={"scenario": "stage-0.yaml", "overlap": True}))
-    assert found["metric"] == "probe"
-    assert set(found["twins"]) == set(NAMES)
+def build_task(file: Path, name: str, *changes: str) -> Any:
+    factory = compile_plan(load_scenario(file, changes)).make_participant_factory(None)
+    return factory.build_task(name, factory.read_cohorts(name))
+
+
+def read_encoders(file: Path, *changes: str) -> np.ndarray:
+    """Return the trained layers below the head after a run, [twins, elements]."""
+    plan, _, vectors = tapped(file, *changes)
+    end = plan.layout.ranges(plan.layout.names_in_groups(plan.layout.depth - 1))[0][0]
+    return np.stack([vectors[name][:end] for name in NAMES])
+
+
+GROUPED = """
+from torch import nn
+def build(num_classes):
+    return nn.Sequential(
+        nn.Conv2d(1, 4, 3, 2), nn.ReLU(), nn.Conv2d(4, 6, 3, 2, 1, groups=2), nn.ReLU(),
+        nn.AdaptiveAvgPool2d(2), nn.Flatten(), nn.Linear(24, 8), nn.Tanh(),
+        nn.Linear(8, num_classes),
+    )
+"""
+
+
+def test_merged_layers_are_the_least_squares_fit_to_the_local_layers(
+    make: Make, tmp_path: Path
+) -> None:
+    (tmp_path / "grouped.py").write_text(GROUPED)
+    file = make(model={"use": "grouped.py:build"}, transfer="fedper")
+    local = tapped(file, "cloud=null")[2]
+    plan, _, vectors = tapped(file)
+    merged = plan.layout.unflatten(vectors["two"])
+    for layer, groups in ((2, 2), (6, 1)):
+        inputs, weights = [], []
+        for name in NAMES:
+            task = build_task(file, name).task
+            task.model.load(local[name])
+            images = task.model.prepare_input(torch.from_numpy(task.cohorts["train"].images()))
+            x = task.model.module[:layer](images).double()
+            x = torch.nn.functional.unfold(x, 3, 1, 1, 2).mT.flatten(0, 1) if groups > 1 else x
+            x = torch.stack(x.chunk(groups, 1)) / x.square().sum(0).mean().sqrt()
+            ridge = 0.1**0.5 * torch.eye(x.shape[2]).expand(groups, -1, -1)
+            inputs.append(torch.cat((x, ridge), 1))
+            weights.append(task.model.module[layer].weight.double().reshape(groups, -1, x.shape[2]))
+        outputs = torch.cat([x @ w.mT for x, w in zip(inputs, weights, strict=True)], 1)
+        expected = torch.linalg.lstsq(torch.cat(inputs, 1), outputs).solution.mT
+        np.testing.assert_allclose(merged[f"{layer}.weight"].ravel(), expected.ravel(), atol=1e-6)
+        assert (expected - sum(weights) / 3).abs().max() > 1e-4
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("network", ["compact", "test_vit", "test_efficientnet", "dinov2"])
+def test_tree_and_cloud_give_all_twins_one_encoder(
+    make: Make, tmp_path: Path, network: str
+) -> None:
+    file = make(model=provide_network(network, tmp_path), transfer={"blocks": 2})
+    cloud, tree = (read_encoders(file, method) for method in METHODS)
+    assert (cloud == cloud[0]).all()
+    np.testing.assert_allclose(tree, cloud, atol=1e-5)
+    local = read_encoders(file, "cloud=null")
+    for mean in (local.mean(0), read_encoders(file, "knowledge=null")[0]):
+        assert np.abs(mean - cloud[0]).max() > 1e-3
+
+
+def provide_network(name: str, folder: Path) -> dict[str, Any]:
+    if name == "compact":
+        return {}
+    if name == "dinov2":
+        save_transformers_model(folder / "tiny")
+    else:
+        save_timm_model(folder / "tiny", name)
+    return {"use": "./tiny"}
+
+
+def join_payloads(messages: list[Envelope]) -> bytes:
+    return b"".join(bytes(one.payload) for one in messages if one.payload is not None)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("method", METHODS)
+def test_secure_sum_hides_each_gram_matrix_and_gives_the_same_encoder(
+    make: Make, method: str
+) -> None:
+    file, secure = make(), "secure_aggregation={}"
+    plain, masked = (join_payloads(tapped(file, method, *more)[1]) for more in ((), (secure,)))
+    seen = 0
+    for name in NAMES:
+        task = build_task(file, name)
+        vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None).vector
+        model, sums = task.split_vector(vector)
+        seen += sums[:64].tobytes() in plain
+        assert sums[:64].tobytes() not in masked
+        assert np.rint(sums[:64] * 2.0**24).astype(np.int64).tobytes() not in masked
+        assert model[task.task.layout.spans[-2][0] :][:64].tobytes() not in plain  # its head
+    assert seen
+    expected = read_encoders(file, method)
+    np.testing.assert_allclose(read_encoders(file, method, secure), expected, atol=1e-5)
+
+
+def test_training_does_not_spend_the_encoder_on_an_offset_of_the_logits(make: Make) -> None:
+    task = build_task(make(training={"batch": 16, "steps": 2}), "four").task
+    shifted = task.start.copy()
+    shifted[-1] += 3
+    one, other = (task.train_locally(v, 0, CurrentData(), None) for v in (task.start, shifted))
+    np.testing.assert_allclose(one.vector, other.vector, atol=1e-5)
+
+
+def test_gram_matrices_of_too_few_patients_do_not_depend_on_them(make: Make) -> None:
+    def send_gram(name: str, least: int) -> bytes:
+        task = build_task(make(knowledge={"min_patients": least}), name)
+        tensors = task.layout.unflatten(task.attach_sums(task.task.start, 0, CurrentData()))
+        return bytes(tensors[task.layout.extra_names[0]])
+
+    assert send_gram("two", 99) == send_gram("three", 99) != send_gram("three", 5)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(("part", "factor"), [(GRAM, -9.0), (PRODUCT, 1e9), (GRAM, np.nan)])
+@pytest.mark.parametrize("method", METHODS)
+def test_malformed_sums_are_reported_and_spoil_no_model(
+    make: Make, monkeypatch: pytest.MonkeyPatch, method: str, part: str, factor: float
+) -> None:
+    honest = RegMeanTask.attach_sums
+
+    def forge(self: RegMeanTask, *arguments: Any) -> Vector:
+        tensors = self.layout.unflatten(honest(self, *arguments))
+        for name in tensors:
+            tensors[name] *= factor if self.task.name == "two" and name.startswith(part) else 1
+        return self.layout.flatten(tensors)
+
+    monkeypatch.setattr(RegMeanTask, "attach_sums", forge)
+    file = make()
+    found = read_encoders(file, method)
+    without = "data.left_out=two" if np.isnan(factor) else "knowledge=null"
+    np.testing.assert_allclose(found[:2], read_encoders(file, without)[:2], atol=1e-5)
+    if not np.isnan(factor):
+        arguments = ["run", str(file), "--executor", "local", "--out", str(file.parent / "out")]
+        output = CliRunner().invoke(app, [*arguments, "--set", method]).output
+        assert UNUSABLE_SUMS in " ".join(output.split())
+
+
+@pytest.mark.slow
+def test_private_run_fits_no_head_without_noise(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = make(method="fedavg", transfer="shared_blocks")
+    monkeypatch.setattr(type(build_task(file, "two")), "_fit_head", lambda *_: pytest.fail("LDA"))
+    tapped(file, "privacy={epsilon: 8}")
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("method", METHODS)
+def test_left_out_domain_gets_the_encoder_and_does_not_change_it(
+    make: Make, tmp_path: Path, method: str
+) -> None:
+    file, changes = make(rounds=2), ("data.left_out=three", method)
+    before = read_encoders(file, *changes)
+    assert (before == before[0]).all()
+    other = stripes(60, 3, seed=9)
+    np.savez(tmp_path / "three.npz", train_images=other.pixels, train_labels=other.labels)
+    np.testing.assert_array_equal(read_encoders(file, *changes), before)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("network", ["compact", "test_resnet", "test_vit"])
+def test_masked_images_start_the_members_whose_encoder_starts_a_small_site(
+    make: Make, tmp_path: Path, network: str
+) -> None:
+    model = provide_network(network, tmp_path)
+    make("stage-0", model=model, **MASKED)
+    source = {"scenario": "stage-0.yaml", "overlap": True}
+    found = run_summary(make(model=model, source=source), "--set", "data.left_out=three")
+    (out,) = (tmp_path / "out").iterdir()
+    assert "left_out: three" in (out / "source" / "scenario.yaml").read_text()
     for name, classes in (("two", 2), ("three", 3), ("four", 4)):
         test = found["twins"][name]["test"]
-        assert len(test["confusion"]) == len(test["confusion"][0]) == classes
-        assert all(
-            0 <= test[key] <= 1 for key in ("probe", "probe_start", "accuracy", "balanced_accuracy")
-        )
-    out = next((make().parent / "out").iterdir())
-    first = json.loads((out / "source" / "summary.json").read_text())
-    assert first["metric"] == "gain"
-    assert all(
-        "confusion" not in twin["test"] and "probe" in twin["test"]
-        for twin in first["twins"].values()
-    )
-    report = (out / "report.html").read_text()
-    assert "its own test images" in report
-    assert "mean over the twins</b>" not in report
-    kept = load_file(out / "models" / "two.safetensors")
-    assert not any(name.startswith("decoder") for name in kept)
-
-
-def test_what_travels_is_the_encoder_and_nothing_of_heads_or_images(make: Make) -> None:
-    plan, messages, vectors = tapped(make())
-    encoder = plan.layout.ranges(plan.layout.names_in_groups(plan.layout.depth - 1))[0][0]
-    assert {message.sender for message in messages} == {CLOUD, *NAMES}
-    assert all(
-        message.payload is not None and message.payload.nbytes == 4 * encoder
-        for message in messages
-    )
-    assert all(len(message.head) < MAX_HEADER_BYTES for message in messages)
-    heads = {name: vector[encoder:].tobytes() for name, vector in vectors.items()}
-    assert len(set(heads.values())) == len(NAMES)
-    assert not any(
-        head in bytes(message.payload) for message in messages for head in heads.values()
-    )  # type: ignore[arg-type]
-    recruiter = plan.make_participant_factory(None)
-    pixels = [recruiter.source.read(shard.train[:1]).pixels[0] for shard in plan.shards.values()]
-    wanted = [
-        form
-        for one in pixels
-        for form in (one[8:16].tobytes(), (one[8:16].astype(np.float32) / 255).tobytes())
-    ]
-    assert not any(
-        form in bytes(message.payload) + message.head for message in messages for form in wanted
-    )  # type: ignore[arg-type]
+        assert np.shape(test["confusion"]) == (classes, classes)
+        assert test["auroc"] > 0.75
+        saved = load_model(out / "models" / f"{name}.safetensors")
+        assert saved.difference is not None
+        assert saved.network(torch.zeros(1, 1, 32, 32)).shape == (1, classes)
+    data = {"use": "npz", "path": "two.npz", "size": 32}
+    model |= {"weights": str(saved.path)}
+    run_summary(make("small", model=model, data=data, task=None, method="gossip_lda"))
+    small = read_model_file(tmp_path / "out/small/models/two.safetensors")[1]
+    changed = {name for name in small if not np.array_equal(small[name], saved.tensors[name])}
+    assert changed == {"head.weight", "head.bias"}
 
 
 @pytest.mark.slow
-def test_the_cloud_looks_at_no_label(make: Make, tmp_path: Path) -> None:
-    file = make()
-    found = [vector.tobytes() for vector in tapped(file)[2].values()]
-    with np.load(tmp_path / "cloud.npz") as content:
-        np.savez(
-            tmp_path / "cloud.npz",
-            train_images=content["train_images"],
-            train_labels=content["train_labels"][::-1] * 1,
-        )
-    assert [vector.tobytes() for vector in tapped(file)[2].values()] == found
+def test_masked_images_learn_to_restore_what_they_cannot_see(make: Make) -> None:
+    training = {"optimizer": "adam", "lr": 3e-3, "steps": 150}
+    task = build_task(make(**MASKED, training=training), "two")
+    trained = task.train_locally(task.start, 0, CurrentData(), None).vector
+    assert task.score(task.start, "test", CurrentData(), 0)["gain"] < 0.1
+    assert task.score(trained, "test", CurrentData(), 0)["gain"] > 0.3
+    assert task.policy.score(lambda masked: masked, task.cohorts["test"])["gain"] < 0.1
 
 
-def test_the_cloud_is_given_no_image_of_a_twin(make: Make, tmp_path: Path) -> None:
-    file = make(
-        cloud={
-            "use": "universal",
-            "images": {"use": "npz", "path": str(tmp_path / "two.npz"), "size": 32},
-        }
-    )
-    with pytest.raises(P2pftlError, match="belong to a twin"):
-        compile_plan(load_scenario(file)).prepare_data(lambda done, of: None)
-
-
-@pytest.mark.parametrize("changes", [(), ("cloud=null", "partners=all")])
-@pytest.mark.slow_after_first
-def test_a_domain_that_is_left_out_is_told_the_encoder_and_tells_nothing(
-    make: Make, tmp_path: Path, changes: tuple[str, ...]
-) -> None:
-    file, out = make(), "data.left_out=three"
-    plan, messages, vectors = tapped(file, out, *changes)
-    assert all(
-        message.payload is not None and message.payload.nbytes == 0
-        for message in messages
-        if message.sender == "three"
-    )
-    encoder = plan.layout.ranges(plan.layout.names_in_groups(plan.layout.depth - 1))[0][0]
-    if not changes:
-        assert np.array_equal(vectors["three"][:encoder], vectors["two"][:encoder])
-    with np.load(tmp_path / "three.npz") as content:
-        np.savez(
-            tmp_path / "three.npz",
-            train_images=255 - content["train_images"],
-            train_labels=content["train_labels"],
-        )
-    again = tapped(file, out, *changes)[2]
-    assert {name: vector.tobytes() for name, vector in again.items()} == {
-        name: vector.tobytes() for name, vector in vectors.items()
-    }
-
-
-@pytest.mark.slow
-def test_left_out_here_is_left_out_of_stage_0_too(make: Make) -> None:
-    make(
-        "stage-0",
-        cloud=None,
-        transfer=None,
-        partners=None,
-        task=MASKED,
-        pooled=True,
-    )
-    found = run_summary(
-        make(source={"scenario": "stage-0.yaml", "overlap": True}), "--set", "data.left_out=three"
-    )
-    out = next((make().parent / "out").iterdir())
-    assert "left_out: three" in (out / "source" / "scenario.yaml").read_text()
-    test = found["twins"]["three"]["test"]
-    assert test["accuracy"] is None
-    assert 0 <= test["probe"] <= 1
-
-
-def test_a_scenario_with_domains_is_written_out_and_read_back(make: Make, tmp_path: Path) -> None:
+def test_scenario_with_domains_is_written_out_and_read_back(make: Make, tmp_path: Path) -> None:
     scenario = load_scenario(make())
-    again = tmp_path / "again.yaml"
-    again.write_text(dump_scenario(scenario))
-    assert load_scenario(again) == scenario
-    assert isinstance(scenario.cloud.coordinator, UniversalFusion) if scenario.cloud else False
-    assert "samples" not in dump_scenario(scenario)
+    (tmp_path / "again.yaml").write_text(dump_scenario(scenario))
+    assert load_scenario(tmp_path / "again.yaml") == scenario
 
 
-WRONG: list[tuple[dict[str, Any], str]] = [
-    ({"transfer": "full"}, "fedper"),
-    ({"task": None, "cloud": None}, "use task: masked_images or universal"),
-    ({"task": MASKED, "transfer": None}, "merges universal encoders"),
-    ({"task": MASKED, "cloud": None}, "encoder and decoder"),
-    ({"pooled": True}, "heads of all"),
-    ({"model": {"backbone": "resnet18"}}, "a network of its own"),
-    ({"device": {}}, "leave it out"),
-    ({"arrivals": {}}, "leave it out"),
-    ({"knowledge": {"use": "mutual"}}, "leave it out"),
-    ({"save_predictions": True}, "leave it out"),
-    ({"task": {"use": "universal", "weights": "nowhere.safetensors"}}, "no such file"),
-]
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("more", [(), ("secure_aggregation={}",), ("exchange=records",)])
+def test_gram_matrices_are_never_sent_under_privacy(
+    make: Make, method: str, more: tuple[str, ...]
+) -> None:
+    with pytest.raises(P2pftlError, match=r"without noise|records|lda|head"):
+        load_scenario(make(), [method, "privacy={epsilon: 3}", *more])
 
 
 @pytest.mark.parametrize(
     ("changes", "said"),
-    WRONG,
-    ids=[next(iter(changes)) + str(at) for at, (changes, _) in enumerate(WRONG)],
+    [
+        (["transfer=full"], "heads must not be shared"),
+        (["task=classification"], "use task: masked_images or universal"),
+        (["task=masked_images"], "regmean is for classifiers"),
+        (["pooled=true"], "heads of all"),
+        (["knowledge=lda"], "needs common ones"),
+        (["cloud=fedadam"], "plain mean"),
+        (["secure_aggregation={}", "rounds=2"], "several sums"),
+        (["data.left_out=two", "knowledge=null", "privacy={epsilon: 3}"], "head without noise"),
+        (["data.left_out=two", "cloud=null", "partners=all", "aggregator=push_sum"], "left_out"),
+    ],
 )
-def test_what_does_not_go_together_is_refused(
-    make: Make, changes: dict[str, Any], said: str
-) -> None:
-    with pytest.raises(P2pftlError) as caught:
-        load_scenario(make(**changes))
-    assert caught.value.code in ("E127", "E128")
-    assert said in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    "changes", [("cloud=fedavg",), ("cloud=null", "partners=all", "aggregator=push_sum")]
-)
-def test_a_domain_is_left_out_only_where_that_can_be_done(
-    make: Make, changes: tuple[str, ...]
-) -> None:
-    with pytest.raises(P2pftlError, match="left_out"):
-        load_scenario(make(), ["data.left_out=two", *changes])
+def test_conflicts_are_refused(make: Make, changes: list[str], said: str) -> None:
+    with pytest.raises(P2pftlError, match=said):
+        load_scenario(make(), changes)

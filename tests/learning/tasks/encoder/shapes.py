@@ -6,7 +6,6 @@ import numpy as np
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.tasks.encoder.linear_probe import Domain
 
 
 def stripes(n: int, classes: int = 2, size: int = 32, seed: int = 0) -> Cohort:
@@ -24,15 +23,3 @@ def stripes(n: int, classes: int = 2, size: int = 32, seed: int = 0) -> Cohort:
         labels.astype(np.int64),
         "grey",
     )
-
-
-def domain(classes: int, seed: int, train: int = 24, test: int = 24) -> Domain:
-    """A domain of stripes in so many directions."""
-    return Domain(
-        stripes(train, classes, seed=2 * seed), stripes(test, classes, seed=2 * seed + 1), classes
-    )
-
-
-def mislabelled(cohort: Cohort) -> Cohort:
-    """The same images with labels that mean nothing."""
-    return Cohort(cohort.pixels, np.full(len(cohort), -7, np.int64), cohort.unit)

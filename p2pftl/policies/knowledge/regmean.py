@@ -1,0 +1,222 @@
+"""RegMean: merge models so that each layer imitates all of them (Jin et al. 2023)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated, Any
+
+import numpy as np
+from annotated_types import Ge
+
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.plugins.requirements import Conflict, Requires
+from p2pftl.learning.config import ModelSpec
+from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    FinishedModel,
+    FinishingTask,
+    LocalTrainingResult,
+    OptimizerState,
+    Teacher,
+)
+from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
+from p2pftl.learning.tasks.interfaces import TwinSetup
+from p2pftl.learning.transfer import TrainingPlan
+from p2pftl.twin.security.update_filter import MAX_SIZE
+
+if TYPE_CHECKING:
+    from p2pftl.learning.tasks.classification.task import ClassificationTask
+
+GRAM, PRODUCT = "regmean.gram.", "regmean.product."
+RIDGE = 0.1  # of the mean of a Gram matrix's diagonal
+UNUSABLE_SUMS = "the sums of regmean give no plausible weights, so the plain mean was kept"
+
+
+@dataclass(frozen=True)
+class RegMean(ParameterExtension):
+    """RegMean: let each merged layer imitate every twin's layer on that twin's own inputs.
+
+    For each shared linear or convolutional layer below the head, twin j sends the Gram matrix G_j
+    of the inputs and (W_j - W_0) G_j beside its model. Tree, cloud or secure sum add these up, and
+    every twin takes W = W_0 + (sum (W_j - W_0) G_j) (sum G_j)^-1 (Jin et al. 2023). Other tensors
+    are averaged. Gram matrices reveal patients, and grow with the square of a layer's inputs.
+
+    Attributes:
+        min_patients: fewest patients in a twin's Gram matrices, and in the difference of two
+            versions; a twin with fewer sends the identity instead
+    """
+
+    min_patients: Annotated[int, Ge(1)] = 1
+
+    prefix = "regmean."
+    needs_common_classes = False
+    disclosure = (
+        "Gram matrices: sums of the outer products of each shared layer's inputs over the training"
+        " images, without noise; they can show whether an image was among these, and its features"
+    )
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        return (
+            Requires(
+                "codec",
+                lambda codec: codec.exact,
+                "regmean inverts a matrix of the received values, which this codec rounds",
+                "use codec: dense",
+            ),
+            Requires(
+                "cloud.coordinator",
+                lambda coordinator: coordinator.is_mean,
+                "regmean needs the plain mean of the twins' sums",
+                "use cloud: fedavg",
+            ),
+            Requires(
+                "transfer",
+                lambda transfer: not transfer.trains_only_head,
+                "regmean merges the layers below the head, and none of them is trained",
+                "use transfer: shared_blocks",
+                unless=lambda scenario: not scenario.exchanges,
+            ),
+            *super().requires,
+        )
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if not (scenario.secure_aggregation and scenario.exchanges):
+            return
+        # The inputs of the first trained layer are the same in every round.
+        problem = "regmean would add one Gram matrix to several sums, whose difference shows a site"
+        every = scenario.cloud.every if scenario.cloud else 1
+        if (scenario.rounds - scenario.fine_tune) // every > 1:
+            yield Conflict("rounds", problem, "use rounds: 1, with more training.steps")
+        if scenario.live.new_studies:
+            yield Conflict("live.new_studies", problem)
+
+    def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
+        """Return the upper triangle of G and the product, for each group of a layer's channels."""
+        channel_groups, shapes, depths = dict(layout.linear_maps), dict[str, tuple[int, ...]](), []
+        for name, shape, depth in zip(layout.names, layout.shapes, layout.groups, strict=True):
+            if name in channel_groups and depth < layout.depth - 1:
+                groups, width = channel_groups[name], math.prod(shape[1:])
+                shapes[GRAM + name] = groups, width * (width + 1) // 2
+                shapes[PRODUCT + name] = groups, shape[0] // groups, width
+                depths += [depth, depth]
+        return ParameterLayout(
+            tuple(shapes), tuple(shapes.values()), tuple("sum" for _ in shapes), tuple(depths)
+        )
+
+    def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
+        """Share the sums of all layers that are shared."""
+        wanted = {prefix + name for prefix in (GRAM, PRODUCT) for name in plan.shared}
+        sums = (name for name in layout.extra_names if name in wanted)
+        return replace(plan, shared=(*plan.shared, *sums))
+
+    def extend_task(
+        self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
+    ) -> RegMeanTask:
+        return RegMeanTask(task, self, layout)
+
+
+@dataclass(frozen=True)
+class RegMeanTask(ExtendedParametersTask[RegMean]):
+    """The vector is [model | sums]; the sums are 0 except between training and the round's end."""
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Train the model, and compute its sums; `teachers` are ignored.
+
+        Raises:
+            TrainingDiverged: E340
+        """
+        result = self.train_model_only(vector, round, data, optimizer_state)
+        model = self.split_vector(result.vector)[0]
+        return replace(result, vector=self.attach_sums(model, round, data))
+
+    def attach_sums(self, model: Vector, round: int, data: CurrentData) -> Vector:
+        """Return the vector of a local model with the twin's sums."""
+        tensors = self.layout.unflatten(self._pad(model))
+        changes = self.task.layout.unflatten(model - self.task.start)
+        grams = self._measure_grams(model, round, data)
+        for name in self._list_layers(round):
+            groups, _, width = shape = tensors[PRODUCT + name].shape
+            gram = grams.pop(name, np.zeros((groups, width, width), np.float32))
+            # All twins count alike, and values near 1 suit the fixed point of a secure sum.
+            gram /= np.einsum("gii->gi", gram).mean() or 1.0
+            gram += RIDGE * np.eye(width, dtype=np.float32)
+            tensors[GRAM + name] = np.stack([part[_mask_upper(width)] for part in gram])
+            tensors[PRODUCT + name] = changes[name].reshape(shape) @ gram
+        return self.layout.flatten(tensors)
+
+    def merge_layers(self, vector: Vector, round: int) -> FinishedModel:
+        """Return the model, without sums, that follows from the mean of the twins' vectors."""
+        layout, tensors = self.task.layout, self.layout.unflatten(vector)
+        start = layout.unflatten(self.task.start)
+        for name in self._list_layers(round):
+            gram, product, mean = tensors[GRAM + name], tensors[PRODUCT + name], tensors[name]
+            if not (gram.any() or product.any()):  # nobody has trained
+                continue
+            with np.errstate(all="ignore"):
+                tensors[name] = start[name] + _solve(gram, product).reshape(mean.shape)
+                # The update filter has seen the models, but not what their sums give.
+                if not np.linalg.norm(tensors[name]) <= MAX_SIZE["weight"] * np.linalg.norm(mean):
+                    return FinishedModel(self.split_vector(vector)[0], UNUSABLE_SUMS)
+        return FinishedModel(layout.flatten(tensors))
+
+    def finish_round(
+        self, vector: Vector, round: int, data: CurrentData, *, is_last: bool
+    ) -> FinishedModel:
+        """Put the merged weights into the model, and forget the sums."""
+        model, problem = self.merge_layers(vector, round)
+        if isinstance(self.task, FinishingTask):
+            model = self.task.finish_round(model, round, data, is_last=is_last).vector
+        return FinishedModel(self._pad(model), problem)
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Any:
+        """Return the metrics of the merged model; the cloud's vector still has its sums."""
+        return self.task.score(self.merge_layers(vector, round).vector, split, data, round)
+
+    def _pad(self, model: Vector) -> Vector:
+        return np.pad(model, (0, self.layout.size - len(model)))
+
+    def _list_layers(self, round: int) -> list[str]:
+        sums = {*self.layout.extra_names}
+        return [name for name in self.task.training_plan(round).shared if GRAM + name in sums]
+
+    def _measure_grams(self, model: Vector, round: int, data: CurrentData) -> dict[str, Vector]:
+        """Return X^T X [groups, d, d] of each layer, over the training images that may be sent."""
+        from p2pftl.learning.networks.layer_inputs import GramRecorder  # imports torch
+
+        task, cohort = self.task, self.task.cohort("train", data)
+        everyone = np.ones(len(cohort), np.bool_)
+        rows = np.flatnonzero(task.ledger.select_exact(cohort, everyone, self.policy.min_patients))
+        recorder = GramRecorder({n: task.model.parameters[n] for n in self._list_layers(round)})
+        with recorder:
+            task.compute_image_logits(model, cohort.select(rows), round)
+        return {name: gram.numpy(force=True) for name, gram in recorder.grams.items()}
+
+
+def _solve(triangles: Vector, products: Vector) -> Vector:
+    """Return B G^-1 [groups, outputs, d]; NaN unless every G is positive definite."""
+    from scipy.linalg import cho_factor, cho_solve  # slow to import
+
+    width, solved = products.shape[-1], np.empty_like(products)
+    gram, upper = np.zeros((width, width)), _mask_upper(width)
+    for group, triangle in enumerate(triangles):
+        gram[upper] = triangle
+        try:
+            solved[group] = cho_solve(cho_factor(gram.T, lower=True), products[group].T).T
+        except ValueError:  # LinAlgError is one
+            return np.full_like(products, np.nan)
+    return solved
+
+
+def _mask_upper(width: int) -> np.ndarray:
+    return ~np.tri(width, k=-1, dtype=np.bool_)
