@@ -129,6 +129,17 @@ def test_the_privacy_study_reaches_what_its_page_concludes() -> None:
     assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][1] > 0
 
 
+def test_universal_study_reaches_what_its_page_concludes() -> None:
+    small, member = (read_results("universal")[place] for place in ("small site", "member"))
+    assert len(small["merged"]["splits"]) == 2
+    assert small["merged"]["minus"]["frozen"][0] >= 0.015
+    assert all(small["merged"]["minus"][other][1] > 0 for other in ("frozen", "masked"))
+    assert member["merged"]["minus"]["local"][0] >= -0.025
+    _, low, high = member["merged"]["minus"]["frozen"]
+    assert low < 0 < high
+    assert small["unseen"]["minus"]["frozen"][2] < 0
+
+
 def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> None:
     scores, folds = np.array([[0.0, 1, 5, 6, 9, 8]]), np.array([[0, 0, 1, 1, 0, 0]])
     labels, sites = np.array([0, 1, 0, 1, 0, 1]), np.array([0, 0, 0, 0, 1, 1])
