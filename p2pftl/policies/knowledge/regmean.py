@@ -200,7 +200,7 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
         recorder = GramRecorder({n: task.model.parameters[n] for n in self._list_layers(round)})
         with recorder:
             task.compute_image_logits(model, cohort.select(rows), round)
-        return {name: gram.numpy(force=True) for name, gram in recorder.grams.items()}
+        return {name: gram.cpu().numpy() for name, gram in recorder.grams.items()}
 
 
 def _solve(triangles: Vector, products: Vector) -> Vector:

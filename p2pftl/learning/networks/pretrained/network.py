@@ -141,7 +141,7 @@ class PretrainedNetwork(GroupedNetwork):
         (features,) = self._read_levels(images, self.levels[-1:])
         if features.dim() == 3:  # class and register tokens come first
             side = math.isqrt(int(features.shape[1]))
-            return features[:, -side * side :].mT.unflatten(2, (side, side))
+            return features[:, -side * side :].mT.reshape(-1, features.shape[2], side, side)
         is_first = is_channels_first(features.shape, self._channels_last)
         return features if is_first else features.permute(0, 3, 1, 2)
 
@@ -155,7 +155,7 @@ class PretrainedNetwork(GroupedNetwork):
     def _run_from(self, values: Tensor, depth: int, shape: torch.Size) -> Tensor:
         """Return the embedding for a result of `_run_until` with features of `shape`."""
         features, parts = values[:, : shape.numel()], [values[:, shape.numel() :]]
-        features = features.unflatten(1, shape).clone()
+        features = features.reshape(-1, *shape).clone()
         for block in self._blocks[depth - 1 :]:
             parts += [self._summarize_level(features)] if (block, True) in self.levels else []
             features = self.backbone.get_submodule(block)(features)

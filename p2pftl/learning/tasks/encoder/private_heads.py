@@ -77,7 +77,7 @@ class PrivateHeadTask(ClassificationTask):
         with self._last_layer.register_forward_hook(centre), self.use_model():
             result = super().train_locally(vector, round, data, optimizer_state, teachers)
         if means:
-            result.vector[self.layout.spans[-1][0] :] -= means[-1].numpy(force=True)
+            result.vector[self.layout.spans[-1][0] :] -= means[-1].cpu().numpy()
         return result
 
     def compute_image_logits(self, vector: Vector, cohort: Cohort, round: int) -> Tensor:
