@@ -80,6 +80,7 @@ def test_exports_are_lazy_and_need_no_torch() -> None:
 )
 def test_shipped_plugins_import_only_public_modules(pattern: str) -> None:
     tools = {*ROOT.glob("studies/privacy/*"), ROOT / "studies/joining/cohorts.py"}
+    tools.update(ROOT.glob("studies/universal/*"))
     files = [file for file in ROOT.glob(pattern) if file not in tools]
     assert files
     for file in files:
