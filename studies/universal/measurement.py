@@ -26,7 +26,7 @@ from p2pftl.scenario.plan import compile_plan
 from studies.study import Results
 from studies.universal.tasks import TASKS, Row, divide_patients, write_images, write_table
 
-SPLITS = (1, 2)  # the members' learning rate was chosen with split 0
+SPLITS = (1, 2)  # the learning rates were chosen with split 0
 SCENARIO = "members.yaml"
 VARIANTS = ("merged", "local", "mean", "masked")
 SMALL, MEMBER = "small site", "member"

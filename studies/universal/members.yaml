@@ -27,4 +27,4 @@ variants:
   merged: {}
   local: {method: local}
   mean: {method: fedavg}
-  masked: {method: pooled, knowledge: null, exchange: null, task: masked_images, training: {lr: 0.001, steps: 320}}
+  masked: {method: pooled, knowledge: null, exchange: null, task: masked_images, training: {lr: 0.0003, steps: 320}}
