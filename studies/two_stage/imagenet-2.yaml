@@ -13,6 +13,6 @@ variants:
   fedavg:
     method: fedavg
     rounds: 3
-    transfer: {use: last_blocks, blocks: 4}
+    transfer: {use: last_blocks, blocks: 2}
     training: {optimizer: adam, lr: 0.001, batch: 32, epochs: 3, loss: balanced, augment: "turns.py:turn"}
     evaluate: {every: 3}
