@@ -3,7 +3,7 @@
 import logging
 from importlib import import_module
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 # and `open`, which must not hide Python's
 __all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
 
