@@ -280,7 +280,8 @@ def test_the_generated_reference_is_current(tmp_path: Path) -> None:
 
 def test_the_documentation_is_short_and_tells_no_history() -> None:
     written = {page: text_of(page) for page in PAGES if page not in GENERATED}
-    assert sum(len(text.split()) for text in written.values()) <= 39_000
+    measured = re.compile(r"<!-- ?(study|bench):.*?<!-- ?/\1 ?-->", re.DOTALL)
+    assert sum(len(measured.sub("", text).split()) for text in written.values()) <= 37_000
     for page, text in written.items():
         history = r"earlier (phantom|version of)|commit `?[0-9a-f]{7}|issue #?\d|\baim(ed|s)?\b"
         assert not re.search(history, text), page
