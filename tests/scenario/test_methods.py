@@ -229,7 +229,9 @@ def test_the_four_usual_methods_fit_every_shipped_scenario(
     provide_data(file)
     for name in list_hub_models(file.read_text()):
         require_hub_model(name)
-    rows = load_methods(file, (), "gossip,fedavg,local,pooled")
+    # Plain gossip has no sum over all twins that could be masked.
+    gossip = "gossip_exact" if "\nsecure_aggregation:" in file.read_text() else "gossip"
+    rows = load_methods(file, (), f"{gossip},fedavg,local,pooled")
     assert [identify_method(dump_method(row.scenario)) for row in rows] == [r.name for r in rows]
 
 
