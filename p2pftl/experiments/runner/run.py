@@ -350,7 +350,8 @@ class _StageRunner:
         if stage.no_transfer:
             prepared = stage.no_transfer.prepare_data(lambda done, total: None)
             # With `privacy`, its models would be a second release of the same patients.
-            scenario = replace(prepared.scenario, source=None, models="none")
+            # It keeps `source`, which decides whether a head is standardised.
+            scenario = replace(prepared.scenario, models="none")
             plan = add_network(replace(prepared, scenario=scenario), first.executor.run_with_torch)
             folder = first.folder / NO_TRANSFER_FOLDER
             yield "baseline without transfer", replace(like, plan=plan, folder=folder, frozen=None)

@@ -114,6 +114,14 @@ def test_gains_are_the_differences_to_runs_without_source_and_without_exchange(
         assert f"{name}: AUROC" in (ran.folder / "report.html").read_text()
 
 
+@pytest.mark.slow
+def test_baseline_without_transfer_standardises_its_head_as_the_run_does(tmp_path: Path) -> None:
+    file = pair(tmp_path, transfer="head", rounds=3)
+    ran = here(file, "--set", "source.baseline=true", out=tmp_path / "run")
+    # Random features separate dark from bright images as well.
+    assert ran.summary["gains"]["accuracy"]["transfer"]["difference"][0] == 0
+
+
 def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
     target: Path, run_target: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
