@@ -338,6 +338,8 @@ class _StageRunner:
                 outcome.error = ended.error
                 outcome.notes.append(f"the {title} did not finish")
                 break
+            if ended.status == "degraded":
+                outcome.notes.append(f"the {title} was degraded: {'; '.join(ended.reasons)}")
             baselines[one.folder.name] = ended
         return outcome, baselines
 

@@ -15,6 +15,7 @@ from safetensors.numpy import load_file, save
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.experiments.runner import run as runner
+from p2pftl.experiments.runner.run_pass import RunFlaws
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
@@ -120,6 +121,19 @@ def test_baseline_without_transfer_standardises_its_head_as_the_run_does(tmp_pat
     ran = here(file, "--set", "source.baseline=true", out=tmp_path / "run")
     # Random features separate dark from bright images as well.
     assert ran.summary["gains"]["accuracy"]["transfer"]["difference"][0] == 0
+
+
+@pytest.mark.slow
+def test_degraded_baseline_is_named_beside_the_gain(
+    target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_reasons(self: RunFlaws) -> list[str]:
+        return ["ct-01 was lost"] * (tmp_path / "run/no_transfer").exists()
+
+    monkeypatch.setattr(RunFlaws, "list_reasons", list_reasons)
+    ran = here(target, "--set", "source.baseline=true", out=tmp_path / "run")
+    assert "the baseline without transfer was degraded: ct-01 was lost" in ran.out
+    assert "without transfer was degraded" in (ran.folder / "report.html").read_text()
 
 
 def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
