@@ -350,11 +350,14 @@ class _StageRunner:
             plan, folder = first.plan.without_exchange(), first.folder / LOCAL_BASELINE_FOLDER
             yield "local-only baseline", replace(like, plan=plan, folder=folder)
         if stage.no_transfer:
-            prepared = stage.no_transfer.prepare_data(lambda done, total: None)
             # With `privacy`, its models would be a second release of the same patients.
             # It keeps `source`, which decides whether a head is standardised.
-            scenario = replace(prepared.scenario, models="none")
-            plan = add_network(replace(prepared, scenario=scenario), first.executor.run_with_torch)
+            scenario = replace(stage.no_transfer.scenario, models="none")
+            prepared = replace(stage.no_transfer, scenario=scenario).prepare_data(lambda *_: None)
+            try:
+                plan = add_network(prepared, first.executor.run_with_torch)
+            except KeyboardInterrupt:
+                return  # the passes that have ended still get their summary
             folder = first.folder / NO_TRANSFER_FOLDER
             yield "baseline without transfer", replace(like, plan=plan, folder=folder, frozen=None)
 

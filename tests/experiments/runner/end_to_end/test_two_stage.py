@@ -136,6 +136,22 @@ def test_degraded_baseline_is_named_beside_the_gain(
     assert "without transfer was degraded" in (ran.folder / "report.html").read_text()
 
 
+@pytest.mark.slow
+def test_ctrl_c_while_the_baseline_is_planned_keeps_the_results(
+    target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt_baseline(federation: Federation, *arguments: Any) -> Plan:
+        if federation.scenario.models == "none":
+            raise KeyboardInterrupt
+        return add_network(federation, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(runner, "add_network", interrupt_baseline)
+        ended = here(target, "--set", "source.baseline=true", out=tmp_path / "run")
+    assert "gains" not in ended.summary
+    assert "gain of transfer" in here("--resume", ended.folder, out=ended.folder).out
+
+
 def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
     target: Path, run_target: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
