@@ -18,7 +18,12 @@ from p2pftl.live.membership.consent import (
     describe_terms,
     list_covered_cards,
 )
-from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
+from p2pftl.live.membership.federation_file import (
+    FINGERPRINT_FILE,
+    FederationFile,
+    Terms,
+    read_federation,
+)
 from p2pftl.live.membership.model_inputs import check_model_inputs
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
@@ -113,7 +118,7 @@ def find_run_folder(site: Site, terms: Terms) -> Path:
 
 def _claim_folder(folder: Path, fingerprint: str) -> None:
     """Refuse the folder of other terms: an organiser can make their short names collide."""
-    file = folder / "fingerprint"
+    file = folder / FINGERPRINT_FILE
     with translate_disk_errors("the run folder"):
         if not file.exists():
             make_private_folder(folder)

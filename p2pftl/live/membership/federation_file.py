@@ -26,6 +26,7 @@ from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 FEDERATION_SUFFIX = ".federation"
 SCENARIO_ENTRY = "scenario.yaml"
 SOURCE_WEIGHTS = "source.safetensors"  # no entry can have this name: each site adds the file
+FINGERPRINT_FILE = "fingerprint"  # in a run folder, whose name holds only a part of it
 _TERMS_ENTRY, _MEMBERS_ENTRY = "terms.json", "members.json"
 ENDLESS_ROUNDS = 2**31 - 1  # the most that the header of a message can hold
 _MAX_RECORD_BYTES = 1 << 24

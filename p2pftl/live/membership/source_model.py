@@ -20,7 +20,12 @@ from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import read_card, read_model_file
 from p2pftl.live.membership.cards import Card
 from p2pftl.live.membership.consent import ConsentStore, list_consents
-from p2pftl.live.membership.federation_file import SOURCE_WEIGHTS, SourceModel, Terms
+from p2pftl.live.membership.federation_file import (
+    FINGERPRINT_FILE,
+    SOURCE_WEIGHTS,
+    SourceModel,
+    Terms,
+)
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.plan import Plan
@@ -130,7 +135,11 @@ def _find_consent(site: Site, source: SourceModel) -> ConsentStore | None:
 
 
 def _list_models(site: Site, terms: Terms) -> list[Path]:
-    return sorted((site.folder / terms.folder_name / MODELS_FOLDER).glob("*.safetensors"))
+    """Return none from the folder of other terms: an organiser can make their names collide."""
+    mark = site.folder / terms.folder_name / FINGERPRINT_FILE
+    if not mark.is_file() or mark.read_text(errors="replace") != terms.fingerprint.hex():
+        return []
+    return sorted(mark.with_name(MODELS_FOLDER).glob("*.safetensors"))
 
 
 def _pack_own_weights(site: Site, terms: Terms) -> Iterator[bytes]:

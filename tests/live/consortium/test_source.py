@@ -16,7 +16,7 @@ from safetensors.numpy import load_file, save, save_file
 
 from p2pftl.core import codes
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
-from p2pftl.live.membership.federation_file import read_federation, write_federation
+from p2pftl.live.membership.federation_file import Terms, read_federation, write_federation
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.membership.source_model import EPSILON_CAVEAT, OMITTED_KEY, list_omitted_tensors
@@ -80,11 +80,11 @@ def find_model(desk: Path, site: str, run: str = "lung") -> Path:
     return file
 
 
-def claim_weights(desk: Path, weights: bytes) -> None:
+def claim_weights(desk: Path, weights: bytes, **changes: Any) -> None:
     """Sign, as the organiser, that these are the model of lung."""
     file, sha256 = read_federation(desk / "lung.federation"), hashlib.sha256(weights).hexdigest()
     assert file.terms.source
-    source = file.terms.source.model_copy(update={"sha256": sha256})
+    source = file.terms.source.model_copy(update={"sha256": sha256} | changes)
     terms, key = file.terms.model_copy(update={"source": source}), open_site(desk / "north/site")
     members = Signed.sign(file.list_members().listed, key.keys.signing, terms.fingerprint)
     with zipfile.ZipFile(file.path) as archive:
@@ -116,6 +116,23 @@ def test_no_head_and_no_statistics_leave_with_a_start(desk: Path) -> None:
     make(desk, model={"backbone": "compact", "weights": str(find_model(desk, "north"))})
     with zipfile.ZipFile(desk / "lung.federation") as archive:
         assert archive.read("files/ct-01.safetensors") == backbone
+
+
+@pytest.mark.slow
+def test_a_model_does_not_pass_as_that_of_private_terms_with_its_folder(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # An organiser finds two salts with the same 32 bits of fingerprint in seconds.
+    folders = {"lung": find_model(desk, "south").parents[1].name, "next": "next"}
+    monkeypatch.setattr(Terms, "folder_name", property(lambda terms: folders[terms.name]))
+    file, (weights,) = desk / "lung.federation", desk.glob("north/site/sources/*")
+    second = file.read_bytes()
+    make(desk, transfer="head", privacy={"epsilon": 1})
+    assert "belongs to another federation" in read_error(agree(desk))
+    private = read_federation(file).terms.fingerprint
+    file.write_bytes(second)
+    claim_weights(desk, weights.read_bytes(), federation=private)
+    assert "has no model of lung" in read_error(agree(desk))
 
 
 @pytest.mark.slow
