@@ -292,7 +292,7 @@ def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
 def _read_file(path: Path, unused: Collection[str]) -> bytes:
     """Return the content of a file; a twin's model gets the frozen layers that lie beside it.
 
-    It loses the `unused` tensors, and its card, which holds statistics of the site's patients.
+    It loses an `unused` head, and its card, which holds statistics of the site's patients.
 
     Raises:
         UsageError: E165 for a model that holds a site's own head
@@ -302,6 +302,8 @@ def _read_file(path: Path, unused: Collection[str]) -> bytes:
         problem, fix = STAYS_AT_SITE, "name the weights that its run started from"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
     if card:
+        if unused:  # the head of another task has other names
+            unused = card.get("head_tensors", unused)
         tensors = read_model_file(path)[1]
         return safetensors.numpy.save({n: t for n, t in tensors.items() if n not in unused})
     return path.read_bytes()

@@ -13,6 +13,7 @@ from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
+from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import CARD_FORMAT
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.reporting.results.privacy import describe_guarantee
@@ -35,7 +36,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     Raises:
         DataError: E3xx if the first training image cannot be read
     """
-    scenario = plan.scenario
+    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
     sections = dump_sections(scenario, ("task", "model"))
     for section in sections.values():
         section.pop("weights", None)
@@ -51,6 +52,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         **_describe_architecture(scenario.model),
         "torchvision": _name_torchvision_call(plan),
         "outputs": dict(scenario.task.describe_outputs(plan.target_scale)),
+        "head_tensors": layout.names_in_groups(layout.depth - 1),
         "caveats": _list_caveats(plan),
     }
     inputs, cards = _describe_inputs(plan), {}

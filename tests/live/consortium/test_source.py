@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file, save, save_file
+from safetensors.numpy import load, load_file, save, save_file
 
 from p2pftl.core import codes
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
@@ -38,6 +38,7 @@ from tests.live.nodes import (
     write_pictures,
 )
 from tests.live.privacy.test_limits import ALONE
+from tests.runs import here
 
 SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, "transfer": "head"}
 
@@ -133,6 +134,17 @@ def test_a_model_does_not_pass_as_that_of_private_terms_with_its_folder(
     file.write_bytes(second)
     claim_weights(desk, weights.read_bytes(), federation=private)
     assert "has no model of lung" in read_error(agree(desk))
+
+
+@pytest.mark.slow
+def test_no_head_of_a_classifier_leaves_with_the_start_of_a_detector(desk: Path) -> None:
+    ran = here(desk / "first.yaml", "--set", f"data.path={desk}/north/ct", out=desk / "run")
+    model = {"backbone": "compact", "weights": str(ran.folder / "models/ct-01.safetensors")}
+    data = {"use": "coco_boxes", "classes": ["nodule"], "size": 128}
+    make(desk, model=model, data=data, task={"use": "detection", "anchors": [16]})
+    with zipfile.ZipFile(desk / "lung.federation") as archive:
+        sent = load(archive.read("files/ct-01.safetensors"))
+    assert load_file(model["weights"]).keys() - sent.keys() == {"head.weight", "head.bias"}
 
 
 @pytest.mark.slow
