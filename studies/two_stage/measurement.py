@@ -55,7 +55,7 @@ def estimate_interval(folds: Sequence[Sequence[Estimate]]) -> list[float]:
     """Return mean and 95 % limits of estimates [folds][draws], over test and training patients.
 
     The half-widths for the test patients and for the scatter of the draws add in quadrature. That
-    scatter holds some of the test patients' too, which errs on the wide side.
+    scatter understates that of stage 1, which all draws of a fold share.
     """
     values = [one.value for draws in folds for one in draws]
     # The draws of a fold have the same test patients, and no other fold has these.
