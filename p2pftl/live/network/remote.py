@@ -57,6 +57,7 @@ class Remote:
 
     def __init__(self, card: Card, identity: Path, fingerprint: bytes, proxy: str | None) -> None:
         self.card, self._fingerprint = card, fingerprint
+        self._has_proxy = bool(proxy)
         tls = make_tls_context(identity, card.certificate, is_server=False)
         # aiohttp forgets a connection that it begins to close, as after a cancelled request. TLS
         # then waits up to 30 s for the other site's goodbye, even longer than the event loop runs.
@@ -105,7 +106,7 @@ class Remote:
                     raise RequestFailed(self._explain_reply(reply), reply.status)
                 yield reply
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise RequestFailed(_explain_error(error)) from None
+            raise RequestFailed(_explain_error(error, self._has_proxy)) from None
 
     async def call(
         self, method: str, path: str, seconds: float, limit: int, **options: object
@@ -145,7 +146,7 @@ async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:
     return bytes(body)
 
 
-def _explain_error(error: Exception) -> str:
+def _explain_error(error: Exception, has_proxy: bool) -> str:
     match error:
         case aiohttp.ClientHttpProxyError(status=HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
             return (
@@ -155,7 +156,9 @@ def _explain_error(error: Exception) -> str:
         case aiohttp.ClientHttpProxyError():
             return f"the proxy replies {error.status}; does it allow CONNECT to that host and port?"
         case aiohttp.ClientProxyConnectionError():
-            return "the proxy cannot be reached"
+            return "the proxy cannot be reached; check proxy in site.yaml"
+        case aiohttp.ClientConnectorDNSError() if has_proxy:  # the proxy resolves the site's name
+            return "the proxy's host name is unknown; check proxy in site.yaml"
         case aiohttp.ClientConnectorCertificateError():
             return (
                 "its certificate is not the one in its card; if a proxy inspects TLS, exempt the"

@@ -6,6 +6,7 @@ import asyncio
 import copy
 import json
 import random
+import socket
 from datetime import UTC, date, datetime
 from pathlib import Path
 
@@ -153,3 +154,23 @@ def test_a_proxy_that_wants_a_password_gets_its_own_hint(sites: Sites) -> None:
     with pytest.raises(RequestFailed, match="USER:PASSWORD@") as failure:
         asyncio.run(dial())
     assert "wrong-secret" not in str(failure.value)
+
+
+@pytest.mark.parametrize("problem", ["host name is unknown", "cannot be reached"])
+def test_a_wrong_proxy_is_not_blamed_on_the_other_site(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, problem: str
+) -> None:
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "unknown")
+
+    async def dial(proxy: str) -> None:
+        remote = Remote(sites.get_card("a"), sites.by_name["b"].identity_file, FINGERPRINT, proxy)
+        try:
+            await remote.call("POST", "/probe", 5, 16)
+        finally:
+            await remote.close()
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    host = "proxy.invalid" if "unknown" in problem else "127.0.0.1"
+    with pytest.raises(RequestFailed, match=f"the proxy.* {problem}; check proxy"):
+        asyncio.run(dial(f"http://{host}:1"))
