@@ -46,7 +46,7 @@ class RegMean(ParameterExtension):
 
     Attributes:
         min_patients: fewest patients in a twin's Gram matrices, and in the difference of two
-            versions; a twin with fewer sends the identity instead
+            versions; a twin with fewer sends zeros, and adds nothing to a secure sum
     """
 
     min_patients: Annotated[int, Ge(1)] = 1
@@ -144,7 +144,8 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
         """Return the vector of a local model with the twin's sums."""
         tensors = self.layout.unflatten(self._pad(model))
         changes = self.task.layout.unflatten(model - self.task.start)
-        grams = self._measure_grams(model, round, data)
+        if (grams := self._measure_grams(model, round, data)) is None:
+            return self._pad(model)
         for name in self._list_layers(round):
             groups, _, width = shape = tensors[PRODUCT + name].shape
             gram = grams.pop(name, np.zeros((groups, width, width), np.float32))
@@ -161,7 +162,7 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
         start = layout.unflatten(self.task.start)
         for name in self._list_layers(round):
             gram, product, mean = tensors[GRAM + name], tensors[PRODUCT + name], tensors[name]
-            if not (gram.any() or product.any()):  # nobody has trained
+            if not (gram.any() or product.any()):  # no twin has sent sums
                 continue
             with np.errstate(all="ignore"):
                 tensors[name] = start[name] + _solve(gram, product).reshape(mean.shape)
@@ -190,13 +191,17 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
         sums = {*self.layout.extra_names}
         return [name for name in self.task.training_plan(round).shared if GRAM + name in sums]
 
-    def _measure_grams(self, model: Vector, round: int, data: CurrentData) -> dict[str, Vector]:
-        """Return X^T X [groups, d, d] of each layer, over the training images that may be sent."""
+    def _measure_grams(
+        self, model: Vector, round: int, data: CurrentData
+    ) -> dict[str, Vector] | None:
+        """Return X^T X [groups, d, d] of each layer, over the images that may be sent, if any."""
         from p2pftl.learning.networks.layer_inputs import GramRecorder  # imports torch
 
         task, cohort = self.task, self.task.cohort("train", data)
         everyone = np.ones(len(cohort), np.bool_)
         rows = np.flatnonzero(task.ledger.select_exact(cohort, everyone, self.policy.min_patients))
+        if not len(rows):
+            return None
         recorder = GramRecorder({n: task.model.parameters[n] for n in self._list_layers(round)})
         with recorder:
             task.compute_image_logits(model, cohort.select(rows), round)

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.params import ParameterLayout, Ranges, Vector, count_elements, gather_ranges
-from p2pftl.learning.interfaces import CurrentData
+from p2pftl.learning.interfaces import CurrentData, FinishingTask
 from p2pftl.twin.secure_aggregation.contributor import Summand, Total
 from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
@@ -36,6 +36,10 @@ class ModelSummand(Summand):
         current, vector = self.twin.get_round(), self.twin.shared_model.vector
         # An untrained model may have been in an earlier sum, whose difference would show it.
         if current.sends_nothing or current.late or not current.has_trained:
+            return False
+        # Sums that everyone knows to be 0 would count towards `k`, and hide no other site's.
+        sums = vector[_find_sums(self.twin.task.layout, self.twin.shared_ranges)]
+        if isinstance(self.twin.task, FinishingTask) and sums.size and not sums.any():
             return False
         extremes = np.array([vector.min(initial=0.0), vector.max(initial=0.0)], np.float64)
         twins = len(self.twin.settings.everyone)

@@ -20,6 +20,7 @@ from p2pftl.core.params import Vector
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.model_file import read_model_file
+from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.policies.knowledge.regmean import GRAM, PRODUCT, UNUSABLE_SUMS, RegMeanTask
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -27,6 +28,7 @@ from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.twin.secure_aggregation.model_mean import ModelSummand
 from tests.hub import save_timm_model, save_transformers_model
 from tests.learning.tasks.encoder.shapes import stripes
 from tests.toys import Wire
@@ -195,6 +197,19 @@ def test_secure_sum_hides_each_gram_matrix_and_gives_the_same_encoder(
     assert seen
     expected = read_encoders(file, method)
     np.testing.assert_allclose(read_encoders(file, method, secure), expected, atol=1e-5)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("method", METHODS)
+def test_sites_without_gram_matrices_do_not_fill_a_secure_sum(
+    make: Make, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    def select(self: SimulatedLedger, cohort: Any, allowed: Any, least: int) -> Any:
+        return allowed & (cohort.labels.max() == 3)  # the sum would show the matrices of "four"
+
+    monkeypatch.setattr(SimulatedLedger, "select_exact", select)
+    monkeypatch.setattr(ModelSummand, "compute_value", lambda *_: pytest.fail("a sum was formed"))
+    assert tapped(make(), method, "secure_aggregation={}")[1]
 
 
 def test_training_does_not_spend_the_encoder_on_an_offset_of_the_logits(make: Make) -> None:
