@@ -73,14 +73,13 @@ def test_exports_are_lazy_and_need_no_torch() -> None:
     assert loaded.split() == ["False", "True", "False"]
 
 
-# examples/hospital, the code that draws the studies' pages, and the privacy study, which measures
-# the parts of a release one by one, are tools, not plug-ins.
+# examples/hospital and the code that measures the studies are tools, not plug-ins.
 @pytest.mark.parametrize(
-    "pattern", ["examples/*.py", "scenarios/*.py", "studies/*/[!_]*.py", "docs/how-to/extend.md"]
+    "pattern", ["examples/*.py", "scenarios/*.py", "studies/**/*.py", "docs/how-to/extend.md"]
 )
 def test_shipped_plugins_import_only_public_modules(pattern: str) -> None:
-    tools = {*ROOT.glob("studies/privacy/*"), ROOT / "studies/joining/cohorts.py"}
-    tools.update(ROOT.glob("studies/universal/*"))
+    scenarios = "".join(file.read_text("utf-8") for file in ROOT.glob("studies/*/*.yaml"))
+    tools = {file for file in ROOT.glob("studies/**/*.py") if f"{file.name}:" not in scenarios}
     files = [file for file in ROOT.glob(pattern) if file not in tools]
     assert files
     for file in files:
