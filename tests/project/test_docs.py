@@ -465,6 +465,7 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
     assert {name.partition("/")[0] + ("/" if "/" in name else "") for name in listed} == written | {
         "detections/",
         "source/",
+        "no_transfer/",
         "privacy/",
         "audit.json",
         "cases.html",

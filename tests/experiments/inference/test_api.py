@@ -147,6 +147,7 @@ def test_a_variant_wins_over_a_mapping_and_its_classes_and_a_setting_over_both(
 def test_out_may_begin_at_home_and_is_never_the_folder_of_the_scenario(
     started: list[Any], tmp_path: Path
 ) -> None:
+    shutil.copy(ROOT / "scenarios/quickstart-source.yaml", tmp_path)
     file = Path(shutil.copy(ROOT / "scenarios/quickstart.yaml", tmp_path))
     with pytest.raises(P2pftlError, match="E602"):
         p2pftl.run(file, out=tmp_path, force=True)
