@@ -315,14 +315,15 @@ def test_an_impossible_record_is_excluded_by_all(forgery: str, tmp_path: Path) -
 @pytest.mark.parametrize("suspects", ["name", "drop"])
 @pytest.mark.slow_after_first
 def test_wrong_labels_are_named_or_dropped(
-    suspects: str, attackers: tuple[str, ...], tmp_path: Path
+    suspects: Any, attackers: tuple[str, ...], tmp_path: Path
 ) -> None:
     names = Ring(twins=7).build(1).names
     cohorts = {
         n: draw_site(n, 160 if n in attackers else 80, flipped=n in attackers) for n in names
     }
     studies = {name: partial(lambda name, _: cohorts[name], name) for name in names}
-    outcome = play(make_sites(Ring(twins=7), suspects=suspects, studies=studies), tmp_path)
+    exchange = Records(suspects, head="shared")  # else an attacker chooses its own head
+    outcome = play(make_sites(Ring(twins=7), exchange=exchange, studies=studies), tmp_path)
     assert {event.suspects for event in get_last(outcome).values()} == {attackers}
     if suspects == "drop":
         for name in attackers:  # it keeps its own record
