@@ -150,7 +150,9 @@ class CascadeRcnn(GroupedNetwork):
         anchors, logits, deltas = self._score_anchors(features)
         logits, best = logits.topk(min(CANDIDATES, len(anchors)))
         boxes = self.proposals.box_coder.decode_single(deltas[best], anchors[best])
-        boxes, scores = boxes.clamp(0, self.size)[:, None], logits.sigmoid()[:, None]
+        # Ranks, because ONNX Runtime's sigmoid is too coarse to keep the order of low logits.
+        ranks = torch.arange(len(best), 0, -1).to(logits)
+        boxes, scores = boxes.clamp(0, self.size)[:, None], ranks[:, None]
         proposals = self._suppress(boxes, scores, self.proposals.nms_thresh, PROPOSALS)
         features, boxes, shares = features.contiguous(), proposals[:, :4], []
         for stage in self.stages:
