@@ -73,7 +73,8 @@ def list_messages(streams: Iterable[bytes]) -> Iterator[tuple[str, bytes]]:
             elif body and b"application/octet-stream" in head and head.startswith(b"HTTP"):
                 yield "", body
             else:
-                assert re.match(rb"HTTP/1.1 |POST /status |(GET|DELETE) /messages", head)
+                known = rb"HTTP/1.1 |POST /status |(GET|DELETE) /messages|GET /proposal/number "
+                assert re.match(known, head)
     for name, parts in pieces.items():
         yield name, b"".join(parts[offset] for offset in sorted(parts))
 
