@@ -454,4 +454,6 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
         scenario = replace(scenario, privacy=None)
     if scenario.exchanges or not has_extra_parameters(scenario.knowledge):
         return scenario
-    return replace(scenario, knowledge=scenario.knowledge.without_exchange())
+    return replace(
+        scenario, knowledge=scenario.knowledge.without_exchange(is_pooled=scenario.pooled)
+    )

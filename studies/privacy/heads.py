@@ -11,7 +11,12 @@ import numpy as np
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.lda import private_statistics as private
-from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.lda.class_statistics import (
+    FEW_IMAGES_SHRINK,
+    SHRINK,
+    compute_class_statistics,
+    fit_linear_discriminant,
+)
 from p2pftl.learning.lda.private_statistics import Labels, LinearHead
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.privacy.ledger import RowMask
@@ -21,7 +26,7 @@ from p2pftl.twin.secure_aggregation import masking
 from p2pftl.twin.security.keys import KeyStore
 
 CLASSES = 2
-LOCAL_SHRINKS = (0.3, 0.6, private.OWN_SHRINK, 0.97)
+LOCAL_SHRINKS = (0.3, 0.6, FEW_IMAGES_SHRINK, 0.97)
 
 
 @dataclass(frozen=True)
@@ -57,7 +62,7 @@ def compute_scores(head: LinearHead, embeddings: Floats) -> Floats:
     return np.asarray(np.diff(embeddings @ head[0].T + head[1])[:, 0])
 
 
-def fit_exact_head(statistics: Vector, shrink: float = LdaHead.shrink) -> LinearHead:
+def fit_exact_head(statistics: Vector, shrink: float = SHRINK) -> LinearHead:
     weight, bias = fit_linear_discriminant(statistics, CLASSES, shrink, LdaHead.towards)
     return weight.astype(np.float64), bias.astype(np.float64)
 
@@ -107,10 +112,10 @@ def list_local_heads(own: Nodules, projection: Projection) -> Iterator[tuple[str
     heads = {shrink: fit_exact_head(statistics, shrink) for shrink in LOCAL_SHRINKS}
     yield from ((f"shrink {shrink}", head) for shrink, head in heads.items())
     units = private.project_to_sphere(own.embeddings, projection)
-    head = fit_exact_head(compute_class_statistics(units, own.labels, CLASSES), private.OWN_SHRINK)
+    head = fit_exact_head(compute_class_statistics(units, own.labels, CLASSES), FEW_IMAGES_SHRINK)
     projected = private.unproject_head(head, projection, own.embeddings)
     yield "public projection", projected
-    yield "blend of two own heads", blend(own, projected, heads[private.OWN_SHRINK])
+    yield "blend of two own heads", blend(own, projected, heads[FEW_IMAGES_SHRINK])
 
 
 def _make_roster(names: Mapping[str, object]) -> masking.Roster:

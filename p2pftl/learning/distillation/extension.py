@@ -79,7 +79,7 @@ class ParameterExtension(DistillationPolicy):
         """Return `model` with the head that it is scored with, given the policy's parameters."""
         return model
 
-    def without_exchange(self) -> ParameterExtension | None:
+    def without_exchange(self, *, is_pooled: bool) -> ParameterExtension | None:
         """Return what is left of the policy in a run in which nothing is sent."""
         return None
 

@@ -23,6 +23,7 @@ ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
 INVERSE_TEMPERATURES = 2.0 ** (np.arange(-40, 5) / 4)
 """Factors on the logits that calibration chooses from."""
 CALIBRATION_FOLDS = 3
+SHRINK, FEW_IMAGES_SHRINK = 0.3, 0.9  # with many more images than features, and with fewer
 Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
 """Sums [classes, width], outer products [width, width] and counts [classes]."""
 T = TypeVar("T")
@@ -64,7 +65,7 @@ def get_class_counts(statistics: Vector, classes: int) -> Vector:
 
 
 def fit_linear_discriminant(
-    statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget = "identity"
+    statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget = "identity"
 ) -> tuple[Vector, Vector]:
     """Return weight [classes, width] and bias [classes] of the LDA head.
 
@@ -72,15 +73,18 @@ def fit_linear_discriminant(
     S^-1 m_c, b_c = -m_c^T S^-1 m_c / 2, with m_c the mean of class c and S = (1 - shrink) W +
     shrink T, W the covariance within classes (Fisher 1936). T is tr(W) / width I (Friedman 1989),
     or with "diagonal" the diagonal of W, for embeddings whose elements have different variances
-    (Schaefer and Strimmer 2005, target D). The scale of the statistics does not matter.
+    (Schaefer and Strimmer 2005, target D). Given `shrink`, the statistics' scale is irrelevant.
 
     Args:
         statistics: see the module
         classes: number of classes; one without images is never predicted
-        shrink: shrinkage of the covariance, 0 to 1
+        shrink: shrinkage of the covariance, 0 to 1; None: the more, the fewer images there are
     """
     _, products, counts = moments = unpack_statistics(statistics, classes)
     width, present = len(products), counts > 0
+    if shrink is None:  # by the rarest class: the negative slices of whole studies are much alike
+        features_per_image = width / (counts[present].min() * present.sum())
+        shrink = max(SHRINK, FEW_IMAGES_SHRINK * min(1.0, features_per_image))
     means, within = compute_scatter(moments)
     within /= counts.sum()
     if np.trace(within) / width > 1e-12 * np.trace(products) / counts.sum():
@@ -174,7 +178,7 @@ def set_head_from_statistics(
     model: Vector,
     statistics: Vector,
     layout: ParameterLayout,
-    shrink: float,
+    shrink: float | None,
     towards: ShrinkageTarget = "identity",
 ) -> Vector:
     """Return `model` [layout.size] with the classifier of the statistics as its last layer.
@@ -195,7 +199,7 @@ def set_head_from_statistics(
 
 
 def solve_statistics(
-    statistics: Vector, classes: int, shrink: float, towards: ShrinkageTarget
+    statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget
 ) -> tuple[Vector, Vector] | None:
     """Return the result of `fit_linear_discriminant`, or None if there is no classifier.
 

@@ -13,9 +13,9 @@ import numpy as np
 
 from p2pftl.core.intervals import Bools, Estimate, estimate_mean_auroc
 from p2pftl.data.bags import Bags
+from p2pftl.learning.lda.class_statistics import FEW_IMAGES_SHRINK
 from p2pftl.learning.lda.key_slices import fit_key_slice_head, select_key_slices
 from p2pftl.learning.lda.private_statistics import (
-    OWN_SHRINK,
     Labels,
     LinearHead,
     blend_heads,
@@ -49,7 +49,7 @@ class EmbeddedImages:
             embeddings = self.embeddings if selected.all() else self.embeddings[rows]
             labels, bags = self.labels[rows], self.bags.select(rows)
             head = fit_key_slice_head(
-                embeddings, labels, bags, self.classes, OWN_SHRINK, "diagonal"
+                embeddings, labels, bags, self.classes, FEW_IMAGES_SHRINK, "diagonal"
             )
             selected[rows] = select_key_slices(embeddings @ head[0].T + head[1], labels, bags)
         return selected

@@ -46,7 +46,7 @@ def fit_key_slice_head(
     labels: Rows,
     bags: Bags,
     classes: int,
-    shrink: float,
+    shrink: float | None,
     towards: ShrinkageTarget,
 ) -> tuple[Vector, Vector]:
     """Return weight and bias of the head that makes the last of PASSES choices of key slices.

@@ -35,7 +35,6 @@ LinearHead = tuple[Floats, Floats]
 SUM_SHARE, PRODUCT_SHARE, COUNT_SHARE = 0.55, 0.4, 0.05
 RIDGE_PER_IMAGE = 0.1  # times the mean eigenvalue of the products
 RIDGE_PER_NOISE = 3.0  # times half the largest eigenvalue of the noise in the products
-OWN_SHRINK, LEAST_OWN_SHRINK = 0.9, 0.3  # with fewer images than features, and with many more
 
 
 def get_release_shapes(classes: int, axes: int) -> tuple[tuple[int, ...], ...]:
@@ -124,11 +123,8 @@ def fit_own_head(
     counts = np.bincount(labels, selected, minlength=classes)
     if (is_present := counts > 0).sum() < 2:
         return None
-    # The rarest class counts: the many negative slices of whole studies are much alike.
-    features_per_image = embeddings.shape[1] / (counts[is_present].min() * is_present.sum())
-    shrink = max(LEAST_OWN_SHRINK, OWN_SHRINK * min(1.0, features_per_image))
     statistics = compute_class_statistics(embeddings, labels, classes, selected)
-    weight, bias = fit_linear_discriminant(statistics, classes, shrink, "diagonal")
+    weight, bias = fit_linear_discriminant(statistics, classes, None, "diagonal")
     return weight.astype(np.float64) * is_present[:, None], bias.astype(np.float64) * is_present
 
 

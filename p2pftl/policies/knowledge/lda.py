@@ -30,6 +30,7 @@ from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.class_statistics import (
     ABSENT_CLASS_BIAS,
     CALIBRATION_FOLDS,
+    SHRINK,
     ShrinkageTarget,
     apply_temperature,
     choose_temperature,
@@ -88,23 +89,31 @@ class LdaHead(ParameterExtension):
     al. 2025).
 
     Attributes:
-        shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards
+        shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards. With null
+            it is 0.3; for a twin without exchange up to 0.9, the fewer images it has
         towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
             `diagonal`, its own diagonal
         min_patients: fewest patients in a twin's statistics, and in the difference of two versions.
             Above 1, a class with only one or two patients is held back too. Not with privacy
         min_images_per_class: classes with fewer images at a twin are left out of what it sends
         privacy: that of its releases, None for exact statistics; not a key of the file
+        is_local: whether a head is of one site's images; not a key of the file
     """
 
-    shrink: Annotated[float, Interval(gt=0, le=1)] = 0.3
+    shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
     towards: ShrinkageTarget = "diagonal"
     min_patients: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
     privacy: Privacy | None = field(default=None, metadata={"key": False})
+    is_local: bool = field(default=False, metadata={"key": False})
 
     prefix = "lda."
     uses_embeddings = has_closed_form_head = True
+
+    @property
+    def shrinkage(self) -> float | None:
+        """The argument `shrink` of `fit_linear_discriminant`."""
+        return self.shrink or (None if self.is_local else SHRINK)
 
     @property
     def disclosure(self) -> str:  # type: ignore[override]
@@ -139,7 +148,7 @@ class LdaHead(ParameterExtension):
             leak = "members would see whether a twin has exactly so many patients"
             yield report_leak("knowledge.min_patients", leak, "leave it out")
         for key in ("shrink", "towards") if self.privacy else ():
-            if getattr(self, key) != getattr(LdaHead, key):
+            if getattr(self, key) not in (getattr(LdaHead, key), SHRINK):
                 yield Conflict(f"knowledge.{key}", "with privacy the noise decides the shrinkage")
 
     def with_privacy(self, privacy: Privacy | None) -> LdaHead:
@@ -159,15 +168,15 @@ class LdaHead(ParameterExtension):
             names, shapes, tuple("sum" for _ in parts), groups, layout.channels_last
         )
 
-    def without_exchange(self) -> LdaHead:
+    def without_exchange(self, *, is_pooled: bool) -> LdaHead:
         """Keep the head: what it gains is no gain of exchange. Nothing needs to be held back."""
-        return replace(self, min_patients=1, min_images_per_class=1)
+        return replace(self, min_patients=1, min_images_per_class=1, is_local=not is_pooled)
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
         """Return `model` with the head that follows from the statistics; unchanged without any."""
         if self.privacy:  # only the twin can compute its blend, and has put it into the model
             return model
-        return set_head_from_statistics(model, statistics, layout, self.shrink, self.towards)
+        return set_head_from_statistics(model, statistics, layout, self.shrinkage, self.towards)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         model = strip_extra_layout(layout)
@@ -254,7 +263,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             images.labels,
             images.bags,
             classes,
-            policy.shrink,
+            policy.shrinkage,
             policy.towards,
         )
         start = self.task.layout.spans[-2][0]
@@ -365,7 +374,9 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             rest = self._subtract(total, part, weight)
             if (counts := get_class_counts(rest, classes)).any():
                 policy = self.policy
-                head, bias = fit_linear_discriminant(rest, classes, policy.shrink, policy.towards)
+                head, bias = fit_linear_discriminant(
+                    rest, classes, policy.shrinkage, policy.towards
+                )
                 logits[fold] = np.where(counts > 0, embeddings @ head.T + bias, logits)[fold]
         logits, labels = logits[rows], labels[rows]
         if cohort.bags:
@@ -459,7 +470,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
         """Return the shared head of merged statistics, or None if they give none."""
         policy, total = self.policy, -total if self._is_set_aside(total) else total
-        head = solve_statistics(total, self.task.classes, policy.shrink, policy.towards)
+        head = solve_statistics(total, self.task.classes, policy.shrinkage, policy.towards)
         return None if head is None else (head[0].astype(np.float64), head[1].astype(np.float64))
 
     def solve_without(
@@ -519,10 +530,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def make_checks(self, max_samples: Mapping[str, int]) -> Checks:
         """Return the checks of other twins' statistics, given the most images of each."""
-        policy = self.policy
-        return Checks(
-            self.task.classes, policy.shrink, policy.towards, self.is_normalised, max_samples
-        )
+        shrink, towards = self.policy.shrink or SHRINK, self.policy.towards
+        return Checks(self.task.classes, shrink, towards, self.is_normalised, max_samples)
 
     def _is_frozen(self, round: int) -> bool:
         plan = self.policy.extend_plan(self.task.training_plan(round), self.layout, round)

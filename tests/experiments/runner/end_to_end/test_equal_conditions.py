@@ -49,6 +49,20 @@ def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> Non
     assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
 
 
+@pytest.mark.parametrize(("method", "shrink"), [("local", 0.9), ("pooled", 0.3), ("fedavg", 0.3)])
+@pytest.mark.slow_after_first
+def test_only_local_heads_are_shrunk_more_by_default(
+    method: str, shrink: float, tmp_path: Path
+) -> None:
+    runs = {
+        value: run_skewed(tmp_path / str(value), method=method, knowledge=HEAD | {"shrink": value})
+        for value in (None, 0.3, 0.9)
+    }
+    losses = {value: run.summary["mean"]["loss"] for value, run in runs.items()}
+    assert losses[None] == losses[shrink]
+    assert losses[0.3] != losses[0.9]
+
+
 @pytest.mark.parametrize("knowledge", [HEAD, "scaffold"])
 @pytest.mark.slow_after_first
 def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
