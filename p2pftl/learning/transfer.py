@@ -153,7 +153,8 @@ class Head(PartialTransfer):
 
     Attributes:
         standardise: whether a trained linear head on a pretrained backbone gets features that are
-            standardised with the twins' mean and variance. Never with privacy or a given head
+            standardised with the twins' mean and variance. Never with privacy, secure
+            aggregation or a given head
         is_standardised: whether the scenario allows that; not a key of the file
         min_patients: fewest patients in that mean, a live site's limit; not a key of the file
     """

@@ -265,7 +265,8 @@ class Scenario:
         if self.transfer.trains_only_head:
             # No noise would cover the statistics, and a given head expects the plain features.
             is_barred = self.privacy or self.model.head or (self.source and self.source.head)
-            is_allowed = self.trains_linear_probe and not is_barred
+            # A secure sum would show those of a site that is late, or alone in having any.
+            is_allowed = self.trains_linear_probe and not (is_barred or self.secure_aggregation)
             transfer = self.transfer.with_standardisation(is_allowed=is_allowed)
             object.__setattr__(self, "transfer", transfer)
 

@@ -60,7 +60,6 @@ def get_statistics(task, vector):
     [
         *({"method": name} for name in ("fedavg", "gossip", "gossip_exact", "local", "pooled")),
         *({"method": name} for name in ("scaffold", "def_kt", "fedavgm", "gossip_robust")),
-        {"method": "fedavg", "secure_aggregation": {}},
     ],
     ids=str,
 )
@@ -107,6 +106,22 @@ def test_site_shows_no_single_patient_to_a_peer_that_resets_the_statistics(file)
     assert not ask(9).any()
     assert ask(15).any()
     np.testing.assert_array_equal(ask(15), ask(16))
+
+
+@pytest.mark.parametrize(("secure", "is_shown"), [("null", True), ("{}", False)])
+def test_two_secure_means_do_not_show_the_features_of_a_late_site(file, secure, is_shown):
+    scenario = load_scenario(file, ["method=fedavg", f"secure_aggregation={secure}"])
+    *early, late = build_tasks(compile_plan(scenario))
+
+    def train(task, vector, round):
+        return task.train_locally(vector, round, CurrentData(), None).vector
+
+    first = np.mean([train(task, task.start, 0) for task in early], 0)
+    second = np.mean([*(train(task, first, 1) for task in early), train(late, late.start, 1)], 0)
+    secret = late.embed_images(late.start, late.cohorts["train"], 0).mean(0)
+    solved = late.layout.unflatten(3 * second - 2 * first).values()
+    found = [np.allclose(one, secret, atol=1e-5) for one in solved if one.shape == secret.shape]
+    assert any(found) == is_shown
 
 
 @pytest.mark.parametrize("setting", ["privacy={epsilon: 8}", "model.head=true", "knowledge=lda"])
