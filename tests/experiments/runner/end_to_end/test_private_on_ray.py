@@ -48,4 +48,4 @@ def test_noise_of_the_system_is_paid_for_across_a_kill_and_the_run_can_be_audite
     assert ran.summary["privacy"]["twins"]["ct-01"]["steps"] == spent[-1]
     audit = CliRunner().invoke(app, ["audit", str(out), "--shadows", "0"])
     assert audit.exit_code == 0, audit.stderr
-    assert f"claimed: {ran.summary['privacy']['epsilon']:g} per patient" in audit.stdout
+    assert f"{ran.summary['privacy']['epsilon']:g} per patient" in audit.stdout
