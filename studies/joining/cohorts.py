@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,9 +12,9 @@ import yaml
 
 import p2pftl
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.tables import read_table
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from studies.study import Results
+from studies.tables import read_manifest, write_table
 
 Lines = list[dict[str, str]]
 COLUMNS = ("file", "label", "patient", "scanner")
@@ -26,11 +25,11 @@ BLOCK = 8  # neighbouring slices that count as one patient
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Write the table of the unlike federation, and run each confounded one once."""
     nodules = _read_lines(out / "data", "lidc_nodules")
-    _write_lines(out / "unlike.csv", _relabel(nodules))
+    write_table(out / "unlike.csv", COLUMNS, _relabel(nodules))
     cases = {}
     for name, file, lines in _list_confounded(out / "data", nodules):
         table, folder = out / f"{name}.csv", out / "confounded" / name
-        _write_lines(table, lines)
+        write_table(table, COLUMNS, lines)
         if not (folder / "report.html").exists():
             _run(scenarios / file, table, len({line["scanner"] for line in lines}), folder)
         found = json.loads((folder / "summary.json").read_text("utf-8"))["evaluation"]
@@ -86,10 +85,4 @@ def _thin(lines: Lines, is_thinned: list[bool], percent: int) -> Lines:
 
 
 def _read_lines(data: Path, name: str) -> Lines:
-    table = read_table(str(data / name / "manifest.csv"))
-    return [{**line, "file": f"{name}/{line['file']}"} for _, line in table.lines]
-
-
-def _write_lines(file: Path, lines: Lines) -> None:
-    with file.open("w", encoding="utf-8", newline="") as stream:
-        csv.writer(stream).writerows([COLUMNS, *([line[key] for key in COLUMNS] for line in lines)])
+    return [line | {"file": f"{name}/{line['file']}"} for line in read_manifest(data / name)]

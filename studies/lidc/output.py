@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import fcntl
 import io
 import json
@@ -23,6 +22,7 @@ from studies.lidc import tables
 from studies.lidc.download import download_series
 from studies.lidc.pixels import TAGS, Array, apply_window, extract_images
 from studies.lidc.series import Series
+from studies.tables import write_table
 
 CROPS, BOXES, PROGRESS = "lidc_nodules", "luna_boxes", "lidc_progress"
 LICENCE = """\
@@ -95,16 +95,16 @@ class Output:
             row.update(zip(TAGS, tags, strict=True))
             Image.fromarray(apply_window(hu)).save(folder / row["file"])
         np.savez_compressed(folder / "hu.npz", hu=np.array(crops))
-        _write_table(folder / "manifest_all.csv", tables.CROP_COLUMNS, rows)
+        write_table(folder / "manifest_all.csv", tables.CROP_COLUMNS, rows)
         certain = [row for row in rows if row["label"] != "uncertain"]
-        _write_table(folder / "manifest.csv", tables.CROP_COLUMNS, certain)
+        write_table(folder / "manifest.csv", tables.CROP_COLUMNS, certain)
 
     def _write_slices(self, chosen: Sequence[Series], folder: Path) -> None:
         (rows, boxes), slices = tables.list_slices(chosen), self._load(chosen, "slices")
         for row, grey, tags in zip(rows, slices, self._load(chosen, "slice_tags"), strict=True):
             row.update(zip(TAGS, tags, strict=True))
             Image.fromarray(grey).save(folder / row["file"], quality=90)
-        _write_table(folder / "manifest.csv", tables.SLICE_COLUMNS, rows)
+        write_table(folder / "manifest.csv", tables.SLICE_COLUMNS, rows)
         (folder / "coco.json").write_text(json.dumps(tables.make_coco(rows, boxes)))
         (folder / "ignore.json").write_text(json.dumps([box for box in boxes if box["iscrowd"]]))
 
@@ -118,10 +118,3 @@ class Output:
 
     def _make_scratch(self) -> TemporaryDirectory[str]:
         return TemporaryDirectory(prefix="scratch-", dir=self._progress, ignore_cleanup_errors=True)
-
-
-def _write_table(path: Path, columns: Sequence[str], rows: Sequence[tables.Row]) -> None:
-    with path.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.DictWriter(file, columns, extrasaction="ignore", lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)

@@ -16,7 +16,8 @@ from p2pftl.core.intervals import Estimate, compute_confidence_interval, estimat
 from p2pftl.experiments.runner.run_folder import SOURCE_FOLDER
 from p2pftl.reporting.results.finished_run import load_run
 from studies.study import Results, Variants
-from studies.two_stage.cohorts import FOLDS, Cohorts, cut_nodules, cut_patches, write_table
+from studies.tables import write_table
+from studies.two_stage.cohorts import COLUMNS, FOLDS, Cohorts, cut_nodules, cut_patches
 
 VALIDATION_PATIENTS = 2  # each site holds one out, on whom nothing is chosen here
 NO_TASK = "none"
@@ -102,7 +103,7 @@ class Runs:
         folder = self._locate(arm, task, fold, draw)
         if not (folder / "finished").exists():
             table, patients = self.images / "stage-2.csv", arm.patients + VALIDATION_PATIENTS
-            write_table(table, self.cohorts.draw_second_stage(fold, patients, draw))
+            write_table(table, COLUMNS, self.cohorts.draw_second_stage(fold, patients, draw))
             settings: dict[str, Any] = {"data.manifest": table, "seed": fold, "out": folder}
             if task != NO_TASK:
                 settings["source"] = self._prepare_source(arm.start, task, fold, folder)
@@ -114,7 +115,7 @@ class Runs:
     def _prepare_source(self, start: str, task: str, fold: int, target: Path) -> dict[str, Path]:
         """Write table and scenario of a stage 1, and return the section `source` for a run."""
         table = self.images / f"{task}-{fold}.csv"
-        write_table(table, self.cohorts.list_first_stage(fold, task))
+        write_table(table, COLUMNS, self.cohorts.list_first_stage(fold, task))
         scenario = yaml.safe_load((self.scenarios / f"{start}-1.yaml").read_text("utf-8"))
         scenario["data"]["manifest"] = str(table)
         file = self.scenarios / f"{start}-{task}-{fold}.yaml"

@@ -24,7 +24,8 @@ from p2pftl.policies.knowledge.regmean import RegMeanTask
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from studies.study import Results
-from studies.universal.tasks import TASKS, Row, divide_patients, write_images, write_table
+from studies.tables import Row, write_table
+from studies.universal.tasks import TASKS, divide_patients, write_images
 
 SPLITS = (1, 2)  # the learning rates were chosen with split 0
 SCENARIO = "members.yaml"
@@ -95,7 +96,8 @@ def write_split(data: Path, folder: Path, seed: int) -> dict[str, Domain]:
                 codes.DATA_NOT_FOUND, "no such folder", where=str(data / source), fix=fix
             )
         rows = divide_patients(write_images(read(data / source), folder / name), seed)
-        write_table(folder / f"{name}.csv", [row for row in rows if row["split"] != "small"])
+        own = [row for row in rows if row["split"] != "small"]
+        write_table(folder / f"{name}.csv", [*rows[0]], own)
         # A patient has one number in all splits, so a second split does not count as new patients.
         numbers = [patients.setdefault((name, row["patient"]), len(patients)) for row in rows]
         cohort = replace(_read_cohort(folder, rows), patients=np.array(numbers))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import groupby
@@ -13,28 +11,17 @@ from pathlib import Path
 import nibabel
 import numpy as np
 from PIL import Image
-from scipy.ndimage import gaussian_filter, maximum_filter, uniform_filter
 
 from p2pftl.data.files import natural_sort_key
+from studies.candidates import cut_candidates
+from studies.tables import Row, read_manifest
 
 SIZE = 64
-PATCH_MM, PATCH_VOXELS = 22, 24
+PATCH_VOXELS = 24
 PARTS = ("train", "test", "train", "test", "train", "small", "train", "test", "train", "test")
 """Patients are dealt in turn to the member, the test and the small sites."""
 Example = tuple[Image.Image, object, object]
 """Image, label and patient."""
-Row = dict[str, str]
-
-
-def read_table(file: Path) -> list[Row]:
-    return list(csv.DictReader(file.read_text("utf-8").splitlines()))
-
-
-def write_table(file: Path, rows: list[Row]) -> None:
-    with file.open("w", newline="", encoding="utf-8") as stream:
-        writer = csv.DictWriter(stream, [*rows[0]])
-        writer.writeheader()
-        writer.writerows(rows)
 
 
 def write_images(examples: Iterable[Example], folder: Path) -> list[Row]:
@@ -65,8 +52,7 @@ def _read_centre(file: Path, share: float = 1.0) -> Image.Image:
 
 
 def _list_lidc(folder: Path, fifths: tuple[int, ...]) -> list[Row]:
-    rows = read_table(folder / "manifest.csv")
-    return [row for row in rows if int(row["patient"][-4:]) % 5 in fifths]
+    return [row for row in read_manifest(folder) if int(row["patient"][-4:]) % 5 in fifths]
 
 
 def _read_lidc(column: str, fifths: tuple[int, ...], folder: Path) -> Iterator[Example]:
@@ -75,32 +61,8 @@ def _read_lidc(column: str, fifths: tuple[int, ...], folder: Path) -> Iterator[E
 
 
 def _read_candidates(folder: Path) -> Iterator[Example]:
-    """Yield a patch around each nodule, and around one other bright spot of its slice."""
-    coco, generator = json.loads((folder / "coco.json").read_bytes()), np.random.default_rng(0)
-    files = {image["id"]: Path(image["file_name"]).name for image in coco["images"]}
-    for row in _list_lidc(folder, (2,)):
-        image, name = _read_centre(folder / row["file"]), Path(row["file"]).name
-        boxes = [one["bbox"] for one in coco["annotations"] if files[one["image_id"]] == name]
-        nodules = [(x + width / 2, y + height / 2) for x, y, width, height in boxes]
-        spots = [
-            spot
-            for spot in generator.permutation(_find_bright_spots(image))
-            if all(np.hypot(*(spot - nodule)) > 25 for nodule in nodules)
-        ]
-        half = PATCH_MM / 2 / float(row["pixel_mm"])
-        for number, (x, y) in enumerate([*nodules, *spots[:1]]):
-            box = x - half, y - half, x + half, y + half
-            patch = image.transform(
-                (SIZE, SIZE), Image.Transform.EXTENT, box, Image.Resampling.BILINEAR
-            )
-            yield patch, "nodule" if number < len(nodules) else "other", row["patient"]
-
-
-def _find_bright_spots(image: Image.Image) -> np.ndarray:
-    """Return x and y [N, 2] of local maxima with dark surroundings, in the middle of a slice."""
-    grey = gaussian_filter(np.asarray(image, float), 1)
-    is_spot = (grey == maximum_filter(grey, 5)) & (grey > 70) & (uniform_filter(grey, 21) < 100)
-    return np.asarray(np.argwhere(is_spot.T[60:292, 90:260]) + np.array([60.5, 90.5]))
+    for patch in cut_candidates(folder, _list_lidc(folder, (2,)), SIZE):
+        yield patch.image, "nodule" if patch.nodule_mm else "other", patch.row["patient"]
 
 
 def _read_classes(
