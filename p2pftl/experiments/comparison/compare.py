@@ -361,11 +361,12 @@ class _Comparison:
                     "one twin has all studies and sees as many images as all twins together; it"
                     " has no site, so its own patients are those of all sites"
                 ]
-            self.fairness_notes[row.name] += row.caveats
+            notes = self.fairness_notes[row.name]
+            notes += [caveat for caveat in row.caveats if caveat not in notes]
             if self.trials and not any(
                 item.chosen and item.trial.name == row.name for item in self.trials
             ):
-                self.fairness_notes[row.name].append("is not tuned: none of its trials finished")
+                notes.append("is not tuned: none of its trials finished")
 
     def _source_failed(self, cell: Cell) -> bool:
         """Return whether the source task of `cell` failed, and record that as its reason."""
