@@ -44,8 +44,13 @@ def run_experiment(experiment: Experiment, scenarios: Path, out: Path) -> Varian
     return summarize_experiment(experiment, out)
 
 
-def compare_variants(experiment: Experiment, scenarios: Path, out: Path) -> None:
+def compare_variants(
+    experiment: Experiment, scenarios: Path, out: Path, *, in_process: bool = True
+) -> None:
     """Run what is missing in the comparison folder `out`.
+
+    Args:
+        in_process: False for a process on each core, which pays for long runs
 
     Raises:
         P2pftlError: if data are missing or a run fails
@@ -59,7 +64,7 @@ def compare_variants(experiment: Experiment, scenarios: Path, out: Path) -> None
         twins=experiment.twins,
         folds=experiment.folds,
         out=out,
-        in_process=True,
+        in_process=in_process,
     )
     # A baseline that stays at chance ends degraded, and that is a result.
     outcome = run_comparison(options, ComparisonProgress)

@@ -14,44 +14,38 @@ import p2pftl
 from p2pftl.core import codes
 from p2pftl.data.boxes import BoxCohort, label_images
 from p2pftl.data.manifest import read_json
+from p2pftl.errors import UsageError
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections
 from p2pftl.reporting.results.table import Table
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from studies.layout import chart_means, format_interval, format_mean, tabulate_scores
-from studies.study import Results, Study, Variants
+from studies.measure import compare_variants
+from studies.study import Experiment, Results, Study, Variants
 
-SERVER = {"use": "fedavgm", "momentum": 0.5, "deadline": 50}
-RUNS: dict[str, tuple[str, dict[str, Any]]] = {
-    "pooled": ("pooled", {"method": "pooled"}),
-    "single": ("pooled, one stage", {"method": "pooled", "task.stages": 1}),
-    "federated": ("by vendor", {}),
-    "drift": ("by vendor, drift correction", {"training.drift_correction": 0.5}),
-    "momentum": (
-        "by vendor, server momentum",
-        {"exchange": None, "method": "fedavgm", "cloud": SERVER},
-    ),
+RUNS = {
+    "pooled": "pooled",
+    "single": "pooled, one stage",
+    "federated": "by vendor",
+    "drift": "by vendor, drift correction",
+    "momentum": "by vendor, server momentum",
 }
 VENDORS = {"ct-01": "GE", "ct-03": "Siemens", "ct-02": "Philips", "ct-04": "Toshiba"}
-TITLES = {name: title for name, (title, _) in RUNS.items()}
-TITLES |= {vendor: f"{vendor} alone" for vendor in VENDORS.values()}
+TITLES = RUNS | {vendor: f"{vendor} alone" for vendor in VENDORS.values()}
 METRICS = {"map_50": "AP@0.5", "map_30": "AP@0.3", "map_75": "AP@0.75"}
 METRICS["sensitivity"] = "sensitivity at 1 FP"
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Run each variant with one seed, unless it is done, and score the boxes that it has saved."""
-
-    def run(name: str, file: str, **settings: Any) -> Path:
-        if not (out / name / "detections").exists():
-            p2pftl.run(scenarios / file, out=out / name, executor="local", force=True, **settings)
-        return out / name / "detections"
-
-    radiographs = _read_model(run("radiographs", "radiographs.yaml"))
     _write_split(out / "data/luna_boxes/coco.json", scenarios / "nodules.json")
-    models = {name: _read_model(run(name, "nodules.yaml", **RUNS[name][1])) for name in RUNS}
-    local = run("local", "nodules.yaml", method="local")
+    if not (saved := out / "radiographs/detections").exists():
+        p2pftl.run(scenarios / "radiographs.yaml", out=saved.parent, executor="local", force=True)
+    radiographs, experiment = _read_model(saved), Experiment("nodules.yaml", [], "federated")
+    compare_variants(experiment, scenarios, out / "nodules", in_process=False)
+    models = {name: _read_model(_find_detections(out, name)) for name in RUNS}
+    local = _find_detections(out, "local")
     models |= {vendor: _read_model(local, twin) for twin, vendor in VENDORS.items()}
     results = {"nodules": _compare(models, "pooled")}
     images = json.loads((local / "test.coco.json").read_text())["images"]
@@ -60,6 +54,14 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
             own = {name: models[name].select(is_own) for name in (vendor, "federated", "pooled")}
             results[vendor] = _compare(own, vendor)
     return results | {"radiographs": _score_classes(radiographs, scenarios / "radiographs.yaml")}
+
+
+def _find_detections(out: Path, variant: str) -> Path:
+    """Return the folder of a run's boxes, or raise E618 if it failed."""
+    if not (folder := out / "nodules" / variant / "seed-1/detections").exists():
+        where, fix = str(out / "nodules" / variant), "see the log in this folder"
+        raise UsageError(codes.ALL_RUNS_FAILED, "a run saved no boxes", where=where, fix=fix)
+    return folder
 
 
 def _write_split(source: Path, target: Path) -> None:

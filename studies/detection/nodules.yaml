@@ -16,3 +16,12 @@ model: timm/resnet18.a1_in1k
 training: {optimizer: adamw, lr: 0.002, weight_decay: 0.05, schedule: cosine, warmup: 1, batch: 12, flip: true, reset_optimizer: false}
 evaluate: {every: 1000}
 save_predictions: true
+
+seeds: [1]
+variants:
+  pooled: {method: pooled}
+  single: {method: pooled, task: {use: detection, stages: 1}}
+  federated: {}
+  drift: {training: {drift_correction: 0.5}}
+  momentum: {exchange: null, method: fedavgm, cloud: {use: fedavgm, momentum: 0.5, deadline: 50}}
+  local: {method: local}
