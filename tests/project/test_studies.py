@@ -113,14 +113,14 @@ def test_a_short_version_gives_all_tables(name: str, real_data: Path, tmp_path: 
         for model in list_hub_models(file.read_text()):
             require_hub_model(model)
         file.write_text(_shorten(file.read_text()))
-    results = {
+    results = dict(study.measure(scenarios, tmp_path, 1)) | {
         key: run_experiment(
             replace(experiment, settings=[*experiment.settings, "seeds=[1]", "tune=null"]),
             scenarios,
             tmp_path / key,
         )
         for key, experiment in study.experiments.items()
-    } | dict(study.measure(scenarios, tmp_path, 1))
+    }
     if name == "privacy":  # it is as large as the whole study, with one dealing of the folds
         _check_privacy_figures(results)
     assert all(table.to_markdown() for table in study.build_tables(results).values())

@@ -144,7 +144,7 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
     ("starting Ray", 1.5, signal.SIGTERM, ()),
     ("starting Ray", 3.0, signal.SIGHUP, ()),
     ("starting \\d actors?", 0.5, signal.SIGINT, ()),
-    ("actors have read", 0.0, signal.SIGTERM, ()),
+    ("actors are ready", 0.0, signal.SIGTERM, ()),
     ("round 1/400", 0.0, signal.SIGINT, ()),
     ("baseline: round", 0.1, signal.SIGTERM, ("--set", "rounds=3")),
     ("done at", 0.0, signal.SIGINT, ("--set", "rounds=2", "--set", "local_baseline=false")),

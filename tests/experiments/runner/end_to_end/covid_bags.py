@@ -17,7 +17,7 @@ class CovidBags(Images):
     The two parts draw from different blocks of 8 files.
     """
 
-    fold: int = 0
+    third: int = 0
 
     def list_samples(self, scanners: Any, seed: int) -> Catalogue:
         catalogue, generator = super().list_samples(scanners, seed), np.random.default_rng(seed)
@@ -26,7 +26,7 @@ class CovidBags(Images):
         for bag in range(400):
             is_test, label = bag >= 200, bag % 2
             for own, count in zip(by_class, (40 - 2 * label, 2 * label), strict=True):
-                rows = np.flatnonzero((np.arange(len(own)) // 8 % 3 == self.fold) == is_test)
+                rows = np.flatnonzero((np.arange(len(own)) // 8 % 3 == self.third) == is_test)
                 samples += [
                     replace(
                         own[row], label=label, patient=str(bag), split="test" * is_test,

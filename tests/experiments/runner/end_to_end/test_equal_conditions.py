@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from p2pftl.data.cohort import Shard
@@ -81,8 +80,9 @@ def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
     assert reported > run_skewed(tmp_path / "plain").summary["mean"]["own_accuracy"]
     predictions = collect_run_result("base", 3, load_run(ran.folder)).predictions
     assert predictions is not None
-    everyone_once = np.ones((1, predictions.by_image.patient_count))
-    assert predictions.compute_own_metrics(everyone_once)["accuracy"] == pytest.approx([reported])
+    estimate = predictions.estimate("own_accuracy")
+    assert estimate is not None
+    assert estimate.value == pytest.approx(reported)
 
 
 @pytest.mark.slow

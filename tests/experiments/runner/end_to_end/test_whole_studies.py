@@ -241,7 +241,7 @@ def test_two_real_covid_slices_of_forty_are_found_by_four_sites(
                 "path": folder,
                 "size": 160,
                 "classes": classes,
-                "fold": fold,
+                "third": fold,
             },
             model={"use": "timm/resnet18.a1_in1k"},
             topology={"use": "complete", "twins": 4},

@@ -75,7 +75,7 @@ def test_no_canary_leaves_for_a_peer_or_stands_in_a_file_outside_the_identified_
                 plant_canaries(study, number, uids)
             send_until_stored([d for one in studies for d in one.objects], TITLE, site.address)
             image = studies[0].objects[0]
-            assert len(send_once(make_bad_objects(image), TITLE, site.address)) == 2
+            assert len(send_once(make_bad_objects(image), TITLE, site.address)) == 1
             site.write_labels(get_labels(studies) | {f"1.2.{UID_ROOT}.999": canary("label")})
         for site in sites:
             site.wait("the answers", lambda site=site: site.count_sent() == STUDIES)
