@@ -82,6 +82,10 @@ class Transfer(Component, ABC):
     is_standardised: bool = False
     min_patients: int = 1
 
+    def with_plain_head(self) -> Transfer:
+        """Return the policy whose head is not standardised, whatever the scenario allows."""
+        return self
+
     def with_standardisation(self, *, is_allowed: bool) -> Transfer:
         """Return the policy for a scenario that allows standardised features, or does not."""
         return self
@@ -163,6 +167,9 @@ class Head(PartialTransfer):
     is_standardised: bool = field(default=False, metadata={"key": False})
     min_patients: int = field(default=1, metadata={"key": False})
     trains_only_head: ClassVar[bool] = True
+
+    def with_plain_head(self) -> Head:
+        return replace(self, standardise=False, is_standardised=False)
 
     def with_standardisation(self, *, is_allowed: bool) -> Head:
         return replace(self, is_standardised=self.standardise and is_allowed)

@@ -448,6 +448,8 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
             arrivals=None,
         )
     if not scenario.exchanges:
+        if scenario.secure_aggregation:  # a baseline keeps the plain head of the secure run
+            scenario = replace(scenario, transfer=scenario.transfer.with_plain_head())
         training = replace(scenario.training, drift_correction=0.0)
         scenario = replace(scenario, secure_aggregation=None, training=training)
     if scenario.releases_private_statistics and not scenario.exchanges:  # nothing is released

@@ -9,6 +9,7 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 
 import p2pftl
+from p2pftl.experiments.comparison.bounds import make_bound
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.learning.config import CLASSIFICATION_METRICS, ModelSpec
 from p2pftl.learning.interfaces import CurrentData
@@ -122,6 +123,18 @@ def test_two_secure_means_do_not_show_the_features_of_a_late_site(file, secure, 
     solved = late.layout.unflatten(3 * second - 2 * first).values()
     found = [np.allclose(one, secret, atol=1e-5) for one in solved if one.shape == secret.shape]
     assert any(found) == is_shown
+
+
+def test_baselines_of_a_secure_run_have_its_plain_head(file, tmp_path):
+    def summarize(name, **settings):
+        return p2pftl.run(file, out=tmp_path / name, quiet=True, report=False, **settings).summary
+
+    plain = summarize("plain", method="local", transfer={"standardise": False})
+    secure = summarize("secure", method="fedavg", secure_aggregation={}, local_baseline=True)
+    assert secure["local_baseline"]["mean"]["loss"] == pytest.approx(plain["mean"]["loss"])
+    scenario = load_scenario(file, ["method=fedavg", "secure_aggregation={}"])
+    for row in (make_bound(name, scenario, file) for name in ("local", "pooled")):
+        assert find_standardised_head(compile_plan(row.scenario).layout) is None
 
 
 @pytest.mark.parametrize("setting", ["privacy={epsilon: 8}", "model.head=true", "knowledge=lda"])
