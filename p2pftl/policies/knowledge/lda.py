@@ -111,7 +111,7 @@ class LdaHead(ParameterExtension):
     uses_embeddings = has_closed_form_head = True
 
     @property
-    def shrinkage(self) -> float | None:
+    def effective_shrink(self) -> float | None:
         """The argument `shrink` of `fit_linear_discriminant`."""
         return self.shrink or (None if self.is_local else SHRINK)
 
@@ -176,7 +176,9 @@ class LdaHead(ParameterExtension):
         """Return `model` with the head that follows from the statistics; unchanged without any."""
         if self.privacy:  # only the twin can compute its blend, and has put it into the model
             return model
-        return set_head_from_statistics(model, statistics, layout, self.shrinkage, self.towards)
+        return set_head_from_statistics(
+            model, statistics, layout, self.effective_shrink, self.towards
+        )
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         model = strip_extra_layout(layout)
@@ -263,7 +265,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             images.labels,
             images.bags,
             classes,
-            policy.shrinkage,
+            policy.effective_shrink,
             policy.towards,
         )
         start = self.task.layout.spans[-2][0]
@@ -375,7 +377,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             if (counts := get_class_counts(rest, classes)).any():
                 policy = self.policy
                 head, bias = fit_linear_discriminant(
-                    rest, classes, policy.shrinkage, policy.towards
+                    rest, classes, policy.effective_shrink, policy.towards
                 )
                 logits[fold] = np.where(counts > 0, embeddings @ head.T + bias, logits)[fold]
         logits, labels = logits[rows], labels[rows]
@@ -470,7 +472,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
         """Return the shared head of merged statistics, or None if they give none."""
         policy, total = self.policy, -total if self._is_set_aside(total) else total
-        head = solve_statistics(total, self.task.classes, policy.shrinkage, policy.towards)
+        head = solve_statistics(total, self.task.classes, policy.effective_shrink, policy.towards)
         return None if head is None else (head[0].astype(np.float64), head[1].astype(np.float64))
 
     def solve_without(
