@@ -18,7 +18,8 @@ import threading
 import urllib.request
 from abc import ABC, abstractmethod
 from collections import deque
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -32,7 +33,7 @@ from examples.hospital.network import HOST, Address
 from p2pftl.core.utils.atomic_write import write_atomically
 
 TITLE = "PACS"
-BATCH = 50  # objects per association
+BATCH = 100  # objects per association, more than a day of the demo has
 ORTHANC = shutil.which("Orthanc", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
 DICOMWEB_PLUGIN = Path("/usr/share/orthanc/plugins/libOrthancDicomWeb.so")  # orthanc-dicomweb
 
@@ -58,7 +59,7 @@ class Pacs(ABC):
         self.folder, self.scanners, self.node = folder, scanners, node
         self.address = Address(TITLE, port or network.find_free_port())
         self._unsent: deque[str] = deque()
-        self._stop = threading.Event()
+        self._stop, self._held = threading.Event(), threading.Lock()
 
     def __enter__(self) -> Self:
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -74,6 +75,15 @@ class Pacs(ABC):
 
     def __exit__(self, *_: object) -> None:
         self._running.close()
+
+    @contextmanager
+    def hold(self) -> Iterator[None]:
+        """Forward what arrives within the `with` block only after it, and so together.
+
+        A node answers a series twice if it comes in two associations with its quiet time between.
+        """
+        with self._held:
+            yield
 
     @abstractmethod
     def list_series(self, study: str) -> dict[str, str]:
@@ -97,7 +107,8 @@ class Pacs(ABC):
 
     def _forward_until_stopped(self) -> None:
         while not self._stop.is_set():
-            self._unsent += self._take_arrivals()
+            with self._held:
+                self._unsent += self._take_arrivals()
             batch = [self._unsent.popleft() for _ in range(min(BATCH, len(self._unsent)))]
             left = self._forward(batch) if batch else []
             self._unsent += left  # at the end, so that a refused object holds up no other

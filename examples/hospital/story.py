@@ -86,7 +86,8 @@ class Hospital:
             studies.append(study := self.scanner.scan_patient(len(self.labels), when))
             self.labels[study.uid] = study.label
             self.series |= {data.SeriesInstanceUID for data in study.objects}
-        self.scanner.send(studies, self.pacs.address)
+        with self.pacs.hold():
+            self.scanner.send(studies, self.pacs.address)
 
     def read_twin(self) -> TwinOverview:
         """Return the present state of its twin."""

@@ -128,3 +128,16 @@ def test_the_built_in_pacs_forwards_studies_but_no_answers(tmp_path: Path) -> No
 @pytest.mark.usefixtures("only_loopback")
 def test_orthanc_forwards_studies_but_no_answers(tmp_path: Path) -> None:
     check_forwarding(OrthancPacs, tmp_path)
+
+
+@pytest.mark.slow
+def test_a_held_pacs_forwards_a_slow_series_only_when_it_is_whole(tmp_path: Path) -> None:
+    study, port = SimulatedCt("CT01").scan_patient(0, NOW), find_free_port()
+    node = BuiltInPacs(tmp_path / "node", [], Address(TITLE, port), port)
+    with node, BuiltInPacs(tmp_path / "pacs", ["CT01"], node.address, find_free_port()) as pacs:
+        with pacs.hold():
+            send_until_stored(study.objects[:1], "CT01", pacs.address)
+            with pytest.raises(TimeoutError):
+                wait_until(lambda: node.list_series(study.uid), "the first slice", patience=2)
+            send_until_stored(study.objects[1:], "CT01", pacs.address)
+        wait_until(lambda: len(node.list_series(study.uid)) == 2, "images and dose report")
