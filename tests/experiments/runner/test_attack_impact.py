@@ -96,8 +96,8 @@ def test_models_that_are_merely_unlike_the_others_make_no_suspect(
 
 @pytest.mark.slow
 def test_honest_heads_of_twins_with_mostly_one_class_make_no_suspect(tmp_path: Path) -> None:
-    skewed = SCENARIO.parents[1] / "studies" / "scanner_twins" / "synthetic.yaml"
-    summary = p2pftl.run(skewed, out=tmp_path / "run", seed=7, quiet=True).summary
+    skewed = Path(__file__).with_name("label_skew") / "scenario.yaml"
+    summary = p2pftl.run(skewed, out=tmp_path / "run", quiet=True).summary
     assert summary["refusals"]
     assert summary["status"] == "done"
 
