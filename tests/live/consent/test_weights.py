@@ -184,7 +184,8 @@ def test_known_model_needs_no_download_at_a_site(
     desk: Path, request: pytest.FixtureRequest
 ) -> None:
     hub.require_hub_model(FAMOUS)
-    assert "limits.code" not in make(desk, model={"use": FAMOUS, "size": 32}, transfer="head")
+    head = {"use": "head", "standardise": False}  # feature statistics need named patients
+    assert "limits.code" not in make(desk, model={"use": FAMOUS, "size": 32}, transfer=head)
     request.getfixturevalue("cache")
     assert read_consent(desk)["weights"].count(f"as published in {FAMOUS}") == 2
     assert agree(desk, "north", "check").exit_code == 0

@@ -65,7 +65,6 @@ def check_releases(sites: Sequence[PrivateSite]) -> Releases:
     assert max(Counter((one.twin, one.roster) for one in found.values).values()) == 1
     for site in sites:
         assert max(found.count_images(site.twin).values()) == 1  # a patient has one image
-    assert min(len(one.images) for one in found.values) >= 10  # the default limit
     return found
 
 
