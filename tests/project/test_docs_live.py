@@ -159,7 +159,7 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
     reader, north = Reader(tmp_path, PACS), tmp_path / "north"
     reader.run("north", "site init")
     node, scanner = Address("P2PFTL", find_free_port()), SimulatedCt("CT01", size=32, slices=1)
-    studies = [scanner.scan_patient(number, datetime.now(UTC)) for number in range(80)]
+    studies = [scanner.scan_patient(number, datetime.now(UTC)) for number in range(140)]
     scenario = read_block(PACS, "federation")
     scenario["topology"] |= {"twins": 1}
     scenario["model"] = {"backbone": "compact", "embedding": "all"}  # needs no download
@@ -167,9 +167,9 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
     (north / "lung.yaml").write_text(yaml.safe_dump(scenario))
     fingerprint = read_fingerprint(p2pftl(north, "federate", "lung.yaml", "north.card"))
 
-    def count_models() -> int:
+    def count(rows: str) -> int:
         with closing(open_site(north / "site").open_store()) as store:
-            return len(store.query("SELECT * FROM models WHERE score IS NOT NULL"))
+            return len(store.query(f"SELECT 1 FROM {rows}"))
 
     with ExitStack() as stack:
         pacs = stack.enter_context(BuiltInPacs(tmp_path / "pacs", ["CT01"], node, find_free_port()))
@@ -181,10 +181,12 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
         reader.run("north", "site check", "--accept", fingerprint)
         reader.start_node("north", fingerprint, stack)
         scanner.send(studies, pacs.address)
-        for cycle in (1, 2):
-            rows = [f"{study.uid},{study.label}" for study in studies[: 40 * cycle]]
+        # Else the first model learns from the first few, and may be at chance.
+        wait_until(lambda: count("series WHERE state = 'complete'") == len(studies), "the studies")
+        for cycle, labelled in enumerate((studies[:100], studies), 1):
+            rows = [f"{study.uid},{study.label}" for study in labelled]
             (north / "l.csv").write_text("\n".join(["StudyInstanceUID,label", *rows]))
-            wait_until(lambda cycle=cycle: count_models() >= cycle, "a model")
+            wait_until(lambda n=cycle: count("models WHERE score IS NOT NULL") >= n, "a model")
         wait_until(lambda: len(pacs.list_series(studies[-1].uid)) == 3, "an answer")
     hashes = [line.split()[1] for line in reader.run("north", "site models").splitlines()[1:]]
     newest = locate_model(north / "site/pacs/models", "ct-01", hashes[-1])

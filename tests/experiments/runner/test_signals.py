@@ -48,7 +48,9 @@ def check_end(run: Watched, number: int, sent: float, patience: float = PATIENCE
     """It ended soon, with the signal's exit code, and left nothing but its folder."""
     code = run.ended()
     took = time.monotonic() - sent
-    assert code in (128 + number, -number if "reading" not in run.said else 128 + number), run.said
+    # Before and after the run, the signal has its default action. A shell shows the same code.
+    is_handled = "reading" in run.said and "digest" not in run.said
+    assert code == 128 + number or (code == -number and not is_handled), run.said
     assert took < patience, f"{took:.1f} s: {run.said}"
     assert run.living() == []
     assert strays(run.temporary) == []

@@ -67,6 +67,7 @@ def cluster() -> Iterator[Cluster]:
                 **common,
                 "_system_config": QUICK,
                 "include_dashboard": False,
+                "dashboard_port": None,  # Ray leaks a socket if another run has the default one
                 "temp_dir": str(folder),
             },
         )
