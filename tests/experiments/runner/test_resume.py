@@ -127,7 +127,8 @@ def test_a_run_stopped_at_any_moment_continues_to_the_same_result(
 ) -> None:
     out = tmp_path / "run"
     stop_at(share, number, scenario, first, out, short, undisturbed)
-    if share > 0.5 and number != signal.SIGKILL:  # it had time to save itself
+    # On Ray the first pause is at a share of 0.57, after a step that can outlast SAVE_PATIENCE.
+    if share > (0.6 if first == "ray" else 0.5) and number != signal.SIGKILL:
         assert list((out / STATE_FOLDER).glob("checkpoint-*/contents.state"))
     shutil.rmtree(short)
     short.mkdir()
