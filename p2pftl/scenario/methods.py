@@ -69,7 +69,7 @@ METHODS = {
         {"transfer": "head", "knowledge": "lda", "training": {"own_prior": True}},
     ),
     "gossip_exact": _gossip(
-        "the exact mean over a spanning tree, with drift correction (Mishchenko 2022)",
+        "the exact mean over a spanning tree",
         exchange="tree",
         training={"drift_correction": 0.5},
     ),

@@ -53,6 +53,13 @@ def test_the_plain_scenario_comes_first_and_is_named_after_its_method(tiny: Path
     )
 
 
+def test_a_tree_without_drift_correction_is_not_described_as_having_it(tiny: Path) -> None:
+    tiny.write_text(TINY.partition("variants")[0] + "exchange: tree")
+    (plain,) = load_variants(tiny, ())
+    assert (plain.name, plain.scenario.training.drift_correction) == ("gossip_exact", 0)
+    assert "drift" not in plain.description
+
+
 def test_an_empty_variant_takes_the_place_of_the_plain_scenario(tiny: Path) -> None:
     tiny.write_text(TINY.replace("more: {rounds: 5}", "ours: {}"), encoding="utf-8")
     assert [row.name for row in load_variants(tiny, ())] == ["fedavg", "ours"]
