@@ -376,6 +376,8 @@ def main() -> None:
         app(prog_name="p2pftl")
     except SystemExit as end:
         code = end.code
+    except KeyboardInterrupt:  # typer handles it only once it has built the commands
+        code = 130
     except OSError:  # the help text could not be printed
         close_stdout()
     try:

@@ -6,6 +6,8 @@ import json
 import os
 import pty
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -216,6 +218,16 @@ def test_whoever_presses_ctrl_c_again_and_again_gets_out_as_cleanly(
 # ---------------------------------------------------------------------- the parts
 
 
+def test_ctrl_c_before_the_commands_are_built_gives_no_traceback() -> None:
+    code = (
+        "import signal, p2pftl.cli.main as cli;"
+        "signal.signal(signal.SIGINT, signal.default_int_handler);"
+        "cli.app = lambda **_: signal.raise_signal(signal.SIGINT); cli.main()"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (130, b"")
+
+
 def raised(act: Any) -> bool:
     try:
         act()
@@ -290,9 +302,6 @@ with InterruptHandler() as interrupts:
 
 def test_signals_wait_while_others_answer_them_and_children_hear_them() -> None:
     """In a process of its own: threads that other tests have left here would take the signal."""
-    import subprocess
-    import sys
-
     done = subprocess.run(
         [sys.executable, "-c", ALONE], capture_output=True, text=True, check=False
     )
@@ -340,9 +349,6 @@ def test_nohup_stays_nohup() -> None:
 
 
 def test_processes_that_came_from_this_one_are_found_and_ended() -> None:
-    import subprocess
-    import sys
-
     code = (
         "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time;"
         " time.sleep(60)']); time.sleep(60)"
