@@ -45,6 +45,7 @@ test: $(DEV)
 
 test-all: $(VENV)/docs-ready
 	$(INSTALL) --editable '.[lidc,mlflow,wandb]'
+	@$(COMPILE)
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
 
 test-live:
@@ -52,6 +53,7 @@ test-live:
 		&& test -e /usr/share/orthanc/plugins/libOrthancDicomWeb.so \
 		|| { echo "make test-live needs root and the Debian packages dcmtk, dicom3tools, faketime, iproute2, nftables, orthanc, orthanc-dicomweb and tinyproxy-bin" >&2; exit 1; }
 	@$(MAKE) --no-print-directory --silent $(DEV)
+	@$(COMPILE)
 	$(BIN)/python -m pytest -m live $(TESTS)
 
 simulate: $(DEV)
