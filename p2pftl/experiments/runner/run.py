@@ -7,9 +7,10 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, nullcontext
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from p2pftl.core.errors import P2pftlError
@@ -254,39 +255,16 @@ class _StageRunner:
         Raises:
             P2pftlError: the data or the scenario cannot be used
         """
-        stop = threading.Event()
-
-        def show_progress(done: int, total: int) -> None:
-            if stop.is_set():
-                raise InterruptedError
-            view.show_progress("studies", done, total)
-
-        def prepare_data() -> Federation:
-            prepared = federation.prepare_data(show_progress)
-            import p2pftl.policies.spectrum  # noqa: F401  # slow, and the plan needs it next
-
-            return prepared
-
-        with ThreadPoolExecutor(1) as pool:
-            with block_signals():
-                prepared = pool.submit(prepare_data)
-            try:
-                with self.interrupts.delay_interrupts():
-                    executor, self.cores = _start_executor(
-                        self.executor_name, self.address, federation, view, self.executor
-                    )
-                    self.executor = InterruptibleExecutor(
-                        executor, self.interrupts.allow_interrupts
-                    )
-                with self.interrupts.allow_interrupts():
-                    if not prepared.done():
-                        view.show_status("preparing data")
-                    return add_network(prepared.result(), self.executor.run_with_torch)
-            finally:
-                stop.set()
-                # after an interruption: nobody needs the patients that are being drawn
+        with _prepare_data(federation, partial(view.show_progress, "studies")) as prepared:
+            with self.interrupts.delay_interrupts():
+                executor, self.cores = _start_executor(
+                    self.executor_name, self.address, federation, view, self.executor
+                )
+                self.executor = InterruptibleExecutor(executor, self.interrupts.allow_interrupts)
+            with self.interrupts.allow_interrupts():
                 if not prepared.done():
-                    processes.kill_processes(processes.find_processes_by_command(workers.__name__))
+                    view.show_status("preparing data")
+                return add_network(prepared.result(), self.executor.run_with_torch)
 
     def _run_passes(
         self, stage: _Stage, plan: Plan, view: RunDisplay
@@ -360,6 +338,35 @@ class _StageRunner:
                 return  # the passes that have ended still get their summary
             folder = first.folder / NO_TRANSFER_FOLDER
             yield "baseline without transfer", replace(like, plan=plan, folder=folder, frozen=None)
+
+
+@contextmanager
+def _prepare_data(
+    federation: Federation, progress: Callable[[int, int], None]
+) -> Iterator[Future[Federation]]:
+    """Prepare the data in a thread until the block ends; finished studies stay in the cache."""
+    stop = threading.Event()
+
+    def show_progress(done: int, total: int) -> None:
+        if stop.is_set():
+            raise InterruptedError
+        progress(done, total)
+
+    def prepare() -> Federation:
+        prepared = federation.prepare_data(show_progress)
+        import p2pftl.policies.spectrum  # noqa: F401  # slow, and the plan needs it next
+
+        return prepared
+
+    with ThreadPoolExecutor(1) as pool:
+        with block_signals():
+            prepared = pool.submit(prepare)
+        try:
+            yield prepared
+        finally:
+            stop.set()
+            if not prepared.done():  # do not wait for the patients that are being drawn
+                processes.kill_processes(processes.find_processes_by_command(workers.__name__))
 
 
 def _create_metric_sinks(executor_name: str) -> list[EventSink]:
