@@ -227,14 +227,17 @@ class _StageRunner:
         """
         started = time.monotonic()
         logger.info("reading the data of %s", stage.scenario.name)
-        with ExitStack() as display:
+        with ExitStack() as stack:
             with block_signals():
-                display.enter_context(view)
+                stack.enter_context(view)
             with self.interrupts.allow_interrupts(), watch_progress(view.show_progress):
                 view.show_status("reading the scenario's data")
                 federation = stage.federation or build_federation(stage.scenario)
             logger.info("starting the executor %s, and preparing the data", self.executor_name)
             plan = self._make_plan(federation, view)
+            if stage.source and self.executor_name == "ray":
+                # Only fills the cache on idle cores: the target's own stage reports any error.
+                stack.enter_context(_prepare_data(stage.source.target, lambda *_: None))
             outcome, baselines = self._run_passes(stage, plan, view)
         return finish_run(
             stage.folder.path,

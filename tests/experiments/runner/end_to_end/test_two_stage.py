@@ -319,6 +319,36 @@ def test_ctrl_c_in_the_source_ends_all(
     assert not (tmp_path / "out" / "events.msgpack").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.ray
+def test_target_data_are_prepared_during_the_source_task_until_ctrl_c(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    cache, patients = tmp_path / "cache", 2000
+    data = {"use": "synthetic_ct", "patients": patients, "slices": 1, "cache": str(cache)}
+    path = pair(tmp_path, stage={"rounds": 5000, "twins_per_actor": 3}, data=data)
+    with Watched(path, out=tmp_path / "out", temporary=tmp_path_factory.mktemp("t")) as run:
+        run.until(lambda: "round 2/5000" in run.said and any(cache.rglob("*.dcm")), patience=300)
+        run.signal(signal.SIGINT)
+        assert run.ended() == 128 + signal.SIGINT
+        assert "Traceback" not in run.said
+        assert run.living() == []
+    assert len([*cache.rglob("*.dcm")]) < patients
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+def test_an_error_in_the_target_data_keeps_the_source_task(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    (tmp_path / "file").touch()
+    data = {"use": "synthetic_ct", "patients": 16, "cache": str(tmp_path / "file" / "cache")}
+    path = pair(tmp_path, stage={"twins_per_actor": 3}, data=data, twins_per_actor=3)
+    ran = finished(path, out=tmp_path / "out", temporary=tmp_path_factory.mktemp("t"))
+    assert (ran.code, ran.out.count("E307")) == (2, 1)
+    assert load_run(ran.folder / "source").summary["status"] == "done"
+
+
 # ---------------------------------------------------------------------- seeds and studies
 
 
