@@ -4,6 +4,7 @@
 name: quickstart
 seed: 7
 rounds: 4
+twins_per_actor: 3           # each Ray actor imports torch; 1 gives the same result, and starts more slowly
 
 source: {scenario: quickstart-source.yaml, baseline: true}   # baseline: also run without it, and report the difference
 
