@@ -48,7 +48,7 @@ class CrossValidation:
     def run(self) -> dict[str, RunResult]:
         """Run what is missing, and return the joined folds of each variant."""
         experiment = Experiment(self.file.name, [], BASELINE, ["seeds=[1]"], folds=str(self.folds))
-        compare_variants(experiment, self.file.parent, self.out)
+        compare_variants(experiment, self.file.parent, self.out, in_process=False)
         return {
             name: join_folds(
                 [collect_run_result(name, 1, load_run(f)) for f in self.list_runs(name)]
