@@ -5,8 +5,6 @@ from __future__ import annotations
 import shutil
 import signal
 import subprocess
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -68,14 +66,6 @@ def scenario(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) ->
 @pytest.fixture(scope="module")
 def undisturbed(scenario: Path) -> Ran:
     return here(scenario, out=scenario.parent / "undisturbed")
-
-
-@pytest.fixture
-def short() -> Iterator[Path]:
-    """A TMPDIR with a short path, because Ray's sockets lie below it."""
-    folder = Path(tempfile.mkdtemp(prefix="i", dir="/tmp"))
-    yield folder
-    shutil.rmtree(folder)
 
 
 def stop_at(
