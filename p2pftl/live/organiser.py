@@ -295,18 +295,22 @@ def _read_file(path: Path, unused: Collection[str]) -> bytes:
     It loses an `unused` head, and its card, which holds statistics of the site's patients.
 
     Raises:
-        UsageError: E165 for a model that holds a site's own head
+        UsageError: E165 for a model that holds a site's own head, or whose head cannot be found
     """
     card = read_card(path) or {}
     if STAYS_AT_SITE in card.get("caveats", ()):
         problem, fix = STAYS_AT_SITE, "name the weights that its run started from"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
-    if card:
-        if unused:  # the head of another task has other names
-            unused = card.get("head_tensors", unused)
-        tensors = read_model_file(path)[1]
-        return safetensors.numpy.save({n: t for n, t in tensors.items() if n not in unused})
-    return path.read_bytes()
+    if not card:
+        return path.read_bytes()
+    tensors = read_model_file(path)[1]
+    if unused and "head_tensors" in card:  # the head of another task has other names
+        unused = card["head_tensors"]
+    elif unused and tensors.keys().isdisjoint(unused):
+        problem = "does not say which tensors are its head, which would reach all members"
+        fix = "train it again with this version, or name the weights that its run started from"
+        raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
+    return safetensors.numpy.save({n: t for n, t in tensors.items() if n not in unused})
 
 
 def _download_weights(scenario: Scenario) -> bytes:

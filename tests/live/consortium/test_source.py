@@ -141,10 +141,20 @@ def test_no_head_of_a_classifier_leaves_with_the_start_of_a_detector(desk: Path)
     ran = here(desk / "first.yaml", "--set", f"data.path={desk}/north/ct", out=desk / "run")
     model = {"backbone": "compact", "weights": str(ran.folder / "models/ct-01.safetensors")}
     data = {"use": "coco_boxes", "classes": ["nodule"], "size": 128}
-    make(desk, model=model, data=data, task={"use": "detection", "anchors": [16]})
+    task = {"use": "detection", "anchors": [16]}
+    make(desk, model=model, data=data, task=task)
     with zipfile.ZipFile(desk / "lung.federation") as archive:
         sent = load(archive.read("files/ct-01.safetensors"))
     assert load_file(model["weights"]).keys() - sent.keys() == {"head.weight", "head.bias"}
+
+    card, tensors = read_model_file(Path(model["weights"]))
+    del card["head_tensors"]  # as version 0.2.0 wrote it
+    save_file(tensors, model["weights"], encode_card(card, tensors))
+    refused = federate(desk, model=model, data=data, task=task)
+    assert read_error(refused).startswith(codes.PRIVACY_LEAK)
+    make(desk, model=model)  # a classifier has the same names for its head
+    with zipfile.ZipFile(desk / "lung.federation") as archive:
+        assert load(archive.read("files/ct-01.safetensors")).keys() == sent.keys()
 
 
 @pytest.mark.slow
