@@ -212,3 +212,24 @@ def test_a_subclass_that_leaves_out_what_has_no_default_is_refused(
         "@dataclass(frozen=True)\nclass Half(Aggregator):\n    x: int = 1\n"
     )
     assert "Half lacks merge" in str(refusal(aggregator="half:Half"))
+
+
+@pytest.mark.parametrize(
+    ("section", "base", "field"),
+    [
+        ("data", "p2pftl.scanner.synthetic.sources.thorax:SyntheticCT", "fold"),
+        ("cloud", "p2pftl.policies.server.fedavg:FedAvg", "every"),
+        ("aggregator", "p2pftl.policies.aggregators:WeightedMean", "use"),
+    ],
+)
+def test_a_field_that_is_a_key_of_its_section_is_refused(
+    tmp_path: Path, refusal: Refusal, section: str, base: str, field: str
+) -> None:
+    module, _, name = base.partition(":")
+    (tmp_path / "clash.py").write_text(
+        f"from dataclasses import dataclass\nfrom {module} import {name}\n\n"
+        f"@dataclass(frozen=True)\nclass Own({name}):\n    {field}: int = 3\n"
+    )
+    error = refusal(**{section: "clash:Own"})
+    assert error.code == "E126"
+    assert field in error.problem.replace(",", "").split()

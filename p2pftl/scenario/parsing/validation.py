@@ -280,7 +280,21 @@ class Policy:
                 suggest_name(name, known),
                 at=(self.key,),
             )
+        self._check_own_keys(cls, holder.get("holder"))
         return fill_form(cls, value, folder, use=name, key=self.key, **holder)
+
+    def _check_own_keys(self, cls: type, holder: object) -> None:
+        """Refuse a field with the name of a key of its section: one value would set both."""
+        section_keys = list_form_keys(holder) if isinstance(holder, type) else []
+        reserved = {self.key, *section_keys} - {self.slot}
+        if taken := sorted(reserved.intersection(list_form_keys(cls))):
+            raise make_validation_error(
+                codes.UNKNOWN_POLICY,
+                f"{cls.__name__} has the field {taken[0]}, which is already a key of this section",
+                "rename the field; taken: " + ", ".join(sorted(reserved)),
+                at=(self.key,),
+                show_value=False,
+            )
 
     def _list_allowed(self) -> list[str]:
         return sorted(list_policies(self.interface).keys() - set(self.excluded))
