@@ -12,6 +12,7 @@ import numpy as np
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
+from p2pftl.learning.privacy.ledger import LedgerContent
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import Envelope, StepResult
 from p2pftl.simulation.interfaces import (
@@ -42,6 +43,12 @@ class StagedStore(CheckpointStore):
 
     def load(self, name: str) -> bytes:
         return self.store.load(name)
+
+    def save_ledger(self, name: str, content: LedgerContent) -> None:
+        self.store.save_ledger(name, content)
+
+    def load_ledger(self, name: str) -> LedgerContent:
+        return self.store.load_ledger(name)
 
     def write(self, names: Collection[str]) -> None:
         """Save the states of `names`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -51,8 +52,12 @@ def test_all_invariants_hold_in_many_random_scenarios(first: int) -> None:
 
 
 @pytest.mark.parametrize("offset", [14, 29, 33, 37])
-def test_secure_sums_hold_in_scenarios_with_faults(offset: int) -> None:
+def test_secure_sums_hold_in_scenarios_with_faults(
+    offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
     assert check_seed(FIRST_SECURE_SEED + offset) is None
+    assert not [*tmp_path.iterdir()], "simulations side by side would share these files"
 
 
 @pytest.mark.slow
