@@ -404,12 +404,18 @@ class SiteSource(DataSource):
 
     Attributes:
         at_site: whether the files are those of one site only, which may lack classes
+        independent_patients: whether the samples of each patient must be chosen without regard
+            to other patients, as differential privacy requires. Patients who share an image are
+            then not merged.
         cache_folder: the cache, if it is not that of `get_cache_folder`; None to store nothing
         columns: the further columns of its table that are read
         classes_key: key of the scenario that declares the classes
     """
 
     at_site: bool = field(default=False, kw_only=True, repr=False, metadata={"key": False})
+    independent_patients: bool = field(
+        default=False, kw_only=True, repr=False, metadata={"key": False}
+    )
     cache_folder: str | None = field(
         default="", kw_only=True, repr=False, compare=False, metadata={"key": False}
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
 from copy import copy
@@ -12,6 +13,7 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.holdout.site import get_declared_classes
 from p2pftl.live.membership.site import SITE_FILE, Site
+from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.site_link import SiteLink, Studies
 from p2pftl.live.pacs.training_data import (
     LabelledSeries,
@@ -116,14 +118,26 @@ def _list_sound_series(
 def _limit_series(
     series: Sequence[LabelledSeries], scenario: Scenario, most: int
 ) -> tuple[Sequence[LabelledSeries], tuple[str, ...]]:
-    """Keep the newest series within the twin's card; the others would refuse a higher claim."""
-    source, total = scenario.data.source, 0
-    for count, one in enumerate(series):
-        total += 1 if source.has_masks or source.volume_slices else one.images
-        if total > most:
-            note = f"uses only its newest {most:,} samples; raise max_samples, and send a new card"
-            return series[: max(1, count)], (note,)
-    return series, ()
+    """Keep the newest series up to `most` samples, and return a note if any are left out.
+
+    Peers refuse a twin that claims more samples than its card declares. A private release has no
+    such claim, so there the limit applies to each patient. With a common limit, one long study
+    would push other patients out, and change the release by more than the noise is calibrated for.
+    """
+    source = scenario.data.source
+    is_private = scenario.releases_private_statistics
+    totals: Counter[str] = Counter()
+    kept = []
+    for one in series:
+        scope = drop_issuer(one.patient) if is_private else ""
+        is_newest = scope not in totals
+        totals[scope] += 1 if source.has_masks or source.volume_slices else one.images
+        if is_newest or totals[scope] <= most:
+            kept.append(one)
+    if len(kept) == len(series):
+        return kept, ()
+    limit = f"{most:,} samples of each patient" if is_private else f"{most:,} samples"
+    return kept, (f"uses only its newest {limit}; raise max_samples, and send a new card",)
 
 
 @dataclass(frozen=True)

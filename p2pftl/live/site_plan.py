@@ -109,7 +109,12 @@ def load_site_scenario(
         problem = "all sites need the same, and no site sees all data"
         fix = "copy the line `task` of p2pftl plan, run on your own data, into the section task"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"task.{key}", fix=fix)
-    source = replace(scenario.data.source, at_site=True, cache_folder=cache)  # type: ignore[type-var]
+    source = replace(  # type: ignore[type-var]
+        scenario.data.source,
+        at_site=True,
+        independent_patients=scenario.privacy is not None,
+        cache_folder=cache,
+    )
     return replace(scenario, data=replace(scenario.data, source=source))
 
 

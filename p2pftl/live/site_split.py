@@ -10,7 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.data.holdout.site import split_site
+from p2pftl.data.holdout.site import split_site, split_site_independently
 from p2pftl.live.membership.site import Site
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -36,14 +36,11 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
             raise CheckpointError(
                 codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
             ) from None
-        shard, record = split_site(
-            catalogue,
-            site.secret,
-            data.test,
-            data.validation,
-            earlier,
-            is_stratified=not scenario.privacy,
-        )
+        arguments = (catalogue, site.secret, data.test, data.validation, earlier)
+        if scenario.privacy:
+            shard, record = split_site_independently(*arguments)
+        else:
+            shard, record = split_site(*arguments, is_stratified=True)
         if keep and record != earlier:
             write_atomically(file, json.dumps(record), mode=0o600, durable=True)
     return replace(shard, own_test=())

@@ -135,8 +135,13 @@ class FolderReader:
         self.notes.totals["slices"] += len(slices)
         return slices
 
-    def match_ids(self, slices: Sequence[ListedSlice], manifest: Manifest) -> list[ListedSlice]:
+    def match_ids(
+        self, slices: Sequence[ListedSlice], manifest: Manifest, *, independent: bool = False
+    ) -> list[ListedSlice]:
         """Return the slices whose id is in a table of ids, each with its line.
+
+        With `independent`, an accession number of several patients is an error even under
+        `broken: skip`, because skipping would let one patient exclude another.
 
         Raises:
             DataError: E334 for a line whose id no slice has, or whose accession number is ambiguous
@@ -145,7 +150,7 @@ class FolderReader:
         for row in manifest.rows:
             rows[row.id][row.issuer] = row
         if manifest.id_field == "accession":
-            slices = self._drop_shared_accessions(slices, manifest)
+            slices = self._drop_shared_accessions(slices, manifest, independent)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
         present = set(ids)
         for row in manifest.rows:
@@ -194,19 +199,21 @@ class FolderReader:
         return None
 
     def _drop_shared_accessions(
-        self, slices: Sequence[ListedSlice], manifest: Manifest
+        self, slices: Sequence[ListedSlice], manifest: Manifest, independent: bool
     ) -> list[ListedSlice]:
         """Leave out the slices whose accession number would give its label to several patients."""
         patients: dict[str, set[str]] = defaultdict(set)
         for entry in slices:
             patients[entry.header.accession].add(entry.header.patient)
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
-        if shared and self.broken == "refuse":
+        if shared and (independent or self.broken == "refuse"):
             problem, where = (
                 "several patients have this accession number",
                 next(iter(shared.values())),
             )
-            fix = "use StudyInstanceUID, remove the line, or set broken: skip"
+            fix = "use StudyInstanceUID, or remove the line"
+            if not independent:
+                fix += ", or set broken: skip"
             raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
         kept = [entry for entry in slices if entry.header.accession not in shared]
         self.notes.reasons["slices"] += [_SHARED_ACCESSION] * (len(slices) - len(kept))

@@ -36,20 +36,21 @@ SHARED_ID = Reason(
 
 
 def identify_patients(
-    headers: Sequence[SliceHeader], names: Sequence[str]
+    headers: Sequence[SliceHeader], names: Sequence[str], *, independent: bool = False
 ) -> tuple[list[str], list[Reason]]:
     """Return a key of the patient of each slice, and what was guessed, once for each slice.
 
     Args:
         names: patient of each slice as the user's table names it, "" if it does not
+        independent: whether to decide that an id is a placeholder without regard to the other ids
     """
     by_id: dict[str, list[SliceHeader]] = defaultdict(list)
     for header in headers:
         by_id[header.patient].append(header)
-    people = {
-        key: _tell_people_apart(group, _is_for_everybody(key, by_id))
-        for key, group in by_id.items()
-    }
+    people = {}
+    for key, group in by_id.items():
+        is_placeholder = names_nobody(key) if independent else _is_for_everybody(key, by_id)
+        people[key] = _tell_people_apart(group, is_placeholder)
     keys, reasons = [], []
     for header, name in zip(headers, names, strict=True):
         by_study, reason = people[header.patient]

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import hmac
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, DataSource, Shard, SiteSource
+from p2pftl.data.cohort import Catalogue, DataSource, Identity, Sample, Shard, SiteSource
 from p2pftl.data.findings import Finding
 from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_part_each
 from p2pftl.data.patients import merge_keys
@@ -100,8 +100,7 @@ def split_site(
         test: expected fraction of the patients for the test set
         validation: expected fraction of the other patients for validation
         earlier: the record that the last call returned; empty at first
-        is_stratified: whether a first split follows the fractions in each class. One patient can
-            then move another out of training, which differential privacy does not allow for
+        is_stratified: whether a first split follows the fractions in each class.
 
     Returns:
         The shard, and the record: keyed hash of each patient and image so far -> its part.
@@ -131,10 +130,8 @@ def split_site(
     for rows in _link_rows([sample.patient for sample in samples], marks, parts):
         # the least name, not the least draw, which would favour the test set
         name = min((identities[row].patient or identities[row].images)[0] for row in rows)
-        draw = int(_sign(key, b"draw", name)[:12], 16) / 16**12
-        drawn = (
-            "test" if draw < test else "val" if draw < test + (1 - test) * validation else "train"
-        )
+        draw = _draw(key, name)
+        drawn = _choose_part(draw, test, validation)
         known = {record[mark] for row in rows for mark in marks[row] if mark in record}
         part = next((p for p in _PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
         groups.append(_Group(rows, draw, part, not known))
@@ -158,6 +155,95 @@ def split_site(
     shard = Shard(train, held_out, tested, own_test=tested)
     _check_sizes(shard, test > 0, bool(earlier))
     return shard, dict(sorted(record.items()))  # so that the order tells nothing
+
+
+def split_site_independently(
+    catalogue: Catalogue, key: bytes, test: float, validation: float, earlier: Mapping[str, str]
+) -> tuple[Shard, dict[str, str]]:
+    """Split the samples of one site so that no patient moves another into or out of training.
+
+    Differential privacy requires this independence. The split is therefore not stratified, and
+    the validation and test sets of a small site can be empty. Held-out patients are in no release,
+    so they can be left out if one of their images was used in an earlier part.
+
+    The arguments and the result are those of `split_site`.
+
+    Raises:
+        DataError: E304 (no training patient), E306 (a patient in two parts, or the record of
+            another key)
+    """
+    patients = group_by_patient(catalogue.samples)
+    check_one_part_each(patients)
+    identities = catalogue.map_identities()
+    record = _open_record(earlier, key)
+
+    # Choose the part of each patient from that patient's own names and table rows.
+    parts = {}
+    marks = {}
+    for patient, samples in patients.items():
+        own = [identities[sample] for sample in samples]
+        names = {_sign(key, b"patient", name) for one in own for name in one.patient}
+        images = {_sign(key, b"image", image) for one in own for image in one.images}
+        known = {record[mark] for mark in names or images if mark in record}
+        draw = _draw(key, min((one.patient or one.images)[0] for one in own))
+        given = max(sample.split for sample in samples)
+        parts[patient] = _choose_own_part(given, known, draw, test, validation)
+        marks[patient] = names | images
+
+    # Record the parts, training first, and leave out the patients who would leak between parts.
+    members: dict[str, list[Sequence[Sample]]] = {part: [] for part in _PARTS}
+    for rank, part in enumerate(_PARTS):
+        for patient in (patient for patient in patients if parts[patient] == part):
+            if not any(record.get(mark) in _PARTS[:rank] for mark in marks[patient]):
+                members[part].append(patients[patient])
+                record |= dict.fromkeys(marks[patient], part)
+
+    train, held_out, tested = (_join_distinct(members[part], identities) for part in _PARTS)
+    if not train:
+        problem = "no patient of this site was drawn for training"
+        raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data", fix="add patients")
+    return Shard(train, held_out, tested, own_test=tested), dict(sorted(record.items()))
+
+
+def _choose_own_part(
+    given: str, known: Collection[str], draw: float, test: float, validation: float
+) -> str:
+    """Return a patient's part from the table (`given`), earlier splits (`known`) or the draw."""
+    if given in ("val", "test"):
+        return given
+    if given == "train":  # the table excludes this patient from the test set
+        known = [part for part in known if part != "test"]
+        test = 0.0
+    if known:
+        return min(known, key=_PARTS.index)
+    return _choose_part(draw, test, validation)
+
+
+def _join_distinct(
+    patients: Sequence[Sequence[Sample]], identities: Mapping[Sample, Identity]
+) -> tuple[Sample, ...]:
+    """Concatenate the patients' samples, and count exact copies of a patient once.
+
+    Copies with the same images and labels contribute equally, so it does not matter which stays.
+    """
+    distinct: dict[object, Sequence[Sample]] = {}
+    for samples in patients:
+        content = Counter((identities[s].images, s.label, s.targets, s.covariates) for s in samples)
+        distinct.setdefault(frozenset(content.items()), samples)
+    return tuple(sample for samples in distinct.values() for sample in samples)
+
+
+def _draw(key: bytes, name: bytes) -> float:
+    """Return a uniform number in [0, 1) from a keyed hash of a patient's name."""
+    return int(_sign(key, b"draw", name)[:12], 16) / 16**12
+
+
+def _choose_part(draw: float, test: float, validation: float) -> str:
+    if draw < test:
+        return "test"
+    if draw < test + (1 - test) * validation:
+        return "val"
+    return "train"
 
 
 def _sign(key: bytes, purpose: bytes, content: bytes) -> str:

@@ -36,6 +36,7 @@ from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import find_plane, place_in_square
 from p2pftl.data.sources.listing import (
     NO_ROW,
+    UNMERGED_COPY,
     ListedItem,
     build_catalogue,
     find_originals,
@@ -120,12 +121,12 @@ class Dicom(DicomSource):
         slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
         slices.sort(key=_IDS)  # so that the names of files do not decide which of two copies stays
         if manifest and manifest.id_field:
-            slices = reader.match_ids(slices, manifest)
+            slices = reader.match_ids(slices, manifest, independent=self.independent_patients)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
         pairs = self._list_items(label, slices, manifest, notes)
         if label == "manifest":
             notes.findings += unify_labels([item for item, _ in pairs], self, "slices")
-        pairs = _drop_copies(pairs, notes)
+        pairs = _drop_copies(pairs, notes, self.independent_patients)
         pairs.sort(key=lambda pair: (pair[0].patient, *_slice_sort_key(pair[1].header)))
         items, slices = [item for item, _ in pairs], [entry for _, entry in pairs]
         classes = number_labels(items, self, self.path)
@@ -212,7 +213,8 @@ class Dicom(DicomSource):
             notes.leave_out("slices", error)
         if not labelled:
             raise notes.make_empty_error("CT slice", self.path)
-        keys = _find_patients([entry for entry, _ in labelled], manifest, notes)
+        entries = [entry for entry, _ in labelled]
+        keys = _find_patients(entries, manifest, notes, self.independent_patients)
         return [(_make_item(*own, key), own[0]) for own, key in zip(labelled, keys, strict=True)]
 
     def _read_labels(self, label: LabelSource, slices: Sequence[ListedSlice]) -> list[str]:
@@ -284,7 +286,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
 
 
 def _find_patients(
-    slices: Sequence[ListedSlice], manifest: Manifest | None, notes: Notes
+    slices: Sequence[ListedSlice], manifest: Manifest | None, notes: Notes, independent: bool
 ) -> list[str]:
     """Return a key of the patient of each slice, and note what was guessed.
 
@@ -292,7 +294,8 @@ def _find_patients(
         DataError: E334 if a table of PatientIDs cannot say whom it means
     """
     names = [entry.row.patient if entry.row else "" for entry in slices]
-    keys, guesses = identify_patients([entry.header for entry in slices], names)
+    headers = [entry.header for entry in slices]
+    keys, guesses = identify_patients(headers, names, independent=independent)
     if manifest and manifest.id_field == "patient" and SHARED_ID in guesses:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -305,15 +308,19 @@ def _find_patients(
     return keys
 
 
-def _drop_copies(pairs: Sequence[_Pair], notes: Notes) -> list[_Pair]:
+def _drop_copies(pairs: Sequence[_Pair], notes: Notes, independent: bool) -> list[_Pair]:
     """Return the slices that are no copy of an earlier one, with pseudonyms; count the others."""
     items, kept = [item for item, _ in pairs], []
-    for (item, entry), first in zip(pairs, find_originals(items, same_patient=False), strict=True):
+    originals = find_originals(items, same_patient=False, within_patients=independent)
+    for (item, entry), first in zip(pairs, originals, strict=True):
         if item is first:
             kept.append((item, entry))
         else:
             notes.reasons["slices"].append(COPY if item.patient == first.patient else _FOREIGN_COPY)
-    pseudonymize_patients(items)  # with the copies, which join their patients
+    # The copies are included, because they link the patients who share them.
+    linked = pseudonymize_patients(items, merge=not independent)
+    if independent and linked:
+        notes.findings += count_reasons([UNMERGED_COPY] * linked, len(items), "slices")
     return kept
 
 

@@ -133,7 +133,9 @@ class LabelledVolumes(VolumeSource):
         notes.findings += unify_labels(items, self, "volumes")
         classes = number_labels(items, self, self.manifest)
         are_named = bool(items[0].row.patient)
-        return build_volume_catalogue(items, [volumes[k] for k in used], classes, finder, are_named)
+        return build_volume_catalogue(
+            items, [volumes[k] for k in used], classes, finder, are_named, self.independent_patients
+        )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Return samples of `list_samples` as [N, slices, size, size] int16 HU, maybe mapped.

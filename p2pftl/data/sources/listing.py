@@ -12,11 +12,16 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.bags import BagPlace, Unit, group_rows, number_keys
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import Finding, Reason
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
 
 NO_ROW = ManifestRow("", Path(), "")
+UNMERGED_COPY = Reason(
+    codes.DUPLICATE_IMAGE,
+    "belong to a patient id that shares images with another id. Differential privacy protects"
+    " each id separately, so give one person only one id",
+)
 
 
 @dataclass(slots=True, repr=False)
@@ -72,8 +77,12 @@ def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) ->
     return classes
 
 
-def find_originals(items: Sequence[ListedItem], *, same_patient: bool) -> list[ListedItem]:
+def find_originals(
+    items: Sequence[ListedItem], *, same_patient: bool, within_patients: bool = False
+) -> list[ListedItem]:
     """Return for each image the first with its pixels, which is itself unless it is a copy.
+
+    With `within_patients`, an image is compared only with the images of the same patient.
 
     Raises:
         DataError: E305 if a copy has another class, value or split, or with `same_patient` another
@@ -83,8 +92,11 @@ def find_originals(items: Sequence[ListedItem], *, same_patient: bool) -> list[L
     def describe(item: ListedItem) -> object:
         return item.class_name, item.row.targets, item.row.split, same_patient and item.row.patient
 
-    firsts: dict[bytes, ListedItem] = {}
-    originals = [firsts.setdefault(item.fingerprints[0], item) for item in items]
+    firsts: dict[tuple[str, bytes], ListedItem] = {}
+    originals = []
+    for item in items:
+        scope = item.patient if within_patients else ""
+        originals.append(firsts.setdefault((scope, item.fingerprints[0]), item))
     for item, first in zip(items, originals, strict=True):
         if item is not first and describe(item) != describe(first):
             other = "class, split or patient" if same_patient else "class, value or split"
@@ -94,17 +106,23 @@ def find_originals(items: Sequence[ListedItem], *, same_patient: bool) -> list[L
     return originals
 
 
-def pseudonymize_patients(items: Sequence[ListedItem]) -> int:
-    """Replace the keys of the patients by pseudonyms; patients with an image in common are one.
+def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) -> int:
+    """Replace the patient keys by pseudonyms.
+
+    Args:
+        merge: whether patients who share an image get the same pseudonym
 
     Returns:
-        The number of items that have gone to another patient.
+        The number of items that merging assigns, or would assign, to another patient.
     """
     owners = [item.patient for item in items for _ in item.fingerprints]
     merged = merge_keys(owners, [link for item in items for link in item.fingerprints])
     roots = dict(zip(owners, merged, strict=True))
     moved = sum(roots[item.patient] != item.patient for item in items)
-    pseudonyms = pseudonymize_keys([roots[item.patient] for item in items])
+    keys = [item.patient for item in items]
+    if merge:
+        keys = [roots[key] for key in keys]
+    pseudonyms = pseudonymize_keys(keys)
     for item, pseudonym in zip(items, pseudonyms, strict=True):
         item.patient = pseudonym
     return moved

@@ -15,7 +15,12 @@ from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import drop_institution, identify_patients
 from p2pftl.data.findings import Reason, count_reasons
 from p2pftl.data.patients import merge_keys
-from p2pftl.data.sources.listing import ListedItem, build_catalogue, pseudonymize_patients
+from p2pftl.data.sources.listing import (
+    UNMERGED_COPY,
+    ListedItem,
+    build_catalogue,
+    pseudonymize_patients,
+)
 from p2pftl.data.volumes.dicom_series import make_changed_error
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder
@@ -67,25 +72,30 @@ def build_volume_catalogue(
     classes: tuple[str, ...],
     finder: VolumeFinder,
     are_named: bool,
+    independent: bool,
 ) -> Catalogue:
     """Return the catalogue; volumes with images or a DICOM patient in common are of one patient.
 
     Args:
         volumes: the files of each item, as `finder` has found them
         are_named: whether a table names the patients, so that PatientID does not count
+        independent: see `SiteSource.independent_patients`
     """
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
         items[k].scanner = header.scanner
         items[k].slice_mm = header.thickness or items[k].slice_mm
     unnamed = {} if are_named else headers
-    patients, guesses = identify_patients([*unnamed.values()], [""] * len(unnamed))
+    patients, guesses = identify_patients(
+        [*unnamed.values()], [""] * len(unnamed), independent=independent
+    )
     links = dict(zip(unnamed, patients, strict=True))
     for k, link in links.items():
         items[k].names = (f"DICOM {drop_institution(link)}", *items[k].names)
     keys = merge_keys([item.patient for item in items], map(links.get, range(len(items))))
     for item, key in zip(items, keys, strict=True):
         item.patient = key
-    copies = [_COPY] * pseudonymize_patients(items)
+    reason = UNMERGED_COPY if independent else _COPY
+    copies = [reason] * pseudonymize_patients(items, merge=not independent)
     finder.notes.findings += count_reasons([*guesses, *copies], len(items), "volumes")
     return build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)

@@ -28,8 +28,7 @@ def recognise_patients(
     known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
     owners, marks = [], []
     for patient, identity in zip(patients, identities, strict=True):
-        own = [sign(key, b"patient", name) for name in identity.patient]
-        own += [sign(key, b"image", image) for image in identity.images]
+        own = _list_marks(key, identity)
         owners += [str(patient)] * len(own)
         marks += own
     roots = merge_keys(owners, [known.get(mark, mark) for mark in marks])
@@ -48,6 +47,33 @@ def recognise_patients(
     ledger.write("INSERT INTO marks VALUES (?, ?)", new.items())
     root_of = dict(zip(owners, roots, strict=True))
     return [numbers[root_of[str(patient)]] for patient in patients]
+
+
+def find_charges(
+    ledger: Transaction, key: bytes, patients: Sequence[Hashable], identities: Sequence[Identity]
+) -> dict[Hashable, set[str]]:
+    """Return the names of the releases that each patient's own ids and images were charged for.
+
+    Unlike `recognise_patients`, this lookup merges no patients. The result for one patient thus
+    does not depend on the other `patients`.
+    """
+    known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
+    releases: dict[int, set[str]] = defaultdict(set)
+    for number, release in ledger.query("SELECT patient, release FROM charges"):
+        releases[number].add(release)
+    charges: dict[Hashable, set[str]] = {patient: set() for patient in patients}
+    for patient, identity in zip(patients, identities, strict=True):
+        for mark in _list_marks(key, identity):
+            if mark in known:
+                charges[patient] |= releases[known[mark]]
+    return charges
+
+
+def _list_marks(key: bytes, identity: Identity) -> list[bytes]:
+    """Return the keyed hashes of a sample's patient names and images."""
+    names = [sign(key, b"patient", name) for name in identity.patient]
+    images = [sign(key, b"image", image) for image in identity.images]
+    return names + images
 
 
 def sign(key: bytes, purpose: bytes, content: bytes) -> bytes:

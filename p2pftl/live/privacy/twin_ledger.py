@@ -26,7 +26,7 @@ from p2pftl.learning.privacy.patient_groups import (
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import Transaction, open_transaction
 from p2pftl.live.privacy.old_accounts import OLD_DELTA, read_old_accounts
-from p2pftl.live.privacy.patients import recognise_patients, sign
+from p2pftl.live.privacy.patients import find_charges, recognise_patients, sign
 
 ROUNDING = 1 + 1e-9  # three times 0.1 is within a limit of 0.3
 
@@ -93,25 +93,29 @@ class TwinLedger(ReleaseLedger):
     # ------------------------------------------------------------------ private batches
 
     def find_unreleased(self, cohort: Cohort) -> RowMask:
+        training = TrainingPatients.of_cohort(cohort)
         with open_transaction(self._site) as ledger:
-            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
-            exhausted, released = self._find_exhausted(ledger, patients), self._list_charged(ledger)
-        self._note_held_back({"without enough privacy budget left": len(exhausted - released)})
-        self._waiting = len({*patients} - exhausted - released)
-        return ~np.isin(patients, [*exhausted, *released])
+            released, exhausted = self._find_ineligible(ledger, training)
+        self._note_held_back({"without enough privacy budget left": len(exhausted)})
+        eligible = set(training.keys) - released - exhausted
+        self._waiting = len(eligible)
+        return np.array([patient in eligible for patient in training.keys], np.bool_)
 
     def find_released(self, cohort: Cohort) -> RowMask:
+        training = TrainingPatients.of_cohort(cohort)
         with open_transaction(self._site) as ledger:
-            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
-            return np.isin(patients, [*self._list_charged(ledger)])
+            released, _ = self._find_ineligible(ledger, training)
+        return np.array([patient in released for patient in training.keys], np.bool_)
 
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
+        training = TrainingPatients.of_cohort(cohort)
+        chosen = {training.keys[row] for row in np.flatnonzero(rows)}
         with open_transaction(self._site) as ledger:
-            patients = self._recognise(ledger, TrainingPatients.of_cohort(cohort))
-            chosen = {patients[row] for row in np.flatnonzero(rows)}
-            if self._find_exhausted(ledger, chosen) or chosen & self._list_charged(ledger):
+            released, exhausted = self._find_ineligible(ledger, training)
+            if chosen & (released | exhausted):
                 return False
-            self._charge(ledger, chosen)
+            numbers = self._recognise(ledger, training)
+            self._charge(ledger, {numbers[row] for row in np.flatnonzero(rows)})
             self._store_state(ledger, state)
             # Nobody is charged with this row; it tells which of the site's twins have released.
             sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
@@ -266,21 +270,42 @@ class TwinLedger(ReleaseLedger):
             _add_charges(ledger, name, patients)
         return patients
 
+    def _find_ineligible(
+        self, ledger: Transaction, training: TrainingPatients
+    ) -> tuple[set[object], set[object]]:
+        """Return the keys of the patients already released, and of others who lack the budget."""
+        if read_old_accounts(self._site, self._twin):
+            self._recognise(ledger, training)
+        epsilons = dict(ledger.query("SELECT name, epsilon FROM releases"))
+        deltas = dict(ledger.query("SELECT name, delta FROM releases"))
+        charges = find_charges(ledger, self._site.secret, training.keys, training.identities)
+        released: set[object] = set()
+        exhausted: set[object] = set()
+        for patient, names in charges.items():
+            epsilon = math.fsum(epsilons[name] for name in names)
+            delta = math.fsum(deltas[name] for name in names)
+            if self._name in names:
+                released.add(patient)
+            elif self._exceeds_budget(epsilon, delta):
+                exhausted.add(patient)
+        return released, exhausted
+
     def _find_exhausted(self, ledger: Transaction, patients: Iterable[int]) -> set[int]:
-        """Return those whose other releases leave too little for this one (basic composition)."""
-        limits, release = self._site.config.limits, self._release
-        if math.isinf(limits.epsilon_budget):
-            return set()
+        """Return the ledger's patients whose other releases leave too little for this one."""
         sql = """SELECT patient, sum(epsilon), sum(delta) FROM charges JOIN releases
             ON release = name WHERE name != ? GROUP BY patient"""
         spent = {patient: sums for patient, *sums in ledger.query(sql, self._name)}
-        return {
-            patient
-            for patient in patients
-            for epsilon, delta in [spent.get(patient, (0.0, 0.0))]
-            if epsilon + release.epsilon > limits.epsilon_budget * ROUNDING
-            or delta + release.delta > limits.max_delta * ROUNDING
-        }
+        return {one for one in patients if self._exceeds_budget(*spent.get(one, (0.0, 0.0)))}
+
+    def _exceeds_budget(self, spent_epsilon: float, spent_delta: float) -> bool:
+        """Return whether this release would exceed a patient's budget, by basic composition."""
+        limits = self._site.config.limits
+        if math.isinf(limits.epsilon_budget):
+            return False
+        return (
+            spent_epsilon + self._release.epsilon > limits.epsilon_budget * ROUNDING
+            or spent_delta + self._release.delta > limits.max_delta * ROUNDING
+        )
 
     def _list_charged(self, ledger: Transaction) -> set[int]:
         rows = ledger.query("SELECT patient FROM charges WHERE release = ?", self._name)
