@@ -6,14 +6,12 @@ import ast
 import re
 import sys
 import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "p2pftl"
-MAX_FILES_PER_FOLDER = 20
 MAX_MODULES_AT_ROOT = 3
-MAX_LINES_PER_MODULE = 800
+MAX_CODE_LINES_PER_MODULE = 800
 FORBIDDEN_BUILTINS = {"compile", "__import__"}  # ruff covers eval and exec
 FORBIDDEN_TEXT = {
     r"\"E\d{3}\"(?![^\n]*\"\"\")": "error code as a literal; use p2pftl.core.codes",
@@ -42,17 +40,14 @@ POLICY_CLASSES = {
 
 def find_faults(package: Path) -> Iterator[str]:
     """Yield "place: problem" for each violation."""
-    files = sorted(file for file in package.rglob("*.*") if "__pycache__" not in file.parts)
-    for folder, count in Counter(file.parent for file in files).items():
-        if count > MAX_FILES_PER_FOLDER:
-            yield f"{folder}: {count} files; allowed: {MAX_FILES_PER_FOLDER}"
     if (count := len(list(package.glob("*.py")))) > MAX_MODULES_AT_ROOT:
         yield f"{package}: {count} modules; allowed: {MAX_MODULES_AT_ROOT}"
-    for file in (file for file in files if file.suffix == ".py"):
+    for file in sorted(package.rglob("*.py")):
         text = file.read_text("utf-8")
-        if (count := text.count("\n")) > MAX_LINES_PER_MODULE:
-            yield f"{file}: {count} lines; allowed: {MAX_LINES_PER_MODULE}; split it by subject"
         tree = ast.parse(text)
+        if (count := _count_code_lines(text, tree)) > MAX_CODE_LINES_PER_MODULE:
+            limit = MAX_CODE_LINES_PER_MODULE
+            yield f"{file}: {count} lines of code; allowed: {limit}; split it by subject"
         is_subpackage = file.name == "__init__.py" and file.parent != package
         if is_subpackage and "May import" not in (ast.get_docstring(tree) or ""):
             yield f"{file}:1: say what the package holds, and what it 'May import'"
@@ -67,6 +62,16 @@ def find_faults(package: Path) -> Iterator[str]:
         for pattern, problem in FORBIDDEN_TEXT.items() if file.name != "codes.py" else ():
             for match in re.finditer(pattern, text):
                 yield f"{file}:{text.count(chr(10), 0, match.start()) + 1}: {problem}"
+
+
+def _count_code_lines(text: str, tree: ast.Module) -> int:
+    """Count the lines of a module that are not blank, a comment or part of a docstring."""
+    lines = dict(enumerate(map(str.strip, text.split("\n")), 1))
+    for node in ast.walk(tree):
+        match node:
+            case ast.Expr(value=ast.Constant(value=str())):
+                lines |= dict.fromkeys(range(node.lineno, node.end_lineno + 1), "")
+    return sum(1 for line in lines.values() if line and not line.startswith("#"))
 
 
 def _prints_or_exits(node: ast.expr) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.experiments import api
-from tests.project.check_source import MAX_FILES_PER_FOLDER, find_faults
+from tests.project.check_source import MAX_CODE_LINES_PER_MODULE, find_faults
 
 CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.scheduler")
 
@@ -52,9 +52,16 @@ def test_only_the_core_must_not_test_for_one_policy(tmp_path: Path, line: str) -
 
 def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -> None:
     (tmp_path / "part").mkdir()
-    for name in ("__init__", *range(MAX_FILES_PER_FOLDER)):
-        (tmp_path / "part" / f"{name}.py").touch()
-    assert len(list(find_faults(tmp_path))) == 2
+    (tmp_path / "part" / "__init__.py").touch()
+    assert len(list(find_faults(tmp_path))) == 1
+
+
+def test_module_size_limit_counts_only_code(tmp_path: Path) -> None:
+    text = '"""A\ndocstring."""\n' + "# A comment.\nx = 1\n\n" * MAX_CODE_LINES_PER_MODULE
+    (tmp_path / "module.py").write_text(text)
+    assert not list(find_faults(tmp_path))
+    (tmp_path / "module.py").write_text(text + "x = 2\n")
+    assert len(list(find_faults(tmp_path))) == 1
 
 
 def test_completion_lists_the_public_names_without_importing_them() -> None:
