@@ -49,7 +49,8 @@ class Archive:
     def call(self, command: str, *options: str, memory: bool = False) -> Watched:
         """Run a command of p2pftl on a scenario of two twins and one round of two steps."""
         patients = (path.relative_to(self.data) for path in sorted(self.data.glob("*/*")))
-        table, file = self.work / "labels.csv", self.work / "archive.yaml"
+        table = self.work / "labels.csv"
+        file = self.work / "archive.yaml"
         table.write_text("file,label\n" + "".join(f"{path},{path.parent}\n" for path in patients))
         scenario = {
             "seed": 1,
@@ -75,7 +76,8 @@ class Archive:
 
     def time_first_run(self) -> float:
         """Return the seconds until all twins have read their images and train."""
-        seen, events = self.run_first(), read_events(self.work / "run" / EVENTS_FILE)
+        seen = self.run_first()
+        events = read_events(self.work / "run" / EVENTS_FILE)
         start = max(wall for wall, event in events if isinstance(event, TrainingStarted))
         return seen.appeared - seen.started + start
 
@@ -93,7 +95,9 @@ def measure(chosen: argparse.Namespace, work: Path) -> Iterator[dict[str, Any]]:
     """Yield a row for each case."""
     archive = Archive(chosen.folder.absolute(), work, chosen.executor)
     empty = Archive(copy_few_slices(archive.data, work / "few"), work, chosen.executor)
-    floors, firsts, plans = [], [], []
+    floors = []
+    firsts = []
+    plans = []
     for _ in range(chosen.turns):
         floor = watch([sys.executable, "-c", FLOOR, str(archive.data)])
         floors.append(floor.ended - floor.started)

@@ -34,7 +34,10 @@ from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 
-SIZE, CROP, BATCH, LR = 352, 64, 12, 0.002
+SIZE = 352
+CROP = 64
+BATCH = 12
+LR = 0.002
 TASK = Detection(anchors=(6, 11, 22), aspect_ratios=(1,), stride=4, crop=CROP)
 SHAPE = DataShape(("nothing", "square"), SIZE, ModelSpec("resnet18"))
 
@@ -42,7 +45,8 @@ SHAPE = DataShape(("nothing", "square"), SIZE, ModelSpec("resnet18"))
 def make_slices(count: int) -> BoxCohort:
     """Return images of noise with a bright square of 10 pixels each."""
     generator = np.random.default_rng(1)
-    pixels, boxes = generator.integers(0, 128, (count, SIZE, SIZE), np.uint8), []
+    pixels = generator.integers(0, 128, (count, SIZE, SIZE), np.uint8)
+    boxes = []
     for image, (x, y) in zip(pixels, generator.integers(40, 300, (count, 2)), strict=True):
         image[y : y + 10, x : x + 10] += 100
         boxes.append(np.array([[x, y, x + 10, y + 10]], np.float32))
@@ -52,7 +56,8 @@ def make_slices(count: int) -> BoxCohort:
 
 def build_twin(slices: BoxCohort, steps: int, shape: DataShape = SHAPE) -> Callable[[], object]:
     """Return a function that trains a twin for a round."""
-    recipe, cohorts = TrainingConfig("adamw", LR, batch=BATCH, steps=steps), {"train": slices}
+    recipe = TrainingConfig("adamw", LR, batch=BATCH, steps=steps)
+    cohorts = {"train": slices}
     setup = TwinSetup("a", shape, cohorts, recipe, Full(), 1, CPU_FP32, 0, None, lambda _, f: f())
     task = TASK.build_task(setup)
     return lambda: task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
@@ -65,7 +70,8 @@ def build_loop(slices: BoxCohort, steps: int) -> Callable[[], object]:
     resnet.conv1 = nn.Conv2d(1, 64, 7, 2, 3, bias=False)
     parts.body = create_feature_extractor(resnet, {"layer1": "0", "layer2": "1"})
     sampler = parts.proposals.fg_bg_sampler
-    sampler.batch_size_per_image, sampler.positive_fraction = 256, 0.5
+    sampler.batch_size_per_image = 256
+    sampler.positive_fraction = 0.5
     parts.to(memory_format=torch.channels_last).train()
     first = {name: value.clone() for name, value in parts.state_dict().items()}
     generator = np.random.default_rng(1)
@@ -84,9 +90,11 @@ def build_loop(slices: BoxCohort, steps: int) -> Callable[[], object]:
 
 
 def _compute_loss(parts: Any, batch: Batch) -> Tensor:
-    sizes, features = [(CROP, CROP)] * BATCH, parts.pyramid(parts.body(batch.inputs))["0"]
+    sizes = [(CROP, CROP)] * BATCH
+    features = parts.pyramid(parts.body(batch.inputs))["0"]
     boxes, losses = parts.proposals(ImageList(batch.inputs, sizes), {"0": features}, batch.targets)
-    features, terms = features.contiguous(), [*losses.values()]
+    features = features.contiguous()
+    terms = [*losses.values()]
     for stage in parts.stages:
         boxes, _, labels, wanted = stage.select_training_samples(boxes, batch.targets)
         logits, deltas = stage.box_predictor(stage.box_head(stage.box_roi_pool(features, boxes)))

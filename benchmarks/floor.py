@@ -139,7 +139,8 @@ def read(
 ) -> tuple[dict[int, tuple[Tensor, Tensor]], tuple[Tensor, Tensor]]:
     """Return twin -> (images [n, 1, H, W] in [0, 1], labels [n]), and the same of the test part."""
     with np.load(archive) as arrays:
-        images, labels = arrays["train_images"], arrays["train_labels"].ravel()
+        images = arrays["train_images"]
+        labels = arrays["train_labels"].ravel()
         mine = {twin: slice(twin * work.images, (twin + 1) * work.images) for twin in twins}
         studies = {twin: _tensors(images[rows], labels[rows]) for twin, rows in mine.items()}
         return studies, _tensors(arrays["test_images"], arrays["test_labels"].ravel())

@@ -31,7 +31,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenario", nargs="?", default="scenarios/real-nodules.yaml")
     parser.add_argument("--repeat", type=int, default=3)
-    given, ratios = parser.parse_args(), []
+    given = parser.parse_args()
+    ratios = []
     time_command(RUN, given.scenario)  # fills the cache
     for _ in range(given.repeat):
         one, folds = (time_command(words, given.scenario) for words in (RUN, FOLDS))

@@ -181,7 +181,8 @@ def _git(folder: Path, *arguments: str) -> str:
 def run_checkout(source: str, *, only: str, variants: bool) -> Results:
     """Run the scenarios of a checkout or revision with its own code."""
     with tempfile.TemporaryDirectory() as name:
-        checkout, packages = Path(name, "checkout"), Path(name, "packages")
+        checkout = Path(name, "checkout")
+        packages = Path(name, "packages")
         copy_checkout(source, checkout)
         # Policies are entry points, so each checkout needs its own installed metadata.
         install = ["install", "--no-deps", "--no-build-isolation", f"--target={packages}"]

@@ -115,7 +115,8 @@ def listen_on_loopback() -> str:
 
 def run_nodes(folder: Path, names: Sequence[str], command: Sequence[str]) -> dict[str, float]:
     """Run a node at each site to its end, and return the peak memory of its own process, MB."""
-    peaks, until = dict.fromkeys(names, 0.0), time.monotonic() + PATIENCE
+    peaks = dict.fromkeys(names, 0.0)
+    until = time.monotonic() + PATIENCE
     with ExitStack() as stack:
         nodes = {}
         for name in names:
@@ -143,7 +144,8 @@ def find_run(folder: Path, site: str) -> Path:
 def measure_nodes(folder: Path, repeats: int) -> Iterator[Row]:
     work = Workload("M1", 12, rounds=10)
     places = {"s01": listen_on_loopback()} | {f"s{n:02}": "--via=s01" for n in range(2, 13)}
-    command, began = federate(folder, work, places), time.monotonic()
+    command = federate(folder, work, places)
+    began = time.monotonic()
     peaks = run_nodes(folder, [*places], [*command, "--executor=local"])
     summaries = [read_summary(find_run(folder, name)) for name in places]
     yield {
@@ -166,7 +168,8 @@ def measure_memory(folder: Path, repeats: int) -> Iterator[Row]:
     }
     command = federate(folder, Workload(rounds=3, images=8, side=16, batch=8), places, **changes)
     for name in places:
-        file, digest = folder / name / "site/site.yaml", hashlib.sha256(LARGE_NETWORK.encode())
+        file = folder / name / "site/site.yaml"
+        digest = hashlib.sha256(LARGE_NETWORK.encode())
         file.write_text(file.read_text().replace("code: []", f'code: ["{digest.hexdigest()}"]'))
     peaks = run_nodes(folder, [*places], command)
     for name, twin in zip(places, ("ct-01", "ct-02"), strict=True):
@@ -190,10 +193,8 @@ def predict_run(folder: Path, outage: float) -> Row:
     """Run three sites with uplinks of 30, 4 and 1 Mbit/s; cut the second off for `outage` s."""
     from tests.hosts.namespaces import Network
 
-    work, rates = (
-        Workload("M1", 3, rounds=30, images=64),
-        {"north": 30e6, "south": 4e6, "west": 1e6},
-    )
+    work = Workload("M1", 3, rounds=30, images=64)
+    rates = {"north": 30e6, "south": 4e6, "west": 1e6}
     with Network() as network:
         hosts = {name: network.add_host(name) for name in rates}
         places = {name: f"--url=https://{host.address}" for name, host in hosts.items()}
@@ -201,7 +202,8 @@ def predict_run(folder: Path, outage: float) -> Row:
         nodes = []
         for name, host in hosts.items():
             host.limit_uplink(rates[name])
-            log, arguments = folder / name / "log", [*command, "--executor=local"]
+            log = folder / name / "log"
+            arguments = [*command, "--executor=local"]
             nodes.append(host.start(arguments, log=log, cwd=folder / name))
         while (
             outage
@@ -218,17 +220,17 @@ def predict_run(folder: Path, outage: float) -> Row:
     call(folder / "north", "site", "status", "--scenario=measured.yaml")
     call(folder / "north", "run", "measured.yaml", "--executor=local", "--out=simulated")
     simulated = read_summary(folder / "north/simulated")
-    seconds, size = 0.0, 0
+    seconds = 0.0
+    size = 0
     for number, name in enumerate(rates, 1):
-        run, twin = find_run(folder, name), f"ct-{number:02}"
+        run = find_run(folder, name)
+        twin = f"ct-{number:02}"
         own = [event for _, event in read_events(run / EVENTS_FILE) if event.twin == twin]
         first, last = (
             next(e.t for e in own if isinstance(e, kind)) for kind in (TrainingStarted, TwinDone)
         )
-        seconds, size = (
-            max(seconds, last - first),
-            size + read_summary(run)["twins"][twin]["bytes_sent"],
-        )
+        seconds = max(seconds, last - first)
+        size = size + read_summary(run)["twins"][twin]["bytes_sent"]
     return {
         "outage": outage,
         "live_seconds": round(seconds, 1),
@@ -254,7 +256,8 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--out", type=Path)
     parser.add_argument("--keep", type=Path, help="empty folder for the sites and runs")
-    options, rows = parser.parse_args(), []
+    options = parser.parse_args()
+    rows = []
     with tempfile.TemporaryDirectory() as temporary:
         folder = (options.keep or Path(temporary)).absolute()
         for row in BENCHMARKS[options.benchmark](folder, options.repeats):

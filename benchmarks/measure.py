@@ -75,7 +75,8 @@ def p2pftl(
         keep: leave the run in `folder / RUN_FOLDER`
         cache: folder for decoded images and features, instead of the user's
     """
-    file, out = folder / "bench.yaml", folder / RUN_FOLDER
+    file = folder / "bench.yaml"
+    out = folder / RUN_FOLDER
     shutil.rmtree(out, ignore_errors=True)
     file.write_text(yaml.safe_dump(scenario, sort_keys=False))
     command = [sys.executable, "-m", "p2pftl", "run", str(file), "--out", str(out), *options]

@@ -45,9 +45,15 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.model_files import locate_model
 from p2pftl.scanner.synthetic.dicom_write import make_uid
 
-STATION, SLICES, SIDE, REPEATS = "CT01", 300, 512, 3
-STUDIES, STEP, PULLED_STUDIES = 1000, 100, 12
-LONG_STUDIES, LONG_STEP = 100, 25
+STATION = "CT01"
+SLICES = 300
+SIDE = 512
+REPEATS = 3
+STUDIES = 1000
+STEP = 100
+PULLED_STUDIES = 12
+LONG_STUDIES = 100
+LONG_STEP = 25
 PATIENCE_S = 4 * 3600.0  # on a busy machine, 30,000 slices can take over an hour
 Row = dict[str, Any]
 
@@ -63,7 +69,8 @@ class RunningSite:
 
     def add_studies(self, count: int, *, are_long: bool = False) -> None:
         """Send studies and their labels; wait until they are learnt and answered."""
-        scanner, first = SimulatedCt(STATION), len(self.labels)
+        scanner = SimulatedCt(STATION)
+        first = len(self.labels)
         studies = [scanner.scan_patient(first + k, datetime.now(UTC)) for k in range(count)]
         for number, study in enumerate(studies if are_long else (), first):
             self.send(repeat_slice(study.objects[0], scanner, number))
@@ -97,7 +104,8 @@ def make_large_series(number: int) -> list[Dataset]:
 def repeat_slice(image: Dataset, scanner: SimulatedCt, number: int) -> list[Dataset]:
     """Return `SLICES` copies of one slice, each at its own place and with its own noise."""
     series: list[Dataset] = [deepcopy(image) for _ in range(SLICES)]
-    generator, pixels = np.random.default_rng(number), np.frombuffer(image.PixelData, "<u2")
+    generator = np.random.default_rng(number)
+    pixels = np.frombuffer(image.PixelData, "<u2")
     for k, data in enumerate(series):
         data.PixelData = (pixels + generator.integers(0, 8, len(pixels), np.uint16)).tobytes()
         data.SOPInstanceUID = data.file_meta.MediaStorageSOPInstanceUID = make_uid(number, k)
@@ -123,9 +131,11 @@ def measure_answer(running: RunningSite) -> Iterator[Row]:
     file = locate_model(site.folder / "pacs" / "models", site.twin, serving)
     model = load_model(file)
     for number in range(REPEATS):
-        series, folder = make_large_series(number), site.home / f"series-{number}"
+        series = make_large_series(number)
+        folder = site.home / f"series-{number}"
         study = running.pacs.folder / series[0].StudyInstanceUID
-        sending, last_slice = time_call(running.send, series), time.time()
+        sending = time_call(running.send, series)
+        last_slice = time.time()
         wait_until(partial(has_objects, study), "the answer")
         (stored,) = study.glob("*/*.dcm")
         answer = stored.stat().st_mtime - last_slice - running.quiet_seconds
@@ -156,7 +166,8 @@ def read_private_megabytes(process: psutil.Process) -> float:
 
 def measure_memory(running: RunningSite, studies: int, *, are_long: bool) -> Iterator[Row]:
     assert running.site.process is not None
-    node, first = psutil.Process(running.site.process.pid), 0.0
+    node = psutil.Process(running.site.process.pid)
+    first = 0.0
     while len(running.labels) < studies:
         step = STEP if not are_long else studies if running.labels else LONG_STEP
         count = min(step, studies - len(running.labels))
@@ -180,7 +191,8 @@ def find_dcmtk(name: str) -> str:
 
 
 def time_movescu(pacs: OrthancPacs, studies: list[str], folder: Path) -> float:
-    environ, node = os.environ | {"TCP_NODELAY": "1"}, pacs.node
+    environ = os.environ | {"TCP_NODELAY": "1"}
+    node = pacs.node
     folder.mkdir()
     command = [find_dcmtk("storescp"), "-aet", node.title, "-od", str(folder), str(node.port)]
     receiver = subprocess.Popen(command, env=environ, stderr=subprocess.DEVNULL, process_group=0)
@@ -208,7 +220,8 @@ def read_by_pydicom(folder: Path) -> None:
 
 
 def measure_pull(folder: Path, count: int) -> Iterator[Row]:
-    site, studies = HospitalSite(folder / "north", "ct-01", STATION), []
+    site = HospitalSite(folder / "north", "ct-01", STATION)
+    studies = []
     site.create(answers=None)
     site.check(federate([site], "topology.twins=1"))
     with OrthancPacs(folder / "pacs", [], site.address) as pacs:
@@ -219,7 +232,8 @@ def measure_pull(folder: Path, count: int) -> Iterator[Row]:
         for protocol, at in {"C-MOVE": str(pacs.address), "DICOMweb": pacs.web_url}.items():
             site.set_archive(at)
             moving = time_movescu(pacs, studies, moved := folder / "moved")
-            reading, bare = time_call(read_by_p2pftl, moved), time_call(read_by_pydicom, moved)
+            reading = time_call(read_by_p2pftl, moved)
+            bare = time_call(read_by_pydicom, moved)
             pulling = time_call(run_command, site.home, "site", "pull", "cohort.csv", "--rate=inf")
             copies = [*site.folder.glob("pacs/studies/*/*/*.dcm")]
             assert len(copies) == len(os.listdir(moved)) == count * SLICES
@@ -260,7 +274,8 @@ def main() -> None:
     parser.add_argument("--studies", type=int, help="how many are sent or fetched")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--keep", type=Path, help="empty folder for the site and its PACS")
-    options, rows = parser.parse_args(), []
+    options = parser.parse_args()
+    rows = []
     with ExitStack() as stack:
         folder = (
             options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -35,7 +35,9 @@ from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 
-BATCH, SIDE, CLASSES = 32, 64, 2
+BATCH = 32
+SIDE = 64
+CLASSES = 2
 RECIPE = TrainingConfig(lr=0.01, momentum=0.0)
 Way = Callable[[], object]
 
@@ -129,7 +131,8 @@ def discs(n: int, side: int, seed: int) -> Cohort:
     """Half of the images hold a faint disc somewhere in the noise: hard enough that nobody gets all
     of them right.
     """
-    draws, labels = np.random.default_rng(seed), np.arange(n) % 2
+    draws = np.random.default_rng(seed)
+    labels = np.arange(n) % 2
     y, x = np.mgrid[:side, :side]
     pixels = draws.normal(90, 25, (n, side, side))
     for row in np.flatnonzero(labels):
@@ -144,12 +147,15 @@ def accuracy(backbone: Backbone, seeds: int, epochs: int) -> list[dict[str, Any]
     """
     rows = []
     for seed in range(seeds):
-        train, test = discs(256, 32, 2 * seed), discs(1000, 32, 2 * seed + 1)
+        train = discs(256, 32, 2 * seed)
+        test = discs(1000, 32, 2 * seed + 1)
         row: dict[str, Any] = {"part": "accuracy", "backbone": backbone, "seed": seed}
         for precision in get_args(Precision):
             model = build_model(ModelSpec(backbone), CLASSES, seed, Compute(precision, "cpu"))
-            start, recipe = model.to_vector(), TrainingConfig(lr=0.02, epochs=epochs)
-            cohorts, now = {"train": train, "test": test}, CurrentData()
+            start = model.to_vector()
+            recipe = TrainingConfig(lr=0.02, epochs=epochs)
+            cohorts = {"train": train, "test": test}
+            now = CurrentData()
             task = ClassificationTask(
                 "a", model, start, cohorts, recipe, Full(), seed, CLASSES, policy=Classification()
             )

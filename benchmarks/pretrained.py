@@ -44,7 +44,11 @@ from p2pftl.learning.transfer import Head, Transfer
 
 MODELS = ("timm/resnet18.a1_in1k", "facebook/dinov2-small")
 PARTS = ("features", "lora", "rerun", "memory")
-CLASSES, SIDE, SEED, RANK, LR = ("a", "b"), 224, 1, 8, 1e-3
+CLASSES = ("a", "b")
+SIDE = 224
+SEED = 1
+RANK = 8
+LR = 1e-3
 ORDERS = {"contiguous": torch.contiguous_format, "channels-last": torch.channels_last}
 HEADS = {"trained": None, "lda": {"use": "lda", "shrink": 0.5, "towards": "diagonal"}}
 Row = dict[str, Any]
@@ -100,7 +104,8 @@ def build_plain_lora(model: str, order: torch.memory_format, batch: int, layers:
     optimizer = torch.optim.AdamW(trained, LR)
 
     def train(cohort: Cohort) -> None:
-        pixels, labels = torch.from_numpy(cohort.pixels), torch.from_numpy(cohort.labels)
+        pixels = torch.from_numpy(cohort.pixels)
+        labels = torch.from_numpy(cohort.labels)
         for rows in torch.split(torch.randperm(len(labels)), batch):
             optimizer.zero_grad()
             cross_entropy(network(pixels[rows]), labels[rows]).backward()  # type: ignore[no-untyped-call]

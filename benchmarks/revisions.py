@@ -51,8 +51,10 @@ def main() -> None:
     checkouts = Path(__file__).parents[1], chosen.other
     for model in chosen.models:
         with tempfile.TemporaryDirectory() as name, ThreadPoolExecutor(2) as pool:
-            folder, work = Path(name), Workload(model, chosen.twins, chosen.rounds)
-            archive, file = folder / "noise.npz", folder / "bench.yaml"
+            folder = Path(name)
+            work = Workload(model, chosen.twins, chosen.rounds)
+            archive = folder / "noise.npz"
+            file = folder / "bench.yaml"
             write_noise(archive, work)
             # checkpoints come by the clock, so one run could have more of them
             file.write_text(yaml.safe_dump(scenario(work, archive, checkpoint={"seconds": None})))

@@ -114,7 +114,8 @@ def row(work: Workload, one: Contender, everybody: Sequence[Contender]) -> dict[
     `x_floor`: against the faster fp32 loop, turn by turn; `x_best_floor`: against the fastest of
     all.
     """
-    first, floors = one.runs[0], [other for other in everybody if other.floor]
+    first = one.runs[0]
+    floors = [other for other in everybody if other.floor]
     found: dict[str, Any] = {
         "bench": "rounds",
         "model": work.model,

@@ -78,14 +78,17 @@ def measure_head(series: str, twins: int, folder: Path, executor: str) -> dict[s
     work = Workload(twins=twins, rounds=1, images=16, side=32, signal=64)
     with tempfile.TemporaryDirectory(dir=folder) as name:
         place = Path(name)
-        archive, cache, run = place / "images.npz", place / "cache", place / measure.RUN_FOLDER
+        archive = place / "images.npz"
+        cache = place / "cache"
+        run = place / measure.RUN_FOLDER
         write_noise(archive, work)
         graph = {"use": "regular", "k": 4, "twins": twins}
         described = scenario(work, archive, **LDA, topology=graph, method=HEAD_METHODS[series])
         found = measure.p2pftl(
             described, place, "--executor", executor, memory=True, keep=True, cache=cache
         )
-        heads, summary = read_heads(run), json.loads((run / "summary.json").read_text())
+        heads = read_heads(run)
+        summary = json.loads((run / "summary.json").read_text())
         described["method"] = "pooled"
         measure.p2pftl(described, place, "--executor", "local", keep=True, cache=cache)
         (pooled,) = read_heads(run)

@@ -31,7 +31,10 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 
 STRUCTURES = tuple(f"structure {number}" for number in range(1, 8))
-PATCH, BATCH, LR, SEED = (32, 32, 32), 2, 0.01, 1
+PATCH = (32, 32, 32)
+BATCH = 2
+LR = 0.01
+SEED = 1
 
 
 def make_volumes(count: int, generator: np.random.Generator) -> VolumeCohort:

@@ -63,7 +63,8 @@ class Watched:
             return 0.0
         if not after:
             return before[-1][1]
-        (t0, used0), (t1, used1) = before[-1], after[0]
+        (t0, used0) = before[-1]
+        (t1, used1) = after[0]
         return used0 + (used1 - used0) * (at - t0) / (t1 - t0)
 
 

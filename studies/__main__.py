@@ -21,7 +21,8 @@ REPEATS = 5
 
 
 def measure_study(name: str, data: Path, out: Path) -> None:
-    study, scenarios = load_study(name), copy_scenarios(name, data, out)
+    study = load_study(name)
+    scenarios = copy_scenarios(name, data, out)
     results = dict(study.measure(scenarios, out, REPEATS))
     for key, experiment in study.experiments.items():
         print(f"{name}: {key}", flush=True)

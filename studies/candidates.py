@@ -18,7 +18,8 @@ from studies.tables import Row
 Spot = tuple[float, float, float]
 """Column and row of a centre, and the longest side of its nodule, 0 without one; pixels."""
 
-PATCH_MM, CLEARANCE_MM = 22, 25
+PATCH_MM = 22
+CLEARANCE_MM = 25
 BRIGHT, LUNG = 70, 100  # least grey level of a spot, and the highest of its surroundings
 
 
@@ -35,13 +36,16 @@ class Candidate:
 def cut_candidates(data: Path, rows: Sequence[Row], size: int) -> Iterator[Candidate]:
     """Yield each nodule of the slices `rows`, and one other spot of each, `size` pixels wide."""
     slices = {row["file"]: row for row in rows}
-    coco, nodules = json.loads((data / "coco.json").read_text("utf-8")), defaultdict(list)
+    coco = json.loads((data / "coco.json").read_text("utf-8"))
+    nodules = defaultdict(list)
     for box in coco["annotations"]:
         x, y, width, height = box["bbox"]
         nodules[box["image_id"]].append((x + width / 2, y + height / 2, max(width, height)))
     for entry in (entry for entry in coco["images"] if entry["file_name"] in slices):
-        row, spots = slices[entry["file_name"]], nodules[entry["id"]]
-        image, mm = read_grey(data / row["file"]), float(row["pixel_mm"])
+        row = slices[entry["file_name"]]
+        spots = nodules[entry["id"]]
+        image = read_grey(data / row["file"])
+        mm = float(row["pixel_mm"])
         others = make_generator(entry["id"], "spot").permutation(_find_spots(image, spots, mm))
         for number, (x, y, side) in enumerate([*spots, *others[:1]]):
             patch = cut_square(image, x, y, PATCH_MM / 2 / mm, size)

@@ -29,7 +29,8 @@ from studies.study import HOME, Experiment, Variants, get_folder
 
 def copy_scenarios(name: str, data: Path, out: Path) -> Path:
     """Copy a study's scenarios to where their paths `../data` lead to `data`; return the folder."""
-    folder, link = out / "scenarios", out / "data"
+    folder = out / "scenarios"
+    link = out / "data"
     others = shutil.ignore_patterns("__*", "results.json")
     shutil.copytree(get_folder(name), folder, ignore=others, dirs_exist_ok=True)
     shutil.copy(HOME / "lenet.py", folder)
@@ -91,7 +92,8 @@ def summarize_experiment(experiment: Experiment, out: Path) -> Variants:
         for metric in experiment.metrics:
             by_seed = [values.get((name, metric, seed)) for seed in plan["seeds"]]
             if not all(by_seed):
-                problem, fix = f"a run has no {metric}", "see the logs in this folder"
+                problem = f"a run has no {metric}"
+                fix = "see the logs in this folder"
                 raise UsageError(codes.ALL_RUNS_FAILED, problem, where=str(out / name), fix=fix)
             seeds = [float(value) for value in by_seed if value]
             variants[name][metric] = {"seeds": seeds, **_read_estimate(lines[name, metric])}

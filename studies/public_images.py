@@ -14,8 +14,11 @@ from p2pftl.learning.lda.projection import Projection
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.public_images import compute_projection, read_public_images
 
-NODULES, TUMOURS, SLICES = "lidc_nodules", "volumes/msd_lung_patches", "iqothnccd_ct"
-SIZE, PATCH = 64, 32
+NODULES = "lidc_nodules"
+TUMOURS = "volumes/msd_lung_patches"
+SLICES = "iqothnccd_ct"
+SIZE = 64
+PATCH = 32
 ZOOMS = (1, 0.85, 0.7, 0.55)
 LUNG_PATCHES = 960  # with the tumours, as many images as a projection uses
 AIR, LEAST_AIR = 110, 0.4  # a grey level, and the share of a patch that must be darker
@@ -38,7 +41,8 @@ def write_patches(data: Path, folder: Path) -> None:
 
 def project(plan: Plan, folder: str | None) -> Projection:
     """Return the projection of a plan's network for the images in `folder`, or for synthetic CT."""
-    scenario, private = plan.scenario, {sample.file for sample in plan.catalogue.samples}
+    scenario = plan.scenario
+    private = {sample.file for sample in plan.catalogue.samples}
     public = read_public_images(folder, scenario.data.source, private)
     return compute_projection(scenario.task, plan.data_shape, scenario.seed, public)
 
@@ -51,7 +55,9 @@ def _cut_tumours(data: Path) -> Iterator[Image.Image]:
 
 
 def _cut_lungs(data: Path) -> Iterator[Image.Image]:
-    slices, generator, count = [], make_generator(0, "lung patches"), 0
+    slices = []
+    generator = make_generator(0, "lung patches")
+    count = 0
     for file in sorted((data / SLICES).glob("*/*")):
         with Image.open(file) as picture:
             slices.append(np.asarray(picture.convert("L").resize((512, 512))))
@@ -65,7 +71,8 @@ def _cut_lungs(data: Path) -> Iterator[Image.Image]:
 
 def _frame(picture: Image.Image, share: float) -> Image.Image:
     """Return the central `share` of a square picture, in the margin that `model.crop` removes."""
-    low, high = picture.width * (1 - share) / 2, picture.width * (1 + share) / 2
+    low = picture.width * (1 - share) / 2
+    high = picture.width * (1 + share) / 2
     box = low, low, high, high
     patch = picture.convert("L").resize((PATCH, PATCH), Image.Resampling.BILINEAR, box)
     return ImageOps.expand(patch, (SIZE - PATCH) // 2)

@@ -70,7 +70,8 @@ def measure_peer(
 
     Return the peer's row, with those of the others' figures that belong beside it.
     """
-    archive, home = folder / "noise.npz", folder / "home"
+    archive = folder / "noise.npz"
+    home = folder / "home"
     write_noise(archive, work)
     home.mkdir(exist_ok=True)
     sizes = [

@@ -77,7 +77,8 @@ def clear(
         place = os.path.realpath(os.path.expanduser(what))
         items = [item for item in items if item.origin and os.path.realpath(item.origin) == place]
         if not items:
-            problem, fix = "is neither a part nor a data set of the cache", "see p2pftl cache"
+            problem = "is neither a part nor a data set of the cache"
+            fix = "see p2pftl cache"
             raise UsageError(codes.INVALID_OPTIONS, problem, where=what, fix=fix)
     for item in items:
         delete_item(item, folder)

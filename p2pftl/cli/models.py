@@ -77,7 +77,8 @@ def predict(
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.trained_model import load_model, make_write_error
 
-    trained, masks = load_model(model, trust), out.with_name(f"{out.stem}-masks")
+    trained = load_model(model, trust)
+    masks = out.with_name(f"{out.stem}-masks")
     page = create_page(trained) if explain else None
     page_file = out.with_name(f"{out.stem}-cases.html")
     _check_are_free([out, masks, page_file] if page else [out, masks], force)

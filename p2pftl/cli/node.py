@@ -30,7 +30,8 @@ def run_node(
     from p2pftl.live.site_run import run_site
     from p2pftl.reporting.report.terminal.live import choose_display
 
-    admission, problem = admit_site(file, folder, accept), ""
+    admission = admit_site(file, folder, accept)
+    problem = ""
     began = time.monotonic()
 
     def measure_rest() -> float | None:

@@ -110,7 +110,8 @@ def init(
         fix = "for example --scanner ct-01=CT01 --caller PACS"
         raise UsageError(codes.INVALID_OPTIONS, "--scanner and --caller need each other", fix=fix)
     if share_profile and not allow_non_private:
-        problem, fix = "a profile has no differential privacy", "it needs --allow-non-private"
+        problem = "a profile has no differential privacy"
+        fix = "it needs --allow-non-private"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--share-profile", fix=fix)
     if callers:
         settings["pacs"] = {"callers": callers, **DEFAULT_PACS}
@@ -401,7 +402,8 @@ def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Seque
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.organiser import change_members
 
-    file, added = find_current_file(site, read_federation(path)), [*map(read_card, add)]
+    file = find_current_file(site, read_federation(path))
+    added = [*map(read_card, add)]
     before = {card.site: card for card in file.list_members().listed.cards}
     listed = change_members(file, site, added, remove).listed
     _print_rows([(c.site, f"{c.describe()}; card {c.fingerprint}") for c in listed.cards])
@@ -434,7 +436,8 @@ def admit_site(file: Path, folder: Path, accept: str | None) -> "Admission":
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
 
-    site, named = open_site(folder), read_federation(file)
+    site = open_site(folder)
+    named = read_federation(file)
     path = find_current_file(site, named).path
     admission = admit(site, path, lambda rows: _ask(rows, accept, path.name))
     if accept:  # also if consent was given before: a script must not run another federation
@@ -487,7 +490,8 @@ def _write_card(site: "Site") -> None:
     from p2pftl.core.utils.atomic_write import write_atomically
     from p2pftl.live.membership.cards import CARD_SUFFIX
 
-    made, file = site.make_card(), Path(f"{site.config.name}{CARD_SUFFIX}")
+    made = site.make_card()
+    file = Path(f"{site.config.name}{CARD_SUFFIX}")
     try:
         write_atomically(file, made.model_dump_json(indent=2))
     except OSError:
@@ -523,7 +527,8 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
 
     if not view.is_current:
         print_text(f"the node is not running; this was its view at {view.taken_at:%F %T} UTC")
-    rows, notes = [("site", "heard", "twin", "state", "round", "time/round", "sent", "refused")], []
+    rows = [("site", "heard", "twin", "state", "round", "time/round", "sent", "refused")]
+    notes = []
     for name, site in view.sites.items():
         heard = "never" if site.age is None else f"{format_seconds(site.age)} ago"
         place = (name, "this site" if name == own else heard)

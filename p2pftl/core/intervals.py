@@ -62,7 +62,8 @@ class Estimate:
         patients = max(
             int(np.count_nonzero(one.influence)) or one.patients for one in (self, other)
         )
-        (first, second), added = stack_influences((self, other)), 0.0
+        (first, second) = stack_influences((self, other))
+        added = 0.0
         # The mean over several equal models differs from one of them by rounding.
         is_same = np.allclose([self.value, *first], [other.value, *second], rtol=0, atol=1e-12)
         if self.sizes and other.sizes and not is_same:
@@ -75,21 +76,25 @@ class Estimate:
     @property
     def standard_error(self) -> float:
         """Without `added_variance`; 0 with fewer than two patients."""
-        variance, count = float(self.influence @ self.influence), self.patients
+        variance = float(self.influence @ self.influence)
+        count = self.patients
         return math.sqrt(variance * count / (count - 1)) if count > 1 else 0.0
 
     @property
     def interval(self) -> Interval:
-        variance, count = float(self.influence @ self.influence), self.patients
+        variance = float(self.influence @ self.influence)
+        count = self.patients
         value = round(self.value, DIGITS)
         if count < 2 or (self.sizes is None and variance + self.added_variance < 1e-20):
             return value, None, None  # patients that all agree say nothing about the scatter
         stretch = _compute_t_quantile(count - 1) * math.sqrt(count / (count - 1))
         if self.sizes is None:
             half_width = stretch * math.sqrt(variance + self.added_variance)
-            low, high = max(self.lowest, value - half_width), value + half_width
+            low = max(self.lowest, value - half_width)
+            high = value + half_width
             if self.added_variance:
-                low, high = max(-1.0, low), min(1.0, high)
+                low = max(-1.0, low)
+                high = min(1.0, high)
             return value, round(low, DIGITS), round(high, DIGITS)
         least, most = self.sizes
         size = least
@@ -120,7 +125,8 @@ def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimat
 
 def estimate_share(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:
     """Return sum(hits) / sum(trials); all [images], from 0 to 1. None without any trial."""
-    total, own_trials = float(trials.sum()), np.bincount(patients, trials)
+    total = float(trials.sum())
+    own_trials = np.bincount(patients, trials)
     if not total:
         return None
     share = float(hits.sum()) / total
@@ -142,7 +148,8 @@ def estimate_auroc(
     pairs = np.zeros(len(patients))  # images of the other class that an image is ranked against
     placements = np.zeros(len(patients))  # share of these pairs that are in the right order
     for fold in np.unique(folds):
-        ill, well = (folds == fold) & is_positive, (folds == fold) & ~is_positive
+        ill = (folds == fold) & is_positive
+        well = (folds == fold) & ~is_positive
         pairs[ill], pairs[well] = well.sum(), ill.sum()
         for row in scores if ill.any() and well.any() else ():
             placements[ill] += _find_share_below(row[ill], row[well]) / len(scores)
@@ -190,7 +197,8 @@ def estimate_by_jackknife(
     numbers = np.unique(patients, return_inverse=True)[1]
     # shuffled, as the order of patients can follow their classes
     groups = make_generator(0, "jackknife").permutation(len({*numbers}))[numbers] % JACKKNIFE_GROUPS
-    whole, count = measure(np.ones(len(patients), bool)), len({*groups})
+    whole = measure(np.ones(len(patients), bool))
+    count = len({*groups})
     parts = [measure(groups != group) for group in range(count)] if count > 1 else [whole]
     estimates: dict[Key, Estimate | None] = {}
     for key, value in whole.items():
@@ -215,7 +223,8 @@ def average_estimates(
     if len(parts) < 2:
         return parts[0] if parts else None
     shares = np.array(weights or [1.0] * len(estimates))[[part is not None for part in estimates]]
-    value, shares = fmean([part.value for part in parts], shares.tolist()), shares / shares.sum()
+    value = fmean([part.value for part in parts], shares.tolist())
+    shares = shares / shares.sum()
     influence = shares @ stack_influences(parts)
     patients = max(int(np.count_nonzero(influence)), *(part.patients for part in parts))
     sizes = None
@@ -271,7 +280,8 @@ def _find_share_below(values: Floats, others: Floats) -> Floats:
 
 
 def _compute_wilson_limits(share: float, size: float) -> tuple[float, float]:
-    middle, spread = share + _Z**2 / (2 * size), _Z**2 / (4 * size**2)
+    middle = share + _Z**2 / (2 * size)
+    spread = _Z**2 / (4 * size**2)
     half_width = _Z * math.sqrt(max(0.0, share * (1 - share)) / size + spread)
     low, high = ((middle + side * half_width) / (1 + _Z**2 / size) for side in (-1, 1))
     return round(max(0.0, low), DIGITS), round(min(1.0, high), DIGITS)

@@ -90,7 +90,8 @@ class Metric:
         Args:
             images: number of images that each was measured on; 0 if unknown: any difference counts
         """
-        mean, variance = (value + reference) / 2, 0.0
+        mean = (value + reference) / 2
+        variance = 0.0
         if self.is_share:
             variance = max(0.0, mean * (1 - mean))
         elif not self.higher_is_better:

@@ -55,7 +55,8 @@ class ParameterLayout:
     @cached_property
     def spans(self) -> tuple[tuple[int, int], ...]:
         """Start and end [start, stop) of each tensor in the flat vector."""
-        spans, start = [], 0
+        spans = []
+        start = 0
         for shape in self.shapes:
             stop = start + math.prod(shape)
             spans.append((start, stop))
@@ -210,7 +211,8 @@ def _accumulate_sum(
     buffer: npt.NDArray[np.float64],
 ) -> npt.NDArray[np.float64]:
     total: npt.NDArray[np.float64] = buffer[0]
-    term, centre = buffer[1], buffer[2]
+    term = buffer[1]
+    centre = buffer[2]
     np.copyto(centre, 0.0 if reference is None else reference)
     np.copyto(total, centre)
     for vector, weight in zip(vectors, weights, strict=True):

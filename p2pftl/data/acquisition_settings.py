@@ -11,7 +11,8 @@ from annotated_types import Ge, Gt, Interval, Le
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, find_kernel
 
-MIN_PITCH, MAX_PITCH = 0.2, 2.0
+MIN_PITCH = 0.2
+MAX_PITCH = 2.0
 # described and hashed only where they are set, so that digests and caches without them stay valid
 OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm")
 

@@ -113,7 +113,8 @@ class Bags:
     def find_key_rows(self, scores: Floats) -> list[Rows]:
         """Return the key slices of each bag for `scores` [N], the highest first."""
         # An image without a finite answer must spoil its bag's, not hide behind the others.
-        scores, found = np.where(np.isnan(scores), np.inf, scores), []
+        scores = np.where(np.isnan(scores), np.inf, scores)
+        found = []
         for rows in self.rows:
             rows = rows[np.argsort(-scores[rows], kind="stable")]
             if self.pooling.share < 1:
@@ -126,7 +127,8 @@ class Bags:
 
     def pool(self, outputs: Floats) -> Floats:
         """Return the outputs [bags, K] for those of the images, [N, K]."""
-        pooled, scores = np.zeros((len(self), outputs.shape[1])), self.pooling.rank_images(outputs)
+        pooled = np.zeros((len(self), outputs.shape[1]))
+        scores = self.pooling.rank_images(outputs)
         for column, own in enumerate(scores.T):
             columns = slice(None) if scores.shape[1] == 1 else slice(column, column + 1)
             for bag, rows in enumerate(self.find_key_rows(own)):

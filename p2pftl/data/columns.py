@@ -18,7 +18,8 @@ from p2pftl.data.tables import Table
 MIN_GROUP_PATIENTS = 5  # a value that fewer have may identify them
 MAX_LEVELS = 6  # a column with more different numbers is binned
 MAX_NAME_LENGTH = 60
-UNKNOWN_GROUP, RARE_GROUP = "(unknown)", "(rare values)"
+UNKNOWN_GROUP = "(unknown)"
+RARE_GROUP = "(rare values)"
 _MISSING = ("", "na", "n/a", "#n/a", "nan", "null")
 
 
@@ -177,7 +178,8 @@ def name_subgroups(
         group if group == UNKNOWN_GROUP or sizes[group] >= MIN_GROUP_PATIENTS else RARE_GROUP
         for group in groups
     ]
-    order, found = dict.fromkeys([*names.values(), RARE_GROUP, UNKNOWN_GROUP][1:]), {*groups}
+    order = dict.fromkeys([*names.values(), RARE_GROUP, UNKNOWN_GROUP][1:])
+    found = {*groups}
     return groups, [name for name in order if name in found]
 
 

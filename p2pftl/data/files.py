@@ -46,7 +46,8 @@ def list_files(root: str | Path, where: str = "") -> list[Path]:
     Raises:
         DataError: E301 (no such folder), E307 (not permitted), E308 (a folder that holds itself)
     """
-    folder, where = Path(root).expanduser(), where or str(root)
+    folder = Path(root).expanduser()
+    where = where or str(root)
     try:
         if not stat.S_ISDIR(folder.stat().st_mode):
             raise DataError(

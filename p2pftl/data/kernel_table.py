@@ -45,12 +45,14 @@ class Kernel:
         if not self.mtf:
             return
         if any(low[0] >= high[0] for low, high in pairwise(self.mtf)):
-            problem, fix = "the frequencies of mtf do not rise", "sort the points"
+            problem = "the frequencies of mtf do not rise"
+            fix = "sort the points"
         elif not any(f <= MAX_MTF50 and value <= 0.5 for f, value in self.mtf):
             problem = f"mtf has no point of 0.5 or less up to {MAX_MTF50}/mm, the model's limit"
             fix = "give frequencies in 1/mm: 4 lp/cm are 0.4"
         elif self.mtf[-1][1] > MAX_LAST_MTF:
-            problem, fix = f"mtf ends above {MAX_LAST_MTF}", "add the frequency at which it is 0.1"
+            problem = f"mtf ends above {MAX_LAST_MTF}"
+            fix = "add the frequency at which it is 0.1"
         else:
             return
         raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)

@@ -128,7 +128,8 @@ def parse_manifest(
     has_labels: bool = True,
 ) -> Manifest:
     """Do the second half of `read_manifest`, for a table that is read."""
-    manifest, columns = table.name, tuple(name.lower() for name in targets)
+    manifest = table.name
+    columns = tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
     key, id_field = find_id_column(table) if allow_ids else ("file", "")
     header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")

@@ -39,7 +39,8 @@ def write_comparison(pair: Cohort, path: Path, title: str) -> None:
     difference = pair.pixels[1].astype(np.float32) - pair.pixels[0]
     span = max(MIN_DIFFERENCE_SPAN, float(np.ceil(np.percentile(np.abs(difference), 99))))
     images = np.hstack((before, after, np.clip(difference / (2 * span) + 0.5, 0, 1)))
-    side, unit = before.shape[1], "HU" if pair.unit == "HU" else "levels"
+    side = before.shape[1]
+    unit = "HU" if pair.unit == "HU" else "levels"
     title_row = _draw_captions((f"{title} (synthetic)",), 3 * side)
     captions = _draw_captions(("before", "after", f"change, +-{span:.0f} {unit}"), side)
     _save_grey_png(np.vstack((title_row, captions, images)), path)

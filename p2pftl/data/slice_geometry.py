@@ -43,7 +43,8 @@ class Turn:
         """Return the turn for ImageOrientationPatient (PS3.3 C.7.6.2.1.1); none unless axial."""
         if orientation is None or find_plane(orientation) != "axial":
             return cls()
-        across, down = orientation[:3], orientation[3:]
+        across = orientation[:3]
+        down = orientation[3:]
         transpose = abs(across[1]) > abs(across[0])
         if transpose:
             across, down = down, across

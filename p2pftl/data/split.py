@@ -281,9 +281,11 @@ class ByScanner(PatientSplit):
             return {group: [name] for group, name in zip(groups, names, strict=True)}
         for name in sorted(set(self.twins) ^ set(names)):
             if name in names:
-                problem, fix = f"twin {name} has no scanner", suggest_name(name, groups)
+                problem = f"twin {name} has no scanner"
+                fix = suggest_name(name, groups)
             else:
-                problem, fix = f"{name} is not a twin", suggest_name(name, names)
+                problem = f"{name} is not a twin"
+                fix = suggest_name(name, names)
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
         texts = {name: ", ".join(own) for name, own in self._list_texts().items()}
         for name, text in sorted(texts.items()):

@@ -28,7 +28,8 @@ class CalibrationError(ImageMetric):
         self, labels: npt.NDArray[np.int64], probabilities: npt.NDArray[np.float64]
     ) -> float:
         """Return the mean over the images of |accuracy - probability| of their bin."""
-        sure, right = probabilities.max(1), probabilities.argmax(1) == labels
+        sure = probabilities.max(1)
+        right = probabilities.argmax(1) == labels
         place = np.minimum((sure * self.bins).astype(np.int64), self.bins - 1)
         gaps = np.bincount(place, right - sure, self.bins)
         return float(np.abs(gaps).sum() / len(labels))

@@ -72,7 +72,8 @@ class CachedFeatures:
     ) -> None:
         self.network, self.stats = network, CacheStats()
         self.memory = MemoryStore(round(settings.memory * _MEGABYTE) * settings.cache, self.stats)
-        self._folder, self._code = folder, code
+        self._folder = folder
+        self._code = code
         self._frozen: dict[int, tuple[Ranges, Vector, bytes]] = {}
         self._image_keys: dict[Hashable, list[bytes]] = {}
         self._probes: dict[Hashable, Tensor] = {}
@@ -133,7 +134,8 @@ class CachedFeatures:
 
         They rarely change, and comparing them with the last ones is much faster than hashing.
         """
-        layout, last = self.network.layout, self._frozen.get(depth)
+        layout = self.network.layout
+        last = self._frozen.get(depth)
         ranges = last[0] if last else layout.ranges(layout.names_in_groups(0, depth - 1))
         values = gather_ranges(self.network.view_vector(), ranges)
         if last is None or not np.array_equal(last[1].view(np.int32), values.view(np.int32)):
@@ -168,7 +170,8 @@ class FrozenLayers:
         if not (self.depth and self.cache.is_enabled):
             return self.compute(inputs)
         images, covariates = split_covariates(inputs, self.cache.network.covariates)
-        keys, shape = _hash_images(images), tuple(images.shape[1:])
+        keys = _hash_images(images)
+        shape = tuple(images.shape[1:])
         features = self._stack(self._fetch(keys, shape, lambda rows: images[rows]))
         return attach_covariates(features, covariates)
 
@@ -180,7 +183,8 @@ class FrozenLayers:
         """
         if not self.depth:
             return inputs
-        network, memory = self.cache.network, self.cache.memory
+        network = self.cache.network
+        memory = self.cache.memory
         key = self.depth, self.values, network.compute, inputs.shape, *_hash_images(inputs)
         if (features := memory.get(key)) is None:
             images, covariates = split_covariates(inputs, network.covariates)
@@ -195,7 +199,8 @@ class FrozenLayers:
         covariates = view.cohort.get_covariates(rows)
         if not (self.depth and self.cache.is_enabled):
             return self.compute(attach_covariates(view.read(rows), covariates))
-        keys, shape = self.cache.list_keys(view), (1, *view.cohort.pixels.shape[1:])
+        keys = self.cache.list_keys(view)
+        shape = (1, *view.cohort.pixels.shape[1:])
         wanted = [keys[row] for row in rows]
         features = self._stack(self._fetch(wanted, shape, lambda part: view.read(rows[part])))
         return attach_covariates(features, covariates)
@@ -214,7 +219,8 @@ class FrozenLayers:
         self, keys: Sequence[bytes], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
     ) -> list[Tensor]:
         """Return the features for each key; `read` returns the inputs at positions of `keys`."""
-        cache, prefix = self.cache, (self.depth, self.values, shape)
+        cache = self.cache
+        prefix = (self.depth, self.values, shape)
         stored = ((key, cache.memory.get((prefix, key))) for key in keys)
         found = {key: features for key, features in stored if features is not None}
         missing = {key: row for row, key in enumerate(keys) if key not in found}
@@ -244,7 +250,8 @@ class FrozenLayers:
     @torch.no_grad()
     def _run(self, inputs: Tensor) -> list[Tensor]:
         """Return the features of each input, on the CPU; the last batch is padded with copies."""
-        network, features = self.cache.network, list[Tensor]()
+        network = self.cache.network
+        features = list[Tensor]()
         size = _choose_batch(network, inputs)
         for part in torch.split(inputs, size):
             padded = part if len(part) == size else part[torch.arange(size) % len(part)]

@@ -38,7 +38,8 @@ class MemoryStore:
     """Tensors by key within a limit in bytes; the least recently used one is removed first."""
 
     def __init__(self, budget: int, stats: CacheStats) -> None:
-        self.budget, self._stats = budget, stats
+        self.budget = budget
+        self._stats = stats
         self._tensors: OrderedDict[Hashable, Tensor] = OrderedDict()
 
     def get(self, key: Hashable) -> Tensor | None:

@@ -53,7 +53,8 @@ class Lora(PartialTransfer):
         require_extra("pretrained", "transfer: lora", code=codes.USER_CODE_NOT_LOADED)
         import peft
 
-        targets, alpha = self._choose_targets(module, layout, example), self.alpha or 2 * self.rank
+        targets = self._choose_targets(module, layout, example)
+        alpha = self.alpha or 2 * self.rank
         trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
         config = peft.LoraConfig(
             r=self.rank,

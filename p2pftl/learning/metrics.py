@@ -81,7 +81,9 @@ def iterate_outputs(
     Args:
         batches: the rows of each batch; by default all, in order
     """
-    network, view, rows = layers.cache.network, View(cohort), np.arange(len(cohort))
+    network = layers.cache.network
+    view = View(cohort)
+    rows = np.arange(len(cohort))
     layers.prefetch(view)
     for batch in batches or (rows[part] for part in cohort.split_for_inference()):
         yield network.forward_from(layers.read(view, batch), layers.depth).cpu()
@@ -100,7 +102,8 @@ def join_batches(batches: Iterable[Tensor], rows: int) -> Tensor:
     A small tensor that outlives a forward pass splits the free memory that the next pass needs, so
     `torch.cat` of a list would let the process grow by megabytes with each batch.
     """
-    joined, start = torch.empty(0), 0
+    joined = torch.empty(0)
+    start = 0
     for batch in batches:
         if not start:
             joined = batch.new_empty((rows, *batch.shape[1:]))
@@ -133,7 +136,8 @@ def score_logits(
         logits: [N, classes], of each bag if the cohort has bags
         log_priors: what is added to the logits of each class, [classes]
     """
-    labels, classes = torch.from_numpy(cohort.labels[cohort.case_rows]), logits.shape[1]
+    labels = torch.from_numpy(cohort.labels[cohort.case_rows])
+    classes = logits.shape[1]
     if log_priors is not None:
         logits = logits + torch.from_numpy(log_priors).to(logits)
     score = compute_classification_metrics(logits, labels)
@@ -188,7 +192,9 @@ def compute_classification_metrics(logits: Tensor, labels: Tensor) -> Score:
         )
     pairs = labels * classes + logits.argmax(1)
     matrix = torch.bincount(pairs, minlength=classes**2).reshape(classes, classes)
-    correct, true, predicted = matrix.diag(), matrix.sum(1), matrix.sum(0)
+    correct = matrix.diag()
+    true = matrix.sum(1)
+    predicted = matrix.sum(0)
     recall = _safe_divide(correct, true)
     return Score(
         accuracy=_round_to_float32(_safe_divide(correct.sum(), true.sum())),

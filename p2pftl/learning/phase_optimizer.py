@@ -47,7 +47,8 @@ class PhaseOptimizer:
             step_shift: what each step adds to the trained parameters, see `spread_shift`
         """
         self._gradient, self._max_norm = network.grad, recipe.max_gradient_norm
-        layout, trained = network.layout, network.parameters.keys() & set(phase.trained)
+        layout = network.layout
+        trained = network.parameters.keys() & set(phase.trained)
         self._shifts = [
             (network.flat[start:stop], torch.from_numpy(step_shift[start:stop]).to(network.device))
             for start, stop in layout.ranges(trained)

@@ -41,11 +41,13 @@ class TorchOptimizer:
         parameters: Mapping[str, nn.Parameter],
         state: Mapping[str, Vector],
     ) -> None:
-        cls, arguments = CLASSES[recipe.optimizer], recipe.optimizer_arguments
+        cls = CLASSES[recipe.optimizer]
+        arguments = recipe.optimizer_arguments
         # Fused Adam is several times faster. Fused SGD fails if only some parameters have a state.
         if _is_standard(recipe) and recipe.optimizer != "sgd":
             arguments["fused"] = True
-        self._state, self._optimizers = state, []
+        self._state = state
+        self._optimizers = []
         others = [n for n, p in parameters.items() if recipe.optimizer == "muon" and p.dim() != 2]
         parts = [(cls, arguments, [name for name in parameters if name not in others])]
         if others:
@@ -82,7 +84,8 @@ def check_optimizer(recipe: TrainingConfig) -> None:
     """
     if _is_standard(recipe):
         return  # a trial would import torch's compiler, which takes seconds
-    name, where = recipe.optimizer, f"training.optimizer = {recipe.optimizer}"
+    name = recipe.optimizer
+    where = f"training.optimizer = {recipe.optimizer}"
     if name in UNUSABLE or name not in CLASSES:
         problem = UNUSABLE.get(name, "torch.optim has no such class")
         fix = suggest_name(name, sorted(CLASSES.keys() - UNUSABLE.keys()))

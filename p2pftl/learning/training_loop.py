@@ -274,7 +274,8 @@ class _Training:
         Returns:
             The optimizer state after the phase; empty if `last`, when nobody needs it.
         """
-        network, objective = self.network, self.objective
+        network = self.network
+        objective = self.objective
         parameters = {
             name: network.parameters[name] for name in phase.trained if name in network.parameters
         }

@@ -85,7 +85,8 @@ def admit(
             limits, E647 other version, E648 ended
     """
     file = read_federation(path)
-    members, consent = file.list_members(), ConsentStore(site, file.terms)
+    members = file.list_members()
+    consent = ConsentStore(site, file.terms)
     check_terms(file, site)
     check_model_inputs(file, site)
     if consent.is_given:
@@ -124,12 +125,14 @@ def _claim_folder(folder: Path, fingerprint: str) -> None:
             make_private_folder(folder)
             write_atomically(file, fingerprint, durable=True)
         if file.read_text(errors="replace") != fingerprint:
-            problem, fix = "belongs to another federation", "ask the organiser for a new file"
+            problem = "belongs to another federation"
+            fix = "ask the organiser for a new file"
             raise UsageError(codes.INVALID_FEDERATION, problem, where=str(folder), fix=fix)
 
 
 def _check_own_card(site: Site, members: Members, path: Path) -> None:
-    name, listed = site.config.name, {card.site: card for card in members.listed.cards}
+    name = site.config.name
+    listed = {card.site: card for card in members.listed.cards}
     if listed.get(name) == site.make_card():
         return
     problem = f"{name} is not a member; the members are {', '.join(listed)}"

@@ -59,7 +59,8 @@ class Hosts:
             name: the host to use, by default that of a twin
         """
         name = name or min(self.by_name, key=lambda name: name == CLOUD)
-        host, lock = self.by_name[name], threading.Lock()
+        host = self.by_name[name]
+        lock = threading.Lock()
 
         def run(function: Callable[[], T]) -> T:
             with lock:
@@ -140,7 +141,8 @@ class LiveResults:
         card = complete_cards(describe_models(plan), state)[name]
         card[OMITTED_KEY] = list_omitted_tensors(plan)
         card["caveats"] += self._caveats
-        folder, digest = self.folder.absolute() / MODELS_FOLDER, self.journal.digest
+        folder = self.folder.absolute() / MODELS_FOLDER
+        digest = self.journal.digest
         await host.call(
             "save_models", plan.scenario.files, plan, folder, card, digest, min_patients
         )
@@ -154,7 +156,8 @@ class LiveResults:
         Args:
             goes_on: is told between rounds how many are left; False gives up
         """
-        scenario, known = plan.scenario, self._answers
+        scenario = plan.scenario
+        known = self._answers
         is_trained = isinstance(scenario.task, NetworkTask) and not scenario.sends_statistics_once
         if not (known and is_trained and scenario.exchanges):
             return

@@ -85,7 +85,9 @@ def load_values(values: Mapping[str, object], path: Path) -> Scenario:
 
 def outline_plan(plan: Plan) -> Outline:
     """Return the facts of a plan that sites need before they load its scenario."""
-    scenario, settings, names = plan.scenario, plan.settings, plan.topology.names
+    scenario = plan.scenario
+    settings = plan.settings
+    names = plan.topology.names
     receivers: dict[str, set[str]] = {name: set() for name in names}
     total = ENDLESS_ROUNDS if scenario.live.new_studies else scenario.rounds
     for name in names:
@@ -173,7 +175,8 @@ def _check_model_files(model: object) -> None:
     name = str(section.get("use", section.get("backbone", "compact")))
     is_named = ":" in name or name.isidentifier()
     if not (is_named or (section.get("weights") and section.get("config_file"))):
-        problem, fix = "the federation does not hold its files", "make it with p2pftl federate"
+        problem = "the federation does not hold its files"
+        fix = "make it with p2pftl federate"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"model = {name}", fix=fix)
 
 

@@ -106,10 +106,8 @@ def _describe_network(
             _make_incident("outage" if stop < math.inf else "leave", start, stop, twin=twin)
         )
         if twin in busy and start:  # until a site is found absent, it is waited for like a slow one
-            factor, silent = (
-                _bound(outline.absent_after / busy[twin]),
-                max(0.0, start - outline.absent_after),
-            )
+            factor = _bound(outline.absent_after / busy[twin])
+            silent = max(0.0, start - outline.absent_after)
             incidents.append(
                 _make_incident("slow_scanner", silent, start, twin=twin, factor=factor)
             )

@@ -137,7 +137,8 @@ def propose_experiment(
     Raises:
         P2pftlError: E642 if the site is not the organiser, and those of `create_federation`
     """
-    terms, members = present.terms, present.list_members()
+    terms = present.terms
+    members = present.list_members()
     find_organiser_key(site, terms)
     ConsentStore(site, terms).refresh(members)  # the file may be an old copy
     if site.make_card() not in members.listed.cards:
@@ -162,7 +163,8 @@ def change_members(
     Raises:
         UsageError: E642 if the site is not the organiser, E641 if the cards do not fit
     """
-    terms, members = file.terms, file.list_members()
+    terms = file.terms
+    members = file.list_members()
     key = find_organiser_key(site, terms)
     store = ConsentStore(site, terms)
     store.refresh(members)  # the file may be an old copy
@@ -266,7 +268,8 @@ def _localise_data(values: dict[str, Any]) -> list[str]:
 
 def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
     """Return the files that the values name, by entry, and make the values name the entries."""
-    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
+    scenario = plan.scenario
+    layout = strip_extra_layout(plan.layout)
     takes_head = scenario.model.head or scenario.task.has_own_weights
     unused = () if takes_head else layout.names_in_groups(layout.depth - 1)
     files = {f"{CODE_FOLDER}/{file.stem}.py": file.source for file in find_policy_files(scenario)}
@@ -277,7 +280,8 @@ def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
             name = re.sub(r"[^\w.-]", "_", Path(text).name)[-100:]
             content = _read_file(Path(text), unused)
         else:
-            name, content = f"{text}.safetensors", _download_weights(scenario)
+            name = f"{text}.safetensors"
+            content = _download_weights(scenario)
         if path == ("model", "weights"):
             values["model"]["sha256"] = hashlib.sha256(content).hexdigest()
         entry = f"files/{name}" if f"files/{name}" not in files else f"files/{number}-{name}"
@@ -299,7 +303,8 @@ def _read_file(path: Path, unused: Collection[str]) -> bytes:
     """
     card = read_card(path) or {}
     if STAYS_AT_SITE in card.get("caveats", ()):
-        problem, fix = STAYS_AT_SITE, "name the weights that its run started from"
+        problem = STAYS_AT_SITE
+        fix = "name the weights that its run started from"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
     if not card:
         return path.read_bytes()

@@ -64,7 +64,8 @@ def check_site(admission: Admission) -> Iterator[Finding]:
     Raises:
         P2pftlError: if the disk, the data or the privacy budget do not allow a run
     """
-    site, terms = admission.site, admission.file.terms
+    site = admission.site
+    terms = admission.file.terms
     yield Finding("federation", f"signature, hashes, this site's keys and version {RELEASE}")
     yield Finding("disk", check_disk(admission))
     message_bytes = 4 * terms.outline.shared
@@ -94,7 +95,8 @@ def check_disk(admission: Admission) -> str:
     Raises:
         CheckpointError: E509
     """
-    outline, name = admission.file.terms.outline, admission.site.config.name
+    outline = admission.file.terms.outline
+    name = admission.site.config.name
     cards = admission.members.cards.values()
     own = admission.site.config.seats
     kept = {seat for card in cards if name in card.inboxes for seat in card.seats} | {*own}
@@ -120,7 +122,8 @@ def _check_budget(admission: Admission, plan: SitePlan) -> Iterator[Finding]:
 
 
 def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding]:
-    shard, classes = plan.shards[name], plan.catalogue.classes
+    shard = plan.shards[name]
+    classes = plan.catalogue.classes
     if not shard.train:
         yield Finding(name, "has not received enough labelled studies to train on yet", "note")
         return
@@ -131,19 +134,19 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding
     yield Finding(name, f"{counts} images{owners}; {', '.join(classes)}")
     yield from (Finding(name, note, "note") for note in plan.catalogue.notes)
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
-    outline, folder = admission.file.terms.outline, admission.site.folder
+    outline = admission.file.terms.outline
+    folder = admission.site.folder
     twin = make_live_factory(plan, keys, outline, site=folder)(name)
     assert isinstance(twin, Twin)
     twin.handle(0.0, protocol_io.RoundDue())
     began = time.monotonic()
-    outcome, seconds = twin.train(), time.monotonic() - began
+    outcome = twin.train()
+    seconds = time.monotonic() - began
     if isinstance(outcome, P2pftlError):
         yield Finding(name, f"one round of training diverged: {outcome.problem}", "FAILED")
         return
-    text, deadline = (
-        f"one round of training takes {format_seconds(seconds)}",
-        admission.file.terms.outline.deadline,
-    )
+    text = f"one round of training takes {format_seconds(seconds)}"
+    deadline = admission.file.terms.outline.deadline
     if seconds <= deadline:
         yield Finding(name, text)
     else:
@@ -154,7 +157,9 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding
 
 def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[Finding]:
     """Swap data profiles with the nodes that run, and put them beside this site's."""
-    site, members, outline = admission.site, admission.members, admission.file.terms.outline
+    site = admission.site
+    members = admission.members
+    outline = admission.file.terms.outline
     own = {name: TwinStatus(profile=share_profile(site, name, plans[name])) for name in plans}
     board = StatusBoard(
         site.config.name, site.keys.signing, members, outline.absent_after, own.copy
@@ -184,7 +189,8 @@ async def _swap_profiles(
     admission: Admission, card: Card, board: StatusBoard, own: Mapping[str, TwinStatus]
 ) -> None:
     """Fetch a node's statuses. Leave this site's profiles there, unless that replaces a status."""
-    site, version = admission.site, admission.members.listed.version
+    site = admission.site
+    version = admission.members.listed.version
     remote = Remote(card, site.identity_file, admission.members.fingerprint, site.config.proxy)
 
     async def send(swap: Swap) -> Swap:
@@ -236,7 +242,8 @@ def _check_port(subject: str, address: tuple[str | None, int], users: str, key: 
 
 
 def _check_link(admission: Admission, card: Card, message_bytes: int) -> Finding:
-    site, outline = admission.site, admission.file.terms.outline
+    site = admission.site
+    outline = admission.file.terms.outline
     place = f"{card.url}{' through the proxy' if site.config.proxy else ''}"
     try:
         rate = asyncio.run(_measure_rate(admission, card))

@@ -166,7 +166,8 @@ async def _run_plan(
 
 
 def _build_nodes(plan: Plan, hosts: Hosts, results: LiveResults) -> list[Node]:
-    folder, clock = results.folder.absolute(), RunClock()
+    folder = results.folder.absolute()
+    clock = RunClock()
     outline = outline_plan(plan).model_copy(update={"new_studies": None})  # no studies arrive
     sites, signed, fingerprint = create_loopback_sites(folder / NODES_FOLDER, plan.names)
     cards = MemberList.model_validate_json(signed.content).cards

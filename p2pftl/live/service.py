@@ -51,8 +51,10 @@ WantedBy=multi-user.target
 
 def format_unit(admission: Admission) -> str:
     """Return a unit that runs the node as the owner of the site folder, with read-only data."""
-    site, file = admission.site, admission.file.path.absolute()
-    twins, pacs = site.config.twins.values(), site.config.pacs
+    site = admission.site
+    file = admission.file.path.absolute()
+    twins = site.config.twins.values()
+    pacs = site.config.pacs
     addresses = filter(None, (site.config.bind_address, pacs.bind_address if pacs else None))
     alarms = [pacs.qa.alarm_file.parent] if pacs and pacs.qa.alarm_file else []
     data = sorted(
@@ -78,10 +80,12 @@ def format_unit(admission: Admission) -> str:
 def _format_state(site: Site) -> str:
     """Return the lines that give the node the copy which its owner's own commands use."""
     if site.folder.stat().st_uid == os.geteuid():
-        home, access = get_state_home(), f"ReadWritePaths={_quote(make_copy_folder(site))}"
+        home = get_state_home()
+        access = f"ReadWritePaths={_quote(make_copy_folder(site))}"
     else:  # the owner may have no home
         name = f"p2pftl-{site.config.name}"
-        home, access = Path("/var/lib", name), f"StateDirectory={name}"
+        home = Path("/var/lib", name)
+        access = f"StateDirectory={name}"
     return f"Environment={_quote(f'{STATE_VARIABLE}={home}')}\n{access}"
 
 

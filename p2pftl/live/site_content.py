@@ -19,7 +19,8 @@ from p2pftl.reporting.results.table import Cell, Table
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 LATE_ANSWER_S = 300.0
-LISTED_MODELS, HASH_DIGITS = 6, 12
+LISTED_MODELS = 6
+HASH_DIGITS = 12
 LogLine = tuple[float, str, str]
 """POSIX time, text and tone."""
 
@@ -152,12 +153,15 @@ def build_study_table(overview: SiteOverview) -> Table:
 
 def build_model_figure(name: str, twin: TwinOverview) -> Figure | None:
     """Return the validation scores of a twin's models over time, None for fewer than two."""
-    new, kept, refused = [], [], []
+    new = []
+    kept = []
+    refused = []
     for model in twin.models:
         # an earlier federation may have had another metric
         if model.score is None or model.metric != twin.models[-1].metric:
             continue
-        day, after = model.created / SECONDS_PER_DAY, model.present_score
+        day = model.created / SECONDS_PER_DAY
+        after = model.present_score
         new.append((day, model.score))
         if model.is_promoted:
             after = model.score

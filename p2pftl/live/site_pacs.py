@@ -48,7 +48,8 @@ class SitePacs(ExitStack):
         run_with_torch: RunWithTorch,
     ) -> None:
         super().__init__()
-        site, settings = admission.site, admission.site.config.pacs
+        site = admission.site
+        settings = admission.site.config.pacs
         assert settings is not None
         self.view: NetworkView | None = None
         self._site, self._name = site, admission.file.terms.name
@@ -63,7 +64,8 @@ class SitePacs(ExitStack):
             if settings.answers:
                 answers = AnswerService(settings, site.open_store, run_with_torch, self._say)
                 self._answers = stack.enter_context(answers)
-            source, scanners = dataless.scenario.data.source, site.config.scanners
+            source = dataless.scenario.data.source
+            scanners = site.config.scanners
             intake = Intake(settings, scanners, site.open_store, source, self._say, self._wake)
             self._intake = stack.enter_context(intake)
             threading.Thread(target=self._guard, args=[self._judge_offers], daemon=True).start()
@@ -123,7 +125,8 @@ class SitePacs(ExitStack):
         while not self._stop.wait(PAGE_SECONDS / 4):
             for twin in [*self._offers]:
                 file, round, plan = self._offers.pop(twin)
-                source, validation = plan.scenario.data.source, plan.shards[twin].validation
+                source = plan.scenario.data.source
+                validation = plan.shards[twin].validation
                 try:
                     offer_model(
                         self._site.open_store, twin, file, round, source, validation,

@@ -45,7 +45,9 @@ class SitePage:
         self, site: Site, federation: str, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.path = site.folder / PAGE_FILE
-        self._site, self._federation, self._clock = site, federation, clock
+        self._site = site
+        self._federation = federation
+        self._clock = clock
         self._store = site.open_store()
         self._scanner_pages = _ScannerPages(self._store.scanners, [*site.config.scanners])
         self._shown: object = None
@@ -81,13 +83,15 @@ class SitePage:
                 return
             try:
                 write_atomically(self.path, self._render(view, log, is_last), mode=0o600)
-                self._shown, self._renew_at = state, start + MAX_PAUSE_S
+                self._shown = state
+                self._renew_at = start + MAX_PAUSE_S
             finally:
                 pause = (self._clock() - start) / MAX_WRITING_SHARE
                 self._pause_until = start + min(MAX_PAUSE_S, max(MIN_PAUSE_S, pause))
 
     def _render(self, view: NetworkView, log: Sequence[LogLine], is_last: bool) -> str:
-        config, now = self._site.config, time.time()
+        config = self._site.config
+        now = time.time()
         overview = read_overview(self._store, config.scanners, now)
         concerns = sorted(
             self._list_concerns(overview, view, now, is_last), key=lambda one: one.tone != "bad"
@@ -127,7 +131,8 @@ class SitePage:
         if is_last:
             advice = "It receives no studies and sends no answers until it is started again."
             yield Concern("bad", "The node has stopped", advice)
-        twins, logs = self._site.config.twins, shlex.quote(str(self._store.scanners))
+        twins = self._site.config.twins
+        logs = shlex.quote(str(self._store.scanners))
         only_answering = [name for name, twin in twins.items() if not twin.learns_from_scanner]
         yield from content.list_scanner_concerns(overview, logs, only_answering)
         yield from content.list_answer_concerns(overview.answers, now)

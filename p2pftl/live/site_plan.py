@@ -153,11 +153,13 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
         if file.terms.source:
             weights = read_source_weights(site, file.terms.source)
             write_atomically(folder / TERMS_FOLDER / SOURCE_WEIGHTS, weights)
-    path, values = folder / TERMS_FOLDER / SCENARIO_ENTRY, file.scenario.value
+    path = folder / TERMS_FOLDER / SCENARIO_ENTRY
+    values = file.scenario.value
     values = values | {"compute": values["compute"] | {"device": site.config.device}}
     federations = {"": build_site_federation(load_site_scenario(values, path))}
     if describe_data(federations[""]) != file.terms.outline.data:  # before any of them is read
-        problem, fix = "its scenario reads other data than its terms state", "do not use this file"
+        problem = "its scenario reads other data than its terms state"
+        fix = "do not use this file"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     for name in site.config.twins:
         try:
@@ -216,9 +218,11 @@ def restore_twin(run: Path, name: str) -> Federation:
     Raises:
         P2pftlError: if the site or its data cannot be read, E640 if it no longer has this twin
     """
-    site, path = open_site(run.absolute().parent), run / TERMS_FOLDER / SCENARIO_ENTRY
+    site = open_site(run.absolute().parent)
+    path = run / TERMS_FOLDER / SCENARIO_ENTRY
     if name not in site.config.twins or not path.is_file():
-        problem, fix = f"the site has no terms or data for {name}", "use p2pftl predict --explain"
+        problem = f"the site has no terms or data for {name}"
+        fix = "use p2pftl predict --explain"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
     values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
     return _list_twin(values, path, site, name, keep=False)
@@ -232,7 +236,8 @@ def restore_source(run: Path) -> DataSource:
     """
     path = run / TERMS_FOLDER / SCENARIO_ENTRY
     if not path.is_file():
-        problem, fix = "the federation is not set up yet", "run p2pftl site check NAME.federation"
+        problem = "the federation is not set up yet"
+        fix = "run p2pftl site check NAME.federation"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
     values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
     return load_site_scenario(values, path).data.source
@@ -242,7 +247,8 @@ def _list_twin(
     values: Mapping[str, Any], path: Path, site: Site, name: str, *, keep: bool
 ) -> Federation:
     """Return the federation with the data of one twin; see `split_patients` for `keep`."""
-    twin, cache = site.config.twins[name], str(site.folder.absolute() / SITE_CACHE)
+    twin = site.config.twins[name]
+    cache = str(site.folder.absolute() / SITE_CACHE)
     if twin.learns_from_scanner:
         scenario = locate_received(load_site_scenario(values, path), site, name)
         studies = list_received(scenario, site, name, keep=keep)
@@ -277,7 +283,8 @@ def _judge_split(scenario: Scenario, catalogue: Catalogue, shard: Shard) -> Iter
     if (tested := len({sample.patient for sample in shard.test})) < FEW_TEST_PATIENTS:
         count = format_count(tested, f"test {catalogue.group}")
         yield f"only {count}: its scores are very uncertain"
-    data, total = scenario.data, len(catalogue.samples)
+    data = scenario.data
+    total = len(catalogue.samples)
     expected = (1 - data.test) * (1 - data.validation) * total
     is_drawn = not any(sample.split for sample in catalogue.samples)
     if is_drawn and len(shard.train) < LOW_TRAINING_SHARE * expected:

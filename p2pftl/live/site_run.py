@@ -89,13 +89,15 @@ def run_site(
     Raises:
         P2pftlError: for everything that the operator can correct
     """
-    site, folder = admission.site, admission.folder
+    site = admission.site
+    folder = admission.folder
     if is_over(site, admission.file.terms):
         cause = "is over" if (folder / FINISHED_FILE).exists() else _describe_expiry(admission)
         line = f"this federation {cause}; its results are in {folder}"
         return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
     check_sinks(site.config.sinks)
-    lock, log = admission.lock_folder(), LogFile(site.folder, enabled=True)
+    lock = admission.lock_folder()
+    log = LogFile(site.folder, enabled=True)
     with closing(lock), site.lock_keys(), log, InterruptHandler(time_limit) as interrupts:
         logger.info("federation %s, members %s", folder.name, ", ".join(admission.members.cards))
         with ExitStack() as stack:
@@ -128,7 +130,8 @@ def run_site(
 
 def is_over(site: Site, terms: Terms) -> bool:
     """Return whether a site has written its last results; a corrected clock can undo that."""
-    folder, is_late = find_run_folder(site, terms), get_today() > terms.ends
+    folder = find_run_folder(site, terms)
+    is_late = get_today() > terms.ends
     return (folder / FINISHED_FILE).exists() or (is_late and (folder / EXPIRED_FILE).exists())
 
 
@@ -143,7 +146,8 @@ def _prepare(
     interrupts: InterruptHandler,
     stack: ExitStack,
 ) -> tuple[SitePlan | None, Hosts]:
-    site, file = admission.site, admission.file
+    site = admission.site
+    file = admission.file
     with interrupts.allow_interrupts(), watch_progress(view.show_progress):
         check_disk(admission)
         if not site.config.seats:
@@ -178,7 +182,10 @@ class _SiteRun:
         executor: str,
         stays: bool,
     ) -> None:
-        self.admission, self.plan, self.hosts, self.view = admission, plan, hosts, view
+        self.admission = admission
+        self.plan = plan
+        self.hosts = hosts
+        self.view = view
         self.executor, self.folder, site = executor, admission.folder, admission.site
         self.links = {"dashboard": hosts.dashboard} if hosts.dashboard else {}
         self.network: NetworkView | None = None
@@ -191,7 +198,8 @@ class _SiteRun:
         self.results = LiveResults(
             self.folder, plan.whole if plan else None, planned, [view, *sinks]
         )
-        journal, last = self.results.journal, self.results.summary.last_state.now
+        journal = self.results.journal
+        last = self.results.summary.last_state.now
         self.node = Node(
             site,
             admission.file.terms.outline,
@@ -211,10 +219,13 @@ class _SiteRun:
         self._last_status: object = None
         self._saved_models: set[str] = set()  # of the twins that are done
         self._saved_rounds: dict[str, int] = {}
-        self._saved_at, self._has_report, self._is_over = -math.inf, False, False
+        self._saved_at = -math.inf
+        self._has_report = False
+        self._is_over = False
         self._was_cut_off = False
         self._last_waiting = ""
-        self._stays, self.is_replaced = stays, False
+        self._stays = stays
+        self.is_replaced = False
         self._told_proposal = admission.file.terms.number
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
@@ -240,7 +251,8 @@ class _SiteRun:
 
     def finish(self, outcome: PassOutcome) -> RunOutcome:
         """Write the report, and return how the run ended."""
-        ended, wall = RunOutcome(self.folder), self.results.journal.wall_seconds
+        ended = RunOutcome(self.folder)
+        wall = self.results.journal.wall_seconds
         if outcome.error and not (self.plan and self.node.started.is_set()):
             raise outcome.error
         if outcome.error and (self._is_removed or self.node.board.is_copy):  # one line says it all
@@ -303,7 +315,8 @@ class _SiteRun:
 
     def _report_connection(self) -> None:
         """Say once that this site reaches no other, and once that this is over."""
-        node, problems = self.node, self.node.client.problems
+        node = self.node
+        problems = self.node.client.problems
         is_cut_off = node.client.is_cut_off and bool(problems) and all(problems.values())
         if is_cut_off == self._was_cut_off or not node.started.is_set() or node.board.leaving:
             return
@@ -317,7 +330,8 @@ class _SiteRun:
 
     def _may_leave(self, unfinished: Sequence[str]) -> bool:
         """Return whether no member can need this node any more."""
-        node, board = self.node, self.node.board
+        node = self.node
+        board = self.node.board
         if not self._has_report or (self._stays and unfinished):
             return False
         if not node.site.config.url and not node.site.config.cloud:
@@ -370,7 +384,8 @@ class _SiteRun:
 
     async def _save_models(self, name: str, completed: int) -> None:
         assert self.plan is not None
-        host, least = self.hosts.by_name[name], self.node.site.config.limits.min_patients
+        host = self.hosts.by_name[name]
+        least = self.node.site.config.limits.min_patients
         if received := await host.call("get_samples"):
             self.plan = self.plan.replace_samples(name, *received)
             self.results.replace_test_set(name, self.plan.whole)
@@ -402,7 +417,8 @@ class _SiteRun:
     def _profile_data(self, name: str) -> None:
         """Profile a twin's data for this site, and for the others as far as the limits allow."""
         assert self.plan is not None
-        plan, site = self.plan.twins[name], self.admission.site
+        plan = self.plan.twins[name]
+        site = self.admission.site
         try:
             self._own_profiles |= profile_twins(plan)
             self.node.hosted[name].accumulator.fields["profile"] = share_profile(site, name, plan)
@@ -428,7 +444,8 @@ class _SiteRun:
 
     def _save_state(self) -> None:
         """Reread the consent, and write the view of the network; a full disk only delays it."""
-        node, self._saved_at = self.node, time.monotonic()
+        node = self.node
+        self._saved_at = time.monotonic()
         self.network = view_network(node, self._explain_waiting(), self.links, self._own_profiles)
         if self.pacs:
             self.pacs.view = self.network
@@ -446,7 +463,8 @@ class _SiteRun:
                 self._saved_profiles = self.network.profiles
 
     def _judge(self, error: Exception | None) -> PassOutcome:
-        reasons, unfinished = list(self._find_rare_members()), self.node.presence.list_unfinished()
+        reasons = list(self._find_rare_members())
+        unfinished = self.node.presence.list_unfinished()
         if self.node.outline.cycle:  # nobody finishes, and the end date is its regular end
             return self.results.judge(self._is_over or self.is_replaced, reasons, error)
         if unfinished and get_today() > (ends := self.admission.file.terms.ends):
@@ -463,12 +481,14 @@ class _SiteRun:
         """Name the twins that took part in under half of their rounds, once this site is done."""
         if not (self.plan and self._saved_models == self.plan.twins.keys()):
             return
-        plan, board = self.plan.whole, self.node.board
+        plan = self.plan.whole
+        board = self.node.board
         statuses = {name: board.get_twin(name) for name in self.node.members.seats}
         heard = sum(
             (Counter(status.heard) for status in statuses.values() if status), Counter[str]()
         )
-        settings, cloud = plan.settings, plan.settings.cloud
+        settings = plan.settings
+        cloud = plan.settings.cloud
         for name in sorted(statuses.keys() - {CLOUD}):
             rounds = sum(
                 bool({*find_round_partners(plan.topology, settings, name, round)[0]} & {*statuses})
@@ -481,7 +501,8 @@ class _SiteRun:
                 yield f"{name} took part in only {count} of {rounds} rounds"
 
     def _make_planned_event(self) -> events.RunPlanned:
-        terms, config = self.admission.file.terms, self.admission.site.config
+        terms = self.admission.file.terms
+        config = self.admission.site.config
         if self.plan:
             planned = create_planned_event(self.plan.whole)
         else:
@@ -502,7 +523,8 @@ class _SiteRun:
 
     def _make_hosted(self, name: str, earlier: Sequence[events.Event]) -> HostedParticipant:
         assert self.plan is not None
-        site, plan = self.admission.site, self.plan.twins.get(name, self.plan.dataless)
+        site = self.admission.site
+        plan = self.plan.twins.get(name, self.plan.dataless)
         keys = KeyFolder(self.admission.members.make_key_ring(), folder=site.keys_folder)
         accumulator = StatusAccumulator(
             tuple(plan.settings.metrics.keys) if site.config.limits.share_scores else (),
@@ -511,7 +533,8 @@ class _SiteRun:
         for event in earlier:
             if event.twin == name:
                 accumulator(event)
-        outline, has_noise = self.admission.file.terms.outline, accumulator.is_private
+        outline = self.admission.file.terms.outline
+        has_noise = accumulator.is_private
         least = site.config.limits.find_min_patients(has_noise=has_noise)
         factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
         if name in site.config.twins:

@@ -25,7 +25,8 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
     Raises:
         P2pftlError: those of `split_site`, E502 if the record is damaged, E509 if the disk is full
     """
-    data, file = scenario.data, site.folder / SPLIT_FILE
+    data = scenario.data
+    file = site.folder / SPLIT_FILE
     # The twins of a site run in processes of their own, and may share patients.
     with translate_disk_errors("the split"), site.secret_file.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -198,7 +198,8 @@ def trim_coordinates(models: Sequence[Vector], count: int) -> Combination:
     The share of a model is its mean share in all parameters; equal values divide theirs.
     """
     size = len(models[0])
-    merged, shares = np.empty(size, np.float32), np.zeros(len(models))
+    merged = np.empty(size, np.float32)
+    shares = np.zeros(len(models))
     for start in range(0, size, COLUMNS_AT_ONCE):
         columns = slice(start, start + COLUMNS_AT_ONCE)
         values = np.array([model[columns] for model in models])

@@ -49,7 +49,9 @@ def build_mixing_matrix(
         for name, degree in _count_neighbours(graph).items()
     }
     senders = graph.pred if isinstance(graph, nx.DiGraph) else graph.adj
-    rows, columns, values = [], [], []
+    rows = []
+    columns = []
+    values = []
     for i, name in enumerate(names):
         given = [
             (place[peer], policy.weight(side[name], side[peer])) for peer in sorted(senders[name])
@@ -89,7 +91,8 @@ def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> TopologyFacts:
         factor by which one mixing step at least shrinks the disagreement, None if W is not
         symmetric. `notes` holds E208 if gossip over this graph would never agree.
     """
-    union, rounds = _unite_graphs(graphs), len(graphs)
+    union = _unite_graphs(graphs)
+    rounds = len(graphs)
     degrees = [degree for graph in graphs for degree in _count_neighbours(graph).values()]
     total = build_mixing_matrix(graphs[0], policy)
     for graph in graphs[1:]:

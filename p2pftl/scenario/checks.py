@@ -150,7 +150,8 @@ def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_columns(scenario: Scenario) -> Iterator[Conflict]:
-    source, columns = scenario.data.source, scenario.columns
+    source = scenario.data.source
+    columns = scenario.columns
     named = [("model.covariates", name) for name in columns.covariates]
     for key, name in (*named, *(("evaluate.subgroups", name) for name in columns.subgroups)):
         if not isinstance(source, Images | Dicom | LabelledVolumes):
@@ -180,7 +181,8 @@ def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
-    knowledge, task = scenario.knowledge, scenario.task
+    knowledge = scenario.knowledge
+    task = scenario.task
     if knowledge is None:
         return
     name = get_policy_name(knowledge)
@@ -198,7 +200,8 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
-    kind, task = _get_data_kind(scenario.data.source), scenario.task
+    kind = _get_data_kind(scenario.data.source)
+    task = scenario.task
     split = scenario.data.split
     if scenario.data.source.targets and vars(scenario.data.source).get("classes"):
         problem = "data.targets is given too, and only its columns would be learnt"
@@ -241,7 +244,8 @@ def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
     value: Any = scenario
     name = ""
     for name in key.split("."):
-        owner, value = value, getattr(value, name, None)
+        owner = value
+        value = getattr(value, name, None)
     item = next((item for item in fields(owner) if item.name == name), None) if owner else None
     if item is None or not item.metadata.get("key", True):
         return None, None
@@ -302,9 +306,11 @@ def check_kernel_names(names: Iterable[str]) -> Iterator[Conflict]:
     """Check that added kernels hide no built-in one, and that DICOM can hold their names."""
     for name in names:
         if name in BUILT_IN_KERNELS:
-            problem, fix = "this kernel is built in", "choose another name"
+            problem = "this kernel is built in"
+            fix = "choose another name"
         elif not re.fullmatch(r"[A-Za-z0-9_+-]{1,16}", name):
-            problem, fix = "not a name of a kernel", "allowed: 1 to 16 letters, digits and _+-"
+            problem = "not a name of a kernel"
+            fix = "allowed: 1 to 16 letters, digits and _+-"
         else:
             continue
         yield Conflict(("kernels", name), problem, fix, codes.OUT_OF_RANGE, key=True)
@@ -335,7 +341,8 @@ def _check_crashes(scenario: Scenario) -> Iterator[Conflict]:
     for index, incident in enumerate(scenario.incidents):
         if not isinstance(incident, Crash):
             continue
-        name, (start, stop) = incident.twin, incident.time_span()
+        name = incident.twin
+        (start, stop) = incident.time_span()
         for down, up in crashes.get(name, []):
             if start < up and down < stop:
                 problem = f"{name} has already crashed, and is down from {down:g} s to {up:g} s"
@@ -366,11 +373,13 @@ def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conf
 def _check_twin_names(scenario: Scenario, twins: tuple[str, ...]) -> Iterator[Conflict]:
     for name in scenario.twins:
         if name not in (*twins, *scenario.data.left_out_sites):
-            problem, fix = "the topology has no such twin", _suggest_twin(name, twins)
+            problem = "the topology has no such twin"
+            fix = _suggest_twin(name, twins)
             yield Conflict(("twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
     for index, name in enumerate(scenario.data.permuted_labels):
         if name not in twins:
-            problem, fix = f"the topology has no twin {name}", _suggest_twin(name, twins)
+            problem = f"the topology has no twin {name}"
+            fix = _suggest_twin(name, twins)
             yield Conflict(("data", "permuted_labels", index), problem, fix, codes.UNKNOWN_TWIN)
 
 

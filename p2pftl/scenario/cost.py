@@ -21,7 +21,8 @@ SAMPLED_ROUNDS = 16
 
 def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     """Predict traffic and duration of the run, without incidents, losses and jitter."""
-    rounds, cloud = federation.scenario.rounds, federation.settings.cloud
+    rounds = federation.scenario.rounds
+    cloud = federation.settings.cloud
     exchanges = rounds - federation.scenario.fine_tune
     lockstep = federation.settings.pace.lockstep
     secure = federation.settings.secure_aggregation
@@ -47,11 +48,13 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
             for name in federation.topology.names
         )
         cloud_messages = 2 * uploads * len(federation.topology.names)
-        messages, size = messages + cloud_messages, size + cloud_messages * upload_size
+        messages = messages + cloud_messages
+        size = size + cloud_messages * upload_size
         if secure:  # an offer and a roster come first, and masked values have 64 bits
             messages += cloud_messages
             size += cloud_messages * (header_size + (upload_size - header_size) / 2)
-            message_size, round_trip = 2 * upload_size - header_size, 2 * round_trip
+            message_size = 2 * upload_size - header_size
+            round_trip = 2 * round_trip
         seconds += uploads * (max(0.0, round_trip - transit) if lockstep else round_trip)
     seconds = max(seconds, (rounds - 1) * federation.settings.round_seconds)
     return {
@@ -75,7 +78,8 @@ def _predict_exchange_cost(
     size = header_size + payload
     if federation.settings.secure_aggregation:
         is_once = exchange.releases_once
-        cost, size = _predict_secure_sum(graph, exchanges, is_once=is_once), size + payload
+        cost = _predict_secure_sum(graph, exchanges, is_once=is_once)
+        size = size + payload
     messages = cost.full_messages + cost.small_messages
     seconds = rounds * _predict_longest_training(federation, layout)
     for hops, length in ((cost.hops, header_size + payload), (cost.small_hops, header_size)):
@@ -96,7 +100,8 @@ def _predict_exchange_cost(
 
 def _predict_secure_sum(graph: Graph, rounds: int, *, is_once: bool) -> ExchangeCost:
     """Predict a secure sum along a tree; a message of masked values counts as two full ones."""
-    tree, sums = SpanningTree().predict_cost(graph, 1, 0), 1 if is_once else rounds
+    tree = SpanningTree().predict_cost(graph, 1, 0)
+    sums = 1 if is_once else rounds
     return ExchangeCost(
         full_messages=1.5 * tree.full_messages * sums,
         small_messages=(tree.small_messages + tree.full_messages / 2) * rounds,
@@ -180,7 +185,8 @@ def _count_messages_per_round(federation: Federation) -> float:
 
 def predict_training_time(federation: Federation, layout: ParameterLayout, name: str) -> float:
     """Predict the virtual seconds of a twin's local training in the last round."""
-    last_round, images = federation.scenario.rounds - 1, len(federation.shards[name].train)
+    last_round = federation.scenario.rounds - 1
+    images = len(federation.shards[name].train)
     training_plan = federation.transfer.plan(last_round, layout)
     samples = samples_seen(federation.scenario.training, training_plan, images)
     if has_extra_parameters(federation.scenario.knowledge):

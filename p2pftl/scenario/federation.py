@@ -85,7 +85,8 @@ class Federation:
 
     def _read_examples(self) -> Cohort:
         """Read an even sample of the training images that are not of class 0, if there are any."""
-        source, shards = self.scenario.data.source, self.acquired_shards
+        source = self.scenario.data.source
+        shards = self.acquired_shards
         found = [(name, sample) for name, shard in shards.items() for sample in shard.train]
         found = [(name, sample) for name, sample in found if sample.label] or found[:1]
         most = MAX_SYNTHETIC_EXAMPLES if self.catalogue.synthetic else MAX_EXAMPLES
@@ -170,14 +171,16 @@ class Federation:
     @property
     def held_out_twins(self) -> frozenset[str]:
         """Names of the twins whose images are used only for tests."""
-        source, twins = self.scenario.data.source, tuple(self.acquired_shards)
+        source = self.scenario.data.source
+        twins = tuple(self.acquired_shards)
         if not isinstance(source, Domains):
             return frozenset()
         return frozenset(name for name in twins if source.is_left_out(name, twins))
 
     @cached_property
     def settings(self) -> ProtocolSettings:
-        scenario, cloud = self.scenario, self.scenario.cloud
+        scenario = self.scenario
+        cloud = self.scenario.cloud
         studies = scenario.arrivals.keep if scenario.arrivals else 1  # of each patient
         return ProtocolSettings(
             run=f"{scenario.name}-{derive_seed(scenario.seed, 'run', scenario.name, bits=32):08x}",
@@ -236,8 +239,10 @@ class Federation:
         Raises:
             P2pftlError: the data cannot be used as the scenario says
         """
-        scenario, source = self.scenario, self.scenario.data.source
-        shards, scanners = dict(self.acquired_shards), dict(self.acquired_by)
+        scenario = self.scenario
+        source = self.scenario.data.source
+        shards = dict(self.acquired_shards)
+        scanners = dict(self.acquired_by)
         if site := self.tested_site:  # its own scanner acquires the test images
             shards[site] = Shard((), (), self.test_samples, self.test_samples)
             scanners[site] = scenario.build_scanner(site)
@@ -255,7 +260,8 @@ class Federation:
     def data_shape(self) -> DataShape:
         """All that determines the network of the run."""
         scenario = self.scenario
-        size, classes = scenario.data.source.size, self.catalogue.classes
+        size = scenario.data.source.size
+        classes = self.catalogue.classes
         return DataShape(classes, size, scenario.model, scenario.transfer)
 
     def _saves_predictions(self) -> bool:
@@ -358,7 +364,8 @@ def build_federation(scenario: Scenario) -> Federation:
         DataError: its data cannot be used
     """
     scenario = drop_unused_settings(pin_scenario(scenario))
-    data, cloud = scenario.data, scenario.cloud
+    data = scenario.data
+    cloud = scenario.cloud
     topology = scenario.topology.build(scenario.seed)
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     catalogue = data.source.list_samples(scanners, scenario.seed)
@@ -384,7 +391,8 @@ def build_federation(scenario: Scenario) -> Federation:
         del scanners[tested_site]
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
     if scenario.evaluate.subgroups and not catalogue.samples[0].subgroups:
-        problem, fix = "these are columns of a table, and there is none", "add data.manifest"
+        problem = "these are columns of a table, and there is none"
+        fix = "add data.manifest"
         raise DataError(codes.INVALID_MANIFEST, problem, where="evaluate.subgroups", fix=fix)
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
@@ -415,7 +423,9 @@ def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[s
     Args:
         with_pixels: whether to read images, for which the data must have been prepared
     """
-    source, catalogue, profiles = federation.scenario.data.source, federation.catalogue, {}
+    source = federation.scenario.data.source
+    catalogue = federation.catalogue
+    profiles = {}
     is_simulated = catalogue.synthetic and catalogue.unit == "HU"
     for name, shard in [*federation.acquired_shards.items()][:PROFILED_TWINS]:
         samples = catalogue.samples if source.at_site else (*shard.train, *shard.validation)

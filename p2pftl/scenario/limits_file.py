@@ -84,7 +84,8 @@ def _read_protocol(
             )
     values = _read_values(document, path, section)
     if "stale_days" in values["limits"]:
-        at, problem = (*path, "limits", "stale_days"), "holds for a scanner, not for a protocol"
+        at = (*path, "limits", "stale_days")
+        problem = "holds for a scanner, not for a protocol"
         raise make_scenario_error(codes.UNKNOWN_KEY, at, problem, "move it up", document, key=True)
     return LimitRule(scanner, **selectors, **values)
 
@@ -99,14 +100,16 @@ def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> 
         except ValidationError as error:
             raise explain_validation_error(error, document, at=(*path, key)) from None
     if values["limits"].get("sd_share", 0) >= 1:
-        at, fix = (*path, "limits", "sd_share"), "write 0.2 for 20 %"
+        at = (*path, "limits", "sd_share")
+        fix = "write 0.2 for 20 %"
         raise make_scenario_error(codes.OUT_OF_RANGE, at, "must be < 1", fix, document)
     path = (*path, "inserts")
     values["inserts"] = _check_mapping(document, path, section.get("inserts", {}), _MATERIALS)
     for name, pair in values["inserts"].items():
         is_pair = isinstance(pair, list) and len(pair) == 2 and all(map(_is_number, pair))
         if not is_pair or pair[0] >= pair[1]:
-            problem, fix = "must be [lowest, highest] in HU", "write for example [941, 1060]"
+            problem = "must be [lowest, highest] in HU"
+            fix = "write for example [941, 1060]"
             raise make_scenario_error(codes.WRONG_TYPE, (*path, name), problem, fix, document)
     return values
 

@@ -286,12 +286,14 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
 
 def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
     """Restate a conflict of a preset or a default as one of a key that the user has written."""
-    path, cause = _split_path(conflict), conflict.cause
+    path = _split_path(conflict)
+    cause = conflict.cause
     is_cause_written = cause in document.value and not is_preset(document, (cause,))
     if not is_preset(document, path):
         is_default = path[0] not in document.value
         return conflict._replace(path=cause) if is_default and is_cause_written else conflict
-    method, fix = document.value["method"], "choose another method (docs/reference/methods.md)"
+    method = document.value["method"]
+    fix = "choose another method (docs/reference/methods.md)"
     if is_cause_written:
         problem = f"does not work with method {method}: {conflict.problem}"
         return Conflict(cause, problem, f"change {cause}, or {fix}", conflict.code, key=True)
@@ -312,7 +314,8 @@ def _expand_data_paths(document: Document) -> Document:
         is_path = names_model or is_path_text(str(path[-1]), text)
         if is_path and (found := DATA_PATTERN.match(text)):
             if not folder:
-                problem, fix = "P2PFTL_DATA is not set", "export P2PFTL_DATA=FOLDER_WITH_THE_DATA"
+                problem = "P2PFTL_DATA is not set"
+                fix = "export P2PFTL_DATA=FOLDER_WITH_THE_DATA"
                 raise make_scenario_error(codes.ENVIRONMENT_VARIABLE, path, problem, fix, document)
             text = str(Path(folder).expanduser().absolute() / text[found.end() :])
             value = Document(text, {(): document.place(path)}, {})

@@ -249,7 +249,8 @@ def list_unequal_settings(
     Args:
         values: plain values of a scenario with all defaults, as from `dump_method`
     """
-    own, others = _get_shared_settings(values), _get_shared_settings(other)
+    own = _get_shared_settings(values)
+    others = _get_shared_settings(other)
     return tuple(
         f"has {key} {value} instead of {others[key]}"
         for key, value in own.items()
@@ -277,7 +278,8 @@ def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_overridden_method(values: Mapping[str, Any]) -> str:
     """Return a warning if explicit keys turn `method` into another method, else ""."""
-    name, actual = values.get("method"), identify_method(values)
+    name = values.get("method")
+    actual = identify_method(values)
     if name is None or name == actual:
         return ""
     presets = (METHODS[name].keys, METHODS.get(actual, METHODS[name]).keys)

@@ -111,7 +111,8 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
             at=("backbone",),
             key=True,
         )
-    key, names = "use" if "use" in value else "backbone", get_args(Backbone)
+    key = "use" if "use" in value else "backbone"
+    names = get_args(Backbone)
     reference = value.get(key)
     if key not in value:
         return fill_section(spec_class, value, info)

@@ -50,7 +50,8 @@ class _Module:
 
     def add_definition(self, name: str, value: Any) -> None:
         """Add the source of a class or function."""
-        own_name, namespace = value.__name__, _find_namespace(value)
+        own_name = value.__name__
+        namespace = _find_namespace(value)
         if self._claim_name(own_name, value):
             source = _read_source(value, namespace)
             if type(namespace.get("annotations")).__module__ == "__future__":
@@ -64,7 +65,8 @@ class _Module:
 
     def _add_value(self, name: str, value: object, home: str) -> None:
         """Add an import, a definition or a literal, whichever gives `name` its value."""
-        module, own_name = getattr(value, "__module__", None), getattr(value, "__name__", "")
+        module = getattr(value, "__module__", None)
+        own_name = getattr(value, "__name__", "")
         if module == home and (inspect.isclass(value) or inspect.isfunction(value)):
             self.add_definition(name, value)
             return
@@ -149,7 +151,8 @@ def _read_source(value: Any, namespace: Mapping[str, Any]) -> str:
 
 def _list_free_names(source: str) -> set[str]:
     """Return the global names that a definition reads."""
-    tables, names = [symtable.symtable(source, "notebook", "exec")], set()
+    tables = [symtable.symtable(source, "notebook", "exec")]
+    names = set()
     while tables:
         table = tables.pop()
         tables += table.get_children()

@@ -128,7 +128,8 @@ class ParticipantFactory:
         # Where a minority may disagree, only the initial model tells an inverted one from it.
         if coordinator.forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
-        topology, keys = self.world.topology, self.keys.get_keys(CLOUD)
+        topology = self.world.topology
+        keys = self.keys.get_keys(CLOUD)
         build = SecureCloud if self.settings.secure_aggregation else Cloud
         return build(coordinator, self.settings, topology, keys, self.layout, task, initial)
 
@@ -305,7 +306,8 @@ class ParticipantFactory:
         from p2pftl.scanner.synthetic.study_stream import StudyArchive
         from p2pftl.twin.scanner_link import SimulatedScannerLink
 
-        scanner, seed = self.scanners[name], self.settings.seed
+        scanner = self.scanners[name]
+        seed = self.settings.seed
         faults = self.world.device_faults(name)
         device = None
         if scenario.device is not None:
@@ -330,7 +332,8 @@ class ParticipantFactory:
 
     def read_samples(self, name: str, samples: tuple[Sample, ...]) -> Cohort:
         """Read samples into their bags, if any, with the classes numbered as a twin does."""
-        cohort, last = self._read_samples(samples), len(self.class_names) - 1
+        cohort = self._read_samples(samples)
+        last = len(self.class_names) - 1
         pooling = self.scenario.choose_pooling(self.class_names)
         if name in self.scenario.data.permuted_labels:
             cohort = replace(cohort, labels=last - cohort.labels)

@@ -210,7 +210,8 @@ class Plan(Federation):
         return facts
 
     def _describe_data(self) -> DataFacts:
-        data, samples = self.scenario.data, self.catalogue.samples
+        data = self.scenario.data
+        samples = self.catalogue.samples
         has_common_test = not (self.catalogue.classes_by_twin or self.scenario.at_site)
         facts: DataFacts = {
             "use": get_policy_name(data.source),
@@ -297,7 +298,8 @@ class Plan(Federation):
         folds = self.scenario.data.folds
         if not (self.settings.save_predictions or folds):
             return {}
-        test, numbers = self.test_cases, dict[str, int]()
+        test = self.test_cases
+        numbers = dict[str, int]()
         for sample in self.catalogue.samples if folds else ():
             numbers.setdefault(sample.patient, len(numbers))
         patients = [numbers.setdefault(sample.patient, len(numbers)) for sample in test]

@@ -66,7 +66,8 @@ def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
 
 def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
     """Yield why the initial weights are no .safetensors file or name of torchvision that fits."""
-    model, weights = scenario.model, scenario.weights
+    model = scenario.model
+    weights = scenario.weights
     refuse = partial(Conflict, scenario.weights_key, code=codes.INVALID_WEIGHTS)
     if model.weights in _TORCHVISION_WEIGHTS:
         name = model.backbone.removeprefix("torchvision.models:")
@@ -117,7 +118,8 @@ def measure_backbone(model: ModelSpec) -> int:
 
 def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> ModelFacts:
     """Return the facts `weights`, where the initial weights come from, and any `notes` on them."""
-    model, weights = scenario.model, scenario.weights and Path(scenario.weights).name
+    model = scenario.model
+    weights = scenario.weights and Path(scenario.weights).name
     if isinstance(model, CustomModelSpec) and scenario.source is None:
         weights = weights or "as the network is built"
     if isinstance(model, PretrainedSpec) and model.revision:
@@ -141,7 +143,8 @@ def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
 
 
 def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
-    model, size = scenario.model, scenario.data.source.size
+    model = scenario.model
+    size = scenario.data.source.size
     is_random = not (model.is_pretrained or scenario.weights or scenario.source)
     if is_random:
         if isinstance(model, PretrainedSpec):

@@ -44,7 +44,8 @@ class TwinPrivacy:
     @property
     def epsilon(self) -> float:
         """Most that the planned steps spend."""
-        budget, planned = self.mechanism.privacy.epsilon, self.mechanism.compute_epsilon(self.steps)
+        budget = self.mechanism.privacy.epsilon
+        planned = self.mechanism.compute_epsilon(self.steps)
         return round_up(min(planned, budget or planned))
 
 
@@ -91,7 +92,8 @@ def _choose_mechanism(
     privacy: Privacy, name: str, shard: Shard, batch: int, steps: int
 ) -> GaussianMechanism:
     """Return the mechanism whose steps have `batch` images on average."""
-    units, rate = group_privacy_units(shard.train, privacy.unit), min(1.0, batch / len(shard.train))
+    units = group_privacy_units(shard.train, privacy.unit)
+    rate = min(1.0, batch / len(shard.train))
     _check_delta(privacy, name, len(units))
     noise = privacy.noise or find_noise(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:
@@ -122,7 +124,8 @@ def describe_release(federation: Federation, layout: ParameterLayout) -> StoredF
     Raises:
         ScenarioError: E129 if delta is too large for a twin, or epsilon too small
     """
-    scenario, privacy = federation.scenario, federation.scenario.privacy
+    scenario = federation.scenario
+    privacy = federation.scenario.privacy
     if privacy is None or not scenario.releases_private_statistics:
         return {}
     (noise, epsilon), twins = privacy.plan_release(), dict[str, TwinPrivacyFacts]()

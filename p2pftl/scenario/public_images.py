@@ -29,7 +29,8 @@ from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 
 KEY = "privacy.public"
-MIN_IMAGES, MAX_IMAGES = 200, 2000
+MIN_IMAGES = 200
+MAX_IMAGES = 2000
 SYNTHETIC = SyntheticCT(task="lesion_type", patients=24, slices=4, size=256)
 CROPS_PER_SLICE = 10
 SMALLEST_CROP = 1 / 12  # of a slice's side: about the patch around a nodule
@@ -38,9 +39,11 @@ SMALLEST_CROP = 1 / 12  # of a slice's side: about the patch around a nodule
 def check_public_path(public: str) -> None:
     """Raise E301 unless `privacy.public` names a folder with files, or a projection's file."""
     if public.endswith(".safetensors"):
-        kind, exists = "file", os.path.isfile(public)
+        kind = "file"
+        exists = os.path.isfile(public)
     else:
-        kind, exists = "folder", is_folder(Path(public))
+        kind = "folder"
+        exists = is_folder(Path(public))
     if not exists:
         fix = (
             "correct the path (a relative one is looked up beside the scenario file, then in the"
@@ -91,7 +94,8 @@ def compute_projection(task: TaskPolicy, data: DataShape, seed: int, public: Coh
         public = replace(public, covariates=np.zeros((len(public), len(inputs)), np.float32))
     embeddings = compute_embeddings(CachedFeatures(network, NO_CACHE), network.to_vector(), public)
     if not (np.isfinite(embeddings).all() and np.ptp(embeddings, axis=0).any()):
-        problem, fix = "the network cannot tell the public images apart", "use varied images"
+        problem = "the network cannot tell the public images apart"
+        fix = "use varied images"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where=KEY, fix=fix)
     return fit_projection(embeddings[:, : -len(inputs) or None], inputs)
 
@@ -141,7 +145,8 @@ def _read_pictures(files: list[Path], folder: str, source: DataSource) -> Cohort
 
 
 def _read_slices(folder: str, size: int) -> Cohort:
-    reader, slices = FolderReader("skip", False), []
+    reader = FolderReader("skip", False)
+    slices = []
     try:
         files = reader.list_dicom_files(folder, None)
     except DataError as error:
@@ -165,7 +170,9 @@ def _crop_synthetic(size: int) -> Cohort:
     scanners = {"public": AcquisitionSettings()}
     shards = {"public": Shard(SYNTHETIC.list_samples(scanners, 0).samples, (), ())}
     samples = SYNTHETIC.prepare(shards, scanners, 0, lambda done, total: None)["public"].train
-    generator, whole, crops = make_generator(0, "public crops"), SYNTHETIC.size, []
+    generator = make_generator(0, "public crops")
+    whole = SYNTHETIC.size
+    crops = []
     for image in SYNTHETIC.read(samples).pixels.repeat(CROPS_PER_SLICE, 0):
         side = round(whole * SMALLEST_CROP ** generator.random())
         top, left = np.rint((whole - side) * generator.uniform(0.25, 0.75, 2)).astype(int)

@@ -57,9 +57,11 @@ def describe_robustness(
     rule, cloud_rule = _get_rules(scenario)
     if not (rule or cloud_rule or scenario.attacks):
         return {}
-    rounds, twins = _list_senders(scenario, topology), topology.names
+    rounds = _list_senders(scenario, topology)
+    twins = topology.names
     # An exchange merges by no aggregator, and has a note of its own.
-    tolerated, risks = [], [] if scenario.exchange else [*_warn_of_attackers(scenario, rounds)]
+    tolerated = []
+    risks = [] if scenario.exchange else [*_warn_of_attackers(scenario, rounds)]
     if rule:
         fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
         for count in sorted(set(fewest.values())):
@@ -88,7 +90,8 @@ def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
 
 def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
     """Return who receives from whom in each of the first rounds, as `find_round_partners` does."""
-    partners, names = scenario.partners, topology.names
+    partners = scenario.partners
+    names = topology.names
     both_ways = scenario.pace.lockstep and not (partners.directed or topology.directed)
     rounds: list[Senders] = []
     for round in range(min(scenario.rounds, CHECKED_ROUNDS)):
@@ -113,7 +116,8 @@ def _list_colluding(scenario: Scenario) -> list[frozenset[str]]:
 
 def _describe_rule(rule: object, inputs: int, *, cloud: bool = False) -> str:
     """Say how many attackers an aggregator tolerates among so many neighbours, or uploads."""
-    name, among = get_policy_name(rule), format_count(inputs, "upload" if cloud else "neighbour")
+    name = get_policy_name(rule)
+    among = format_count(inputs, "upload" if cloud else "neighbour")
     if not isinstance(rule, RobustAggregator):
         return f"{name} is not known to tolerate attackers among {among}"
     count = rule.count_tolerated_attackers(inputs - cloud)  # the cloud has no model of its own
@@ -122,7 +126,8 @@ def _describe_rule(rule: object, inputs: int, *, cloud: bool = False) -> str:
 
 def _warn_of_attackers(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:
     """Yield a warning for honest twins with more attackers than their aggregator tolerates."""
-    rule, all_attackers = scenario.aggregator, list_attackers(scenario.attacks)
+    rule = scenario.aggregator
+    all_attackers = list_attackers(scenario.attacks)
     groups = _list_colluding(scenario)
     worst: dict[str, tuple[int, int]] = {}  # attackers, neighbours
     for senders in rounds:

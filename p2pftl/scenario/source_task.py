@@ -47,7 +47,8 @@ def prepare_source_scenario(source: S, target: Any) -> S:
     """
     assert target.source is not None
     seed = target.seed if target.source.overlap else derive_seed(target.seed, "source")
-    source_data, target_data = source.data.source, target.data.source
+    source_data = source.data.source
+    target_data = target.data.source
     if (
         isinstance(source_data, Domains)
         and isinstance(target_data, Domains)
@@ -84,7 +85,8 @@ def find_source_conflicts(source: Any, target: Any) -> Iterator[tuple[tuple[str,
         problem = f"{source.name} trains {source.network}, this scenario needs"
         yield path, f"{problem} {target.source_network}", "use the same network in both"
     for key in target.task.initial_settings or ():
-        before, after = getattr(source.task, key, None), getattr(target.task, key)
+        before = getattr(source.task, key, None)
+        after = getattr(target.task, key)
         if before not in (None, after):
             problem = f"{source.name} has task.{key} {before}, this scenario {after}"
             yield path, problem, "use the same value in both"

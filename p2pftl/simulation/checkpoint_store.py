@@ -123,7 +123,8 @@ class CheckpointStore:
         try:
             steps = int(file.read_text(encoding="ascii"))
         except (OSError, ValueError):
-            problem, fix = "the privacy spent cannot be read", "restore the file, or start anew"
+            problem = "the privacy spent cannot be read"
+            fix = "restore the file, or start anew"
             raise CheckpointError(
                 codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix
             ) from None

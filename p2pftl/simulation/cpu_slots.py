@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 # Seconds between two attempts to get a slot, at first and after a while.
-MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.01
+MIN_POLL_INTERVAL = 0.001
+MAX_POLL_INTERVAL = 0.01
 
 
 class CpuSlots:

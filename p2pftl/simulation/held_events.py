@@ -73,9 +73,11 @@ def incident_events(timeline: Sequence[IncidentFacts]) -> list[Event]:
     """Return the events of a world's timeline: one where an incident begins, one where it ends."""
     events: list[Event] = []
     for entry in timeline:
-        twins, until = entry["twins"], entry["until"]
+        twins = entry["twins"]
+        until = entry["until"]
         first = twins[0] if twins else ""
-        kind, text = entry["kind"], entry["text"]
+        kind = entry["kind"]
+        text = entry["text"]
         events.append(IncidentBegan(t=float(entry["at"]), twin=first, kind=kind, text=text))
         if until is not None and math.isfinite(until):
             events.append(IncidentEnded(t=float(until), twin=first, kind=kind, text=text))

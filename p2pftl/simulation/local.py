@@ -41,7 +41,9 @@ class LocalExecutor:
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
         self.worker = Worker(build_participant, store)
-        self._orders, self._in_flight, self._lost = [], [], []
+        self._orders = []
+        self._in_flight = []
+        self._lost = []
         names = [name for group in worker_groups for name in group]
         if checkpoint is not None:
             return self.worker.load_checkpoint(names, checkpoint.paths)
@@ -58,7 +60,8 @@ class LocalExecutor:
 
     def wait_for_reports(self) -> Sequence[ExecutorReport]:
         if self._lost:
-            reports, self._lost = self._lost, []
+            reports = self._lost
+            self._lost = []
             return reports
         if (
             self.shuffle is not None
@@ -87,7 +90,8 @@ class LocalExecutor:
         """Remove a participant and all messages in flight from or to it, as if a process died."""
         del self.worker.members[name]
         self._orders = [order for order in self._orders if order[0] != name]
-        in_flight, self._in_flight = self._in_flight, []
+        in_flight = self._in_flight
+        self._in_flight = []
         for envelope in in_flight:
             if name in (envelope.sender, envelope.receiver):
                 self._lost.append(

@@ -103,7 +103,8 @@ class LookaheadGraph:
             self._planned_sends[node],
             self._reaction_times[node],
         ):
-            self._planned_sends[node], self._reaction_times[node] = earliest_send, reaction_time
+            self._planned_sends[node] = earliest_send
+            self._reaction_times[node] = reaction_time
             self._updated[node] = None
 
     def recompute(self) -> list[int]:
@@ -156,11 +157,14 @@ class LookaheadGraph:
 
     def _attach(self, node: int, risen: Mapping[int, None]) -> None:
         """Compute a safe time from the senders whose earliest send is valid."""
-        safe_time, parent = math.inf, -1
+        safe_time = math.inf
+        parent = -1
         for sender, latency in self.senders[node]:
             if sender not in risen and self.earliest_sends[sender] + latency < safe_time:
-                safe_time, parent = self.earliest_sends[sender] + latency, sender
-        self.safe_times[node], self._parents[node] = safe_time, parent
+                safe_time = self.earliest_sends[sender] + latency
+                parent = sender
+        self.safe_times[node] = safe_time
+        self._parents[node] = parent
         if parent >= 0:
             self._children[parent].add(node)
 
@@ -183,7 +187,8 @@ class LookaheadGraph:
                 previous.setdefault(receiver, self.safe_times[receiver])
                 if self._parents[receiver] >= 0:
                     self._children[self._parents[receiver]].discard(receiver)
-                self.safe_times[receiver], self._parents[receiver] = arrival, node
+                self.safe_times[receiver] = arrival
+                self._parents[receiver] = node
                 self._children[node].add(receiver)
                 if arrival + self._reaction_times[receiver] < self.earliest_sends[receiver]:
                     self.earliest_sends[receiver] = arrival + self._reaction_times[receiver]

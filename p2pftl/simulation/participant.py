@@ -48,7 +48,9 @@ class SimulatedParticipant:
     """
 
     def __init__(self, peer: io.Peer, world: SimulatedNetwork, speed: float = 1.0) -> None:
-        self.peer, self.world, self.speed = peer, world, speed
+        self.peer = peer
+        self.world = world
+        self.speed = speed
         self.twin = twin = peer if isinstance(peer, Twin) else None
         ledger = twin.ledger if twin else SimulatedLedger()
         assert isinstance(ledger, SimulatedLedger)
@@ -102,7 +104,8 @@ class SimulatedParticipant:
             elif up_again is not None:
                 self.event_queue.push(up_again, kind, content)
             elif kind is QueueEventKind.TRAINED:
-                ended, self._computed = self.compute_training(), None
+                ended = self.compute_training()
+                self._computed = None
                 self._feed(t, ended)
             elif kind is QueueEventKind.DEADLINE:
                 assert content is not None
@@ -184,7 +187,9 @@ class SimulatedParticipant:
         The random draws depend only on sender, receiver, round and incarnation. So another
         neighbour, or a cloud, does not change the other transmissions.
         """
-        name, header, message = self.peer.name, send.header, send.message
+        name = self.peer.name
+        header = send.header
+        message = send.message
         # A round has several messages of an exchange's own kinds, each with its own draws.
         draw = header.incarnation if header.kind in ROUND_KINDS else send.number
         transit = self.world.simulate_transmission(
@@ -219,7 +224,8 @@ class SimulatedParticipant:
             round_done=round_done,
             done=self.twin is not None and self.twin.retired,
         )
-        self._events, self._envelopes = [], []
+        self._events = []
+        self._envelopes = []
         return step
 
     def _bound_next_send(self, upcoming: float) -> tuple[float, float]:

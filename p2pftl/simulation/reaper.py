@@ -106,7 +106,8 @@ def main() -> None:
     """Wait for the end of a process, then clean up; the arguments are its id and its marker."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # the process cleans up itself after these
-    folders, modules = [], []
+    folders = []
+    modules = []
     for line in _read_until_end(int(sys.argv[1])).splitlines():
         action, *words = json.loads(line)
         if action == "remove":

@@ -184,7 +184,8 @@ class Scheduler:
         )
 
     def _restore_state(self, saved: SchedulerState) -> None:
-        living, self.participants = self.participants, {}
+        living = self.participants
+        self.participants = {}
         for name, known in saved.participants.items():
             state = living.get(name) or ParticipantState(make_last_step(name))
             state.crashes = list(self.world.crashes(name))[known.crashed :]
@@ -282,7 +283,8 @@ class Scheduler:
 
     def _process_changes(self) -> None:
         """Update all bookkeeping for the participants that changed."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for name in changed:
             state = self.participants[name]
             earliest_send = min(state.earliest_send, state.next_revival_at)
@@ -371,7 +373,8 @@ class Scheduler:
             for name in self._crashing_names:
                 self.participants[name].crashes.clear()
                 self._changed[name] = None
-            self._crashing_names, self._crashes_nearby = [], {}
+            self._crashing_names = []
+            self._crashes_nearby = {}
             self._process_changes()
 
     def _may_crash(self, name: str) -> bool:
@@ -414,7 +417,8 @@ class Scheduler:
                 self.degraded.append(f"{name} died: {report.reason}")
                 self._set_idle(state)
                 self._count_delivered(state.unacknowledged)
-                state.pending_arrivals, state.unacknowledged = [], {}
+                state.pending_arrivals = []
+                state.unacknowledged = {}
                 self._dead.append(name)
 
     def _expect_unreported_messages(self, senders: Iterable[str]) -> None:
@@ -436,7 +440,8 @@ class Scheduler:
         safe times of the others allow. Those that would not have sent again continue after all
         events; the others may advance without limit then, so they must have stopped before.
         """
-        dead, self._dead = self._dead, []
+        dead = self._dead
+        self._dead = []
         for name in dead:
             state = self.participants[name]
             at = state.earliest_send if state.earliest_send < math.inf else self.latest_event_at

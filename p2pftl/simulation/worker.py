@@ -302,7 +302,8 @@ class Worker:
 
 def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
     """Call `query` with a twin's last model, and with its best one if it has one."""
-    last, best = twin.vector, twin.best_vector if query.with_best else None
+    last = twin.vector
+    best = twin.best_vector if query.with_best else None
     data = twin.get_data()
     result = query.compute(twin.task, last, data)
     if best is None:

@@ -238,7 +238,8 @@ class _PackedPeers:
     """Neighbours of all twins as numbers, in a tenth of the memory that tuples of names take."""
 
     def __init__(self, peers: Mapping[str, tuple[str, ...]], index: Mapping[str, int]) -> None:
-        self._names, self._index = tuple(index), index
+        self._names = tuple(index)
+        self._index = index
         self._ends = array("i", accumulate((len(peers[name]) for name in index), initial=0))
         self._peers = array("i", (index[peer] for name in index for peer in peers[name]))
 

@@ -127,7 +127,9 @@ class _GraphmlScan:
         self.node_lines: dict[str, int] = {}
         self.notes: list[str] = []
         self._edge_lines: dict[Pair, int] = {}
-        self._path, self._graphs, self._directed = path, 0, False
+        self._path = path
+        self._graphs = 0
+        self._directed = False
         self._parser = expat.ParserCreate(namespace_separator=" ")
         self._parser.StartElementHandler = self._read_element
         # Entities could expand without bound, or name other files.
@@ -158,14 +160,16 @@ class _GraphmlScan:
             case "edge":
                 self._add_edge(attributes.get("source", ""), attributes.get("target", ""))
             case "key" if "attr.name" in attributes:
-                name, kind = attributes["attr.name"], attributes.get("attr.type", "string")
+                name = attributes["attr.name"]
+                kind = attributes.get("attr.type", "string")
                 if kind not in _TYPES:
                     problem = f"attribute {name[:64]!a} has the unknown type {kind[:64]!a}"
                     fix = "allowed: " + ", ".join(_TYPES)
                     self._refuse(codes.INVALID_GRAPH_ATTRIBUTE, problem, fix)
 
     def _add_edge(self, source: str, target: str) -> None:
-        pair, line = self._pair(source, target), self._parser.CurrentLineNumber
+        pair = self._pair(source, target)
+        line = self._parser.CurrentLineNumber
         if source == target:
             self._refuse(codes.SELF_LOOP, f"edge from {source[:64]!a} to itself", "remove it")
         if pair in self._edge_lines:

@@ -29,7 +29,8 @@ def compute_positions(topology: Topology) -> dict[str, Point]:
 
 def _lay_out(topology: Topology) -> dict[str, Any]:
     """Return name -> (x, y) at any scale, from the layout of networkx that suits the topology."""
-    order, columns = topology.order, topology.columns
+    order = topology.order
+    columns = topology.columns
     if columns:
         return {name: (float(i % columns), float(i // columns)) for i, name in enumerate(order)}
     circle = nx.circular_layout(nx.empty_graph(order))

@@ -103,8 +103,12 @@ class SimulatedNetwork:
             size: bytes
             patience: seconds after which the sender gives up, if the link does not earlier
         """
-        link, factor = self.link(src, dst), self._slow_factor(src, dst, sent_at)
-        loss_draw, jitter_draw, duplication_draw, copy_delay_draw = 1.0, 0.0, 1.0, 0.0
+        link = self.link(src, dst)
+        factor = self._slow_factor(src, dst, sent_at)
+        loss_draw = 1.0
+        jitter_draw = 0.0
+        duplication_draw = 1.0
+        copy_delay_draw = 0.0
         if link.loss or link.jitter or link.duplication:
             generator = make_generator(self.seed, "link", src, dst, round, seq)
             # All four are drawn, so that adding jitter to a link does not change what it loses.

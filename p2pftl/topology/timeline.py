@@ -127,7 +127,8 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
     for position, incident in enumerate(incidents):
         if not isinstance(incident, Outage | Crash | Join | Leave):
             continue
-        where, name = f"incidents[{position}]", incident.twin
+        where = f"incidents[{position}]"
+        name = incident.twin
         start, stop = incident.time_span()
         if isinstance(incident, Join | Leave):
             if (incident.kind, name) in seen:

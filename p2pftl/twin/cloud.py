@@ -93,7 +93,8 @@ class Cloud:
         """Process one input, and return what the driver has to do, in order."""
         match event:
             case io.Start() if self.incarnation > 1:
-                incarnation, number = self.incarnation, self.completed
+                incarnation = self.incarnation
+                number = self.completed
                 self._outputs.append(
                     events.Revived(t=now, twin=CLOUD, incarnation=incarnation, round=number)
                 )
@@ -103,7 +104,8 @@ class Cloud:
                 self.close_round(now, number)
             case io.MembersChanged():
                 self._answer_if_complete(now)
-        outputs, self._outputs = self._outputs, []
+        outputs = self._outputs
+        self._outputs = []
         return outputs
 
     def snapshot(self) -> memoryview:
@@ -198,7 +200,8 @@ class Cloud:
 
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
         """Aggregate uploads and answer all twins; the update filter has `refused` so many more."""
-        round, without_upload = self.completed, self.uploads.keys() - uploads.keys()
+        round = self.completed
+        without_upload = self.uploads.keys() - uploads.keys()
         coordinator = self.coordinator.discount_attackers(refused)
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
@@ -242,7 +245,8 @@ class Cloud:
 
         A round that only one twin claims does not count: it would make all others late for ever.
         """
-        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
+        proofs = self.endpoint.signer.proofs
+        twins = len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, -1, in_step=False)
         if 2 * len(uploads) > twins:  # a majority is not late: the others were early
             return False

@@ -85,7 +85,9 @@ class Drift:
         self, merged: Vector, round: int, settings: ProtocolSettings, layout: ParameterLayout
     ) -> Drift:
         """Return the drift after the merge of `round` has turned `latest` into `merged`, [P]."""
-        latest, previous, recipe = self.latest, self.previous, settings.corrected
+        latest = self.latest
+        previous = self.previous
+        recipe = settings.corrected
         if latest is None or latest.round != round:  # not trained, or the twin has skipped rounds
             return Drift(self.ranges, self.values, self.round)
         assert recipe is not None

@@ -34,7 +34,10 @@ class Endpoint:
     def __init__(
         self, keys: ParticipantKeys, settings: ProtocolSettings, topology: Topology
     ) -> None:
-        self.name, self.keys, self.settings, self.topology = keys.name, keys, settings, topology
+        self.name = keys.name
+        self.keys = keys
+        self.settings = settings
+        self.topology = topology
         self.signer = MessageSigner(keys, settings.twins, settings.witnesses)
 
     def send(
@@ -108,7 +111,8 @@ class Endpoint:
 
     def _open(self, received: Received) -> tuple[Message, int]:
         """Return the decrypted message, and the round that its sender signed it for."""
-        sender, message = received.sender, received.message
+        sender = received.sender
+        message = received.message
         if sender == self.name or sender not in self.settings.peers or not self.keys.knows(sender):
             raise MessageError(codes.UNKNOWN_SENDER, "sender is not a peer")
         if self.settings.encrypt and not message.head.startswith(ENCRYPTED_MAGIC):
@@ -119,7 +123,8 @@ class Endpoint:
 
 def _convert_times(update: ReceivedUpdate, sent_at: float) -> ReceivedUpdate:
     """Shift a header's times to the receiver's clock, so that only their differences count."""
-    header, offset = update.header, sent_at - update.header.sent_at
+    header = update.header
+    offset = sent_at - update.header.sent_at
     if not offset:
         return update
     header = replace(header, sent_at=sent_at, closes=sent_at + (header.closes - header.sent_at))

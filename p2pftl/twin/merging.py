@@ -149,7 +149,8 @@ def score_twin_model(
     saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
     for split in ("validation", "test"):
         metrics = drop_overflows(task.score(vector, split, data, round))
-        predictions, own_predictions = metrics.pop("answers", None), None
+        predictions = metrics.pop("answers", None)
+        own_predictions = None
         known = {"own": metrics.pop("own_test", None)}
         comparison = metrics.pop("own_prior", None)
         for metric in settings.metrics if metrics else ():
@@ -159,7 +160,8 @@ def score_twin_model(
                 )
                 metrics[metric.key] = drop_overflows(scores).get(metric.tested_key)
                 if metric.test == "own":
-                    own_predictions, comparison = scores.get("answers"), scores.get("own_prior")
+                    own_predictions = scores.get("answers")
+                    comparison = scores.get("own_prior")
             elif metric.test and metric is settings.metrics.leading:
                 metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model
         if comparison:

@@ -284,7 +284,8 @@ def weight_updates(
             own_degree = peer_degree = len(updates)
         else:
             # if neighbours change, updates of former ones may wait here, too
-            own_degree, peer_degree = max(current.degree, len(updates)), max(header.degree, 1)
+            own_degree = max(current.degree, len(updates))
+            peer_degree = max(header.degree, 1)
         weight = settings.mixing.weight(
             EdgeEnd(own_degree, current.device_status), EdgeEnd(peer_degree, header.device_status)
         )

@@ -35,19 +35,22 @@ class PlainExchange(Exchange[None]):
         pass
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
-        twin, codec = self.twin, self.twin.settings.codec
+        twin = self.twin
+        codec = self.twin.settings.codec
         own = replace(twin.shared_model, vector=vector)
         if twin.get_round().sends_nothing:
             twin.send_update(now, receivers, NO_PAYLOAD, 0.0, 0.0)
         else:
             shared, _ = twin.settings.aggregator.share(own, len(receivers), 0)
-            payload, self._has_shared = codec.encode(shared.vector), True
+            payload = codec.encode(shared.vector)
+            self._has_shared = True
             twin.send_update(now, receivers, payload, shared.age, shared.mass)
 
     def finish_sharing(self, receivers: tuple[str, ...]) -> None:
         if not self._has_shared:
             return
-        twin, self._has_shared = self.twin, False
+        twin = self.twin
+        self._has_shared = False
         delivered = len(twin.get_round().arrival_times)
         # Only now is it known which messages were lost; under push-sum the twin keeps their mass.
         _, twin.shared_model = twin.settings.aggregator.share(
@@ -55,8 +58,10 @@ class PlainExchange(Exchange[None]):
         )
 
     def aggregate(self, now: float) -> None:
-        twin, settings = self.twin, self.twin.settings
-        current, updates = twin.get_round(), twin.take_updates()
+        twin = self.twin
+        settings = self.twin.settings
+        current = twin.get_round()
+        updates = twin.take_updates()
         weighted, unused = weight_updates(updates, current, settings, now, self._align_update)
         offered = {update.sender for update in weighted}
         if settings.update_filter and weighted:
@@ -82,7 +87,8 @@ class PlainExchange(Exchange[None]):
 
     def _adopt_cloud_model(self, t: float) -> ReceivedUpdate | None:
         """Replace the shared elements by the cloud's answer, and return it if there is one."""
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         answer = current.cloud_answers.get(0)
         current.number = find_merge_round(current.number, answer, twin.settings)
         if answer is None:

@@ -63,7 +63,8 @@ class PrivacyBudget:
         """Count the last training's steps before its result is used; return its event, if any."""
         if self._unpaid is None:
             return []
-        steps, self._unpaid = self._unpaid, None
+        steps = self._unpaid
+        self._unpaid = None
         self.steps += steps
         spent = PrivacySpent(
             t=t,

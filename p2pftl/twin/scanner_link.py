@@ -205,7 +205,8 @@ class SimulatedScannerLink:
         if not self.quarantine:
             return
         for window in self.device.log.state.quarantine:
-            since, until = window["since"], window["until"]
+            since = window["since"]
+            until = window["until"]
             reported = self.quarantine_windows.get(since)
             if reported is None:
                 if until is not None and until <= 0:
@@ -225,7 +226,8 @@ class SimulatedScannerLink:
         if self.device is None:
             return
         state = self.device.log.state
-        lifecycle, quality = state.lifecycle, self._quality()
+        lifecycle = state.lifecycle
+        quality = self._quality()
         qa_status = state.get("qa.status", "stale")
         status = (lifecycle, quality, qa_status)
         if status != self.last_status:

@@ -123,8 +123,13 @@ class Twin:
         privacy: PrivacyBudget | None = None,
         ledger: ReleaseLedger | None = None,
     ) -> None:
-        self.name, self.task, self.device_link, self.privacy = name, task, device_link, privacy
-        self.settings, self.topology, self.keys = settings, topology, keys
+        self.name = name
+        self.task = task
+        self.device_link = device_link
+        self.privacy = privacy
+        self.settings = settings
+        self.topology = topology
+        self.keys = keys
         self.ledger = ledger or SimulatedLedger()
         self.model = ModelDelta(task.initial_parameters())
         self.best_model: BestModel | None = None
@@ -133,7 +138,9 @@ class Twin:
         self.recent_teachers: list[WeightedUpdate] = []  # the next training distils from them
         self.optimizer_state: OptimizerState | None = None
         self.drift = Drift((), EMPTY_VECTOR) if settings.corrected else None
-        self.incarnation, self.completed, self.seq = 1, 0, 0
+        self.incarnation = 1
+        self.completed = 0
+        self.seq = 0
         self.last_merged: dict[str, int] = {}
         self.current_round: RoundState | None = None
         self.started_training: StartedTraining | None = None
@@ -212,7 +219,8 @@ class Twin:
                 self._retire(now)
         while self._own_receipts:
             self._confirm(now, self._own_receipts.pop(0))
-        outputs, self._outputs = self._outputs, []
+        outputs = self._outputs
+        self._outputs = []
         return outputs
 
     def train(self) -> io.TrainingOutcome:
@@ -225,7 +233,9 @@ class Twin:
             return None
         teachers = collect_teachers(started.teachers, started.shared_ranges, self.vector)
         options = {"teachers": teachers} if teachers else {}
-        vector, number, data = self.vector, started.round, started.data
+        vector = self.vector
+        number = started.round
+        data = started.data
         if self.drift and (recipe := self.settings.corrected):
             data = replace(data, shift=self.drift.compute_shift(recipe, number, len(vector)))
         try:
@@ -291,7 +301,8 @@ class Twin:
         self._apply_training(t, ended.outcome)
         self._update_device_status(t)
         receivers, senders, current.directed = self.find_partners(current.number)
-        current.degree, current.sent_at = len(receivers), t
+        current.degree = len(receivers)
+        current.sent_at = t
         current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
         if receivers:
             vector = self.attack_hooks.present_model(self.shared_model.vector)
@@ -315,7 +326,8 @@ class Twin:
 
     def _finish_sharing(self, t: float) -> None:
         """Decide from the receipts whom to wait for, then upload to the cloud if that is due."""
-        current, cloud = self.get_round(), self.settings.cloud
+        current = self.get_round()
+        cloud = self.settings.cloud
         receivers, senders, _ = self.find_partners(current.number)
         self.exchange.finish_sharing(receivers)
         # A partner whose message is in time here closes its round at most one deadline later.
@@ -332,7 +344,8 @@ class Twin:
             self._start_waiting(t)
 
     def _upload_to_cloud(self, t: float, wait: float) -> None:
-        current, payload = self.get_round(), NO_PAYLOAD
+        current = self.get_round()
+        payload = NO_PAYLOAD
         if self.exchange.prepare_upload() and not current.receives_only:
             vector = self.attack_hooks.present_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
@@ -458,7 +471,8 @@ class Twin:
         # No noise would cover what the task computes from its images.
         if self.privacy or not isinstance(self.task, FinishingTask):
             return
-        task, is_last = self.task, self.settings.ends_cycle(round)
+        task = self.task
+        is_last = self.settings.ends_cycle(round)
         vector, problem = task.finish_round(self.vector, round, self.get_data(), is_last=is_last)
         self.set_vector(vector)
         if problem:
@@ -474,7 +488,8 @@ class Twin:
             self.emit(event)
 
     def _update_best_model(self, event: events.Scored, images: int) -> None:
-        metric, model = self.settings.metrics.leading, self.model
+        metric = self.settings.metrics.leading
+        model = self.model
         value: Any = event.metrics.get(metric.key)
         peak = self.best_model.peak if self.best_model else None
         if self.settings.keep_best and metric.replaces_best(value, peak, images):
@@ -483,7 +498,8 @@ class Twin:
 
     def _is_in_step(self) -> bool:
         """Whether the last round merged all partners, except those that claim a later round."""
-        last, waiting = self.completed - 1, self.mailbox.waiting
+        last = self.completed - 1
+        waiting = self.mailbox.waiting
         ahead = {update.header.sender for update in waiting if update.header.round > last + 1}
         if not ahead or last < 0:
             return True
@@ -509,10 +525,8 @@ class Twin:
         """Number and send one message, and return its number."""
         self.seq += 1
         header = replace(header, seq=self.seq)
-        number, carried = (
-            number_message(self.incarnation, self.seq),
-            self.attack_hooks.edit_header(header),
-        )
+        number = number_message(self.incarnation, self.seq)
+        carried = self.attack_hooks.edit_header(header)
         if not self.keys.knows(header.receiver):  # a vacant seat
             self._own_receipts.append(io.Receipt(number, None))
         elif carried is None:  # as if it had arrived, so that a silent attacker stays in step
@@ -552,7 +566,8 @@ class Twin:
 
     def find_round_limit(self, number: int, *, in_step: bool) -> int:
         """Return the latest round that the twin may join from round `number`."""
-        proofs, twins = self.endpoint.signer.proofs, len(self.settings.everyone)
+        proofs = self.endpoint.signer.proofs
+        twins = len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)
         return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run
 
@@ -590,7 +605,8 @@ class Twin:
         self, kind: str, t: float, payload: Bytes, age: float, mass: float
     ) -> MessageHeader:
         """Return the header of a message of this round, without receiver and number."""
-        current, layout = self.get_round(), self.task.layout.digest
+        current = self.get_round()
+        layout = self.task.layout.digest
         draft = draft_message_header(
             kind, t, current, self.settings, layout, self.shared_ranges, payload, age, mass
         )
@@ -609,7 +625,8 @@ class Twin:
         """
         # Never a later round: the signature would prove that this twin has reached it.
         number = self.current_round.number if self.current_round else max(0, self.completed - 1)
-        about, layout = RoundState(number, 0, False, closes=t), self.task.layout
+        about = RoundState(number, 0, False, closes=t)
+        layout = self.task.layout
         ranges = self.shared_ranges or ((0, layout.size),)
         draft = draft_message_header(
             kind, t, about, self.settings, layout.digest, ranges, payload, 0.0, 1.0
@@ -633,7 +650,8 @@ class Twin:
             limit = self.find_round_limit(current.number, in_step=False)
             missed = find_missed_round(self.mailbox.waiting, current, limit)
             if missed is not None:
-                current.number, current.late = missed, True
+                current.number = missed
+                current.late = True
         return self.mailbox.take(lambda update: is_ready_to_merge(update, current, self.settings))
 
     def finish_round(self, t: float, received: int) -> None:
@@ -684,7 +702,8 @@ class Twin:
 
         Local training that has started is computed again: its result is a function of this state.
         """
-        shared, started = self.shared_model, self.started_training
+        shared = self.shared_model
+        started = self.started_training
         own = gather_ranges(self.vector, self.shared_ranges)
         # Compared as bits, since 0.0 equals -0.0 and NaN nothing; equal values are saved once.
         derived = np.array_equal(shared.vector.view(np.uint32), own.view(np.uint32))
@@ -710,7 +729,8 @@ class Twin:
             CheckpointError: E502 if the state belongs to another initial model or device
         """
         assert isinstance(saved, TwinCheckpoint)
-        state, shared = saved.state, saved.shared_model
+        state = saved.state
+        shared = saved.shared_model
         self._restore_state(state, state.incarnation)
         if shared.vector.size or not self.shared_model.vector.size:
             self.shared_model = shared
@@ -726,7 +746,8 @@ class Twin:
         self.started_training = started and replace(started, data=self.get_data())
 
     def _build_state(self) -> TwinState:
-        model, shared = self.model, self.shared_model
+        model = self.model
+        shared = self.shared_model
         return TwinState(
             incarnation=self.incarnation,
             completed=self.completed,

@@ -42,7 +42,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     _write_split(out / "data/luna_boxes/coco.json", scenarios / "nodules.json")
     if not (saved := out / "radiographs/detections").exists():
         p2pftl.run(scenarios / "radiographs.yaml", out=saved.parent, executor="local", force=True)
-    radiographs, experiment = _read_model(saved), Experiment("nodules.yaml", [], "federated")
+    radiographs = _read_model(saved)
+    experiment = Experiment("nodules.yaml", [], "federated")
     compare_variants(experiment, scenarios, out / "nodules", in_process=False)
     models = {name: _read_model(_find_detections(out, name)) for name in RUNS}
     local = _find_detections(out, "local")
@@ -59,14 +60,16 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 def _find_detections(out: Path, variant: str) -> Path:
     """Return the folder of a run's boxes, or raise E618 if it failed."""
     if not (folder := out / "nodules" / variant / "seed-1/detections").exists():
-        where, fix = str(out / "nodules" / variant), "see the log in this folder"
+        where = str(out / "nodules" / variant)
+        fix = "see the log in this folder"
         raise UsageError(codes.ALL_RUNS_FAILED, "a run saved no boxes", where=where, fix=fix)
     return folder
 
 
 def _write_split(source: Path, target: Path) -> None:
     """Copy a COCO file, with every fifth patient as the test set."""
-    content, numbers = read_json(source, str(source), codes.INVALID_LABEL), dict[str, int]()
+    content = read_json(source, str(source), codes.INVALID_LABEL)
+    numbers = dict[str, int]()
     for image in content["images"]:
         image["split"] = "" if numbers.setdefault(image["patient"], len(numbers)) % 5 else "test"
     target.write_text(json.dumps(content))
@@ -79,7 +82,8 @@ def _read_model(folder: Path, twin: str = "*") -> ScoredDetections:
 
     def tabulate(boxes: Sequence[Mapping[str, Any]]) -> list[np.ndarray]:
         rows = [[*one["bbox"], one.get("score", 1), one["category_id"]] for one in boxes]
-        table, images = np.reshape(rows, (-1, 6)), np.array([one["image_id"] for one in boxes])
+        table = np.reshape(rows, (-1, 6))
+        images = np.array([one["image_id"] for one in boxes])
         table[:, 2:4] += table[:, :2]
         return [table[images == row] for row in range(len(patients))]
 
@@ -92,7 +96,8 @@ def _read_model(folder: Path, twin: str = "*") -> ScoredDetections:
 
 
 def _compare(models: Mapping[str, ScoredDetections], baseline: str) -> Variants:
-    reference, variants = models[baseline].score(), dict[str, dict[str, Any]]()
+    reference = models[baseline].score()
+    variants = dict[str, dict[str, Any]]()
     for name, model in models.items():
         entry = variants[name] = {"findings": len(model.matches.finding_rows)}
         for key, score in model.score().items():
@@ -110,7 +115,8 @@ def _score_classes(model: ScoredDetections, scenario: Path) -> Variants:
     """Score each class, and beside it the median training box, which looks at no image."""
     federation = build_federation(load_scenario(scenario))
     train: Any = federation.scenario.data.source.read(federation.shards["pool"].train)
-    results, truth = {}, model.truth
+    results = {}
+    truth = model.truth
     for kind, name in enumerate(federation.catalogue.classes[1:], 1):
         boxes = tuple(b[k == kind] for b, k in zip(truth.boxes, truth.kinds, strict=True))
         own = replace(truth, boxes=boxes, kinds=tuple(k[k == kind] for k in truth.kinds))

@@ -28,7 +28,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     write_table(out / "unlike.csv", COLUMNS, _relabel(nodules))
     cases = {}
     for name, file, lines in _list_confounded(out / "data", nodules):
-        table, folder = out / f"{name}.csv", out / "confounded" / name
+        table = out / f"{name}.csv"
+        folder = out / "confounded" / name
         write_table(table, COLUMNS, lines)
         if not (folder / "report.html").exists():
             _run(scenarios / file, table, len({line["scanner"] for line in lines}), folder)

@@ -68,7 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(error, file=sys.stderr)
         return 2
     except OSError as failure:
-        problem, fix = f"cannot be written ({failure.strerror})", "free space, or choose another"
+        problem = f"cannot be written ({failure.strerror})"
+        fix = "free space, or choose another"
         where = str(given.out)
         print(UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=fix), file=sys.stderr)
         return 2

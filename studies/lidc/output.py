@@ -24,7 +24,9 @@ from studies.lidc.pixels import TAGS, Array, apply_window, extract_images
 from studies.lidc.series import Series
 from studies.tables import write_table
 
-CROPS, BOXES, PROGRESS = "lidc_nodules", "luna_boxes", "lidc_progress"
+CROPS = "lidc_nodules"
+BOXES = "luna_boxes"
+PROGRESS = "lidc_progress"
 LICENCE = """\
 LIDC-IDRI is licensed under CC BY 3.0 and TCIA's data usage policy: never try to identify anybody.
 Cite Armato et al. 2011 (doi:10.1118/1.3528204), the data (doi:10.7937/K9/TCIA.2015.LO9QL9SX) and
@@ -36,7 +38,8 @@ class Output:
     """The folder with the two data sets, and with one file for each finished series."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._progress = folder, folder / PROGRESS
+        self._folder = folder
+        self._progress = folder / PROGRESS
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -50,14 +53,16 @@ class Output:
             if folder.exists() and not (
                 source.is_file() and source.read_bytes() == _SOURCE.encode()
             ):
-                problem, fix = "was not made by this command", "move it, or choose another folder"
+                problem = "was not made by this command"
+                fix = "move it, or choose another folder"
                 raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(folder), fix=fix)
         self._progress.mkdir(parents=True, exist_ok=True)
         with (self._progress / "lock").open("ab") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                problem, where = "another process builds these data", str(self._folder)
+                problem = "another process builds these data"
+                where = str(self._folder)
                 raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix="wait") from None
             remove_unfinished_files(self._progress)
             for left in self._progress.glob("scratch-*"):
@@ -81,7 +86,8 @@ class Output:
         """Replace both data sets by those of these finished series; each appears as a whole."""
         for name, write_set in ((CROPS, self._write_crops), (BOXES, self._write_slices)):
             with self._make_scratch() as scratch:
-                new, target = Path(scratch, "new"), self._folder / name
+                new = Path(scratch, "new")
+                target = self._folder / name
                 (new / "img").mkdir(parents=True)
                 (new / "SOURCE.md").write_text(_SOURCE)
                 write_set(chosen, new)
@@ -90,7 +96,8 @@ class Output:
                 new.rename(target)
 
     def _write_crops(self, chosen: Sequence[Series], folder: Path) -> None:
-        rows, crops = tables.list_crops(chosen), list(self._load(chosen, "crops"))
+        rows = tables.list_crops(chosen)
+        crops = list(self._load(chosen, "crops"))
         for row, hu, tags in zip(rows, crops, self._load(chosen, "crop_tags"), strict=True):
             row.update(zip(TAGS, tags, strict=True))
             Image.fromarray(apply_window(hu)).save(folder / row["file"])

@@ -18,7 +18,9 @@ from studies.lidc.annotations import Nodule
 from studies.lidc.series import Series
 
 Array = npt.NDArray[Any]
-STORED_SIDE, SLICE_SIDE, CROP_SIDE = 512, 352, 64
+STORED_SIDE = 512
+SLICE_SIDE = 352
+CROP_SIDE = 64
 WINDOW_HU = -1000, 400
 TAGS = {"kernel": "ConvolutionKernel", "kvp": "KVP", "tube_ma": "XRayTubeCurrent"}
 _SAME_MM = 0.01

@@ -88,7 +88,8 @@ def _list_heads(
     exact = heads.fit_exact_head(np.sum([own.compute_statistics() for own in training.values()], 0))
     shared = {}
     for name, release in RELEASES.items():
-        projection, make_noise = projections[release.public], partial(make_generator, 0, key, name)
+        projection = projections[release.public]
+        make_noise = partial(make_generator, 0, key, name)
         total = heads.sum_releases(training, release, projection, make_noise)
         shared[name] = heads.fit_shared_head(total, projection), projection
     for site, own in training.items():

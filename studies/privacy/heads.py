@@ -69,7 +69,8 @@ def fit_exact_head(statistics: Vector, shrink: float = SHRINK) -> LinearHead:
 
 def sum_securely(values: Mapping[str, Floats]) -> Vector:
     """Return the sum of the sites' masked values, as it is sent back to them."""
-    keys, roster = KeyStore.generate(values), _make_roster(values)
+    keys = KeyStore.generate(values)
+    roster = _make_roster(values)
     colluders = masking.count_colluders(len(values))
     words = [masking.mask_values(v, roster, keys.get_keys(n), colluders) for n, v in values.items()]
     total = masking.decode_total(np.sum(words, 0, np.uint64))
@@ -84,8 +85,10 @@ def sum_releases(
     make_noise: Callable[[str], np.random.Generator],
 ) -> Vector:
     """Return the sum of the sites' private releases; `make_noise` gets the name of a site."""
-    noise, values = Privacy(epsilon=release.epsilon).plan_release()[0], {}
-    ring, colluders = KeyStore.generate(sites).ring, masking.count_colluders(len(sites))
+    noise = Privacy(epsilon=release.epsilon).plan_release()[0]
+    values = {}
+    ring = KeyStore.generate(sites).ring
+    colluders = masking.count_colluders(len(sites))
     get_share = partial(masking.compute_noise_share, _make_roster(sites))
     for name, own in sites.items():
         units = private.project_to_sphere(own.embeddings, projection)

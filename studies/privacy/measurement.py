@@ -34,7 +34,8 @@ EPSILON = 3
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Return the results of the study, with `repeats` dealings of the patients to folds."""
-    data, file = scenarios.parent / "data", scenarios / "nodules.yaml"
+    data = scenarios.parent / "data"
+    file = scenarios / "nodules.yaml"
     check_data(data)
     write_patches(data, out / "public")
     p2pftl.run(file, out=out / "exact", force=True, report=False)
@@ -64,7 +65,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 
 
 def _embed_nodules(plan: Plan) -> Nodules:
-    scenario, samples = plan.scenario, plan.catalogue.samples
+    scenario = plan.scenario
+    samples = plan.catalogue.samples
     network = scenario.task.build_inference_network(plan.data_shape, scenario.seed)
     assert network is not None
     cohort = scenario.data.source.read(samples)

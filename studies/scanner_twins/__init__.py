@@ -67,7 +67,8 @@ def tabulate_convergence(results: Results) -> Table:
 
 
 def build_tables(results: Results) -> dict[str, Table]:
-    nodules, slices = results["nodules"], results["slices"]
+    nodules = results["nodules"]
+    slices = results["slices"]
     return {
         "nodules": tabulate_aurocs(nodules, "site_auroc"),
         "nodule-decisions": tabulate_decisions(nodules, "malignant"),

@@ -32,7 +32,8 @@ from studies.measure import compare_variants
 from studies.study import Experiment, Results, Variants
 
 FOLDS = 5
-BASELINE, WITH_DIAMETER = "gossip", "with-diameter"
+BASELINE = "gossip"
+WITH_DIAMETER = "with-diameter"
 CLASS_METRICS = ("accuracy", "precision", "recall", "f1")
 CONVERGED_WITHIN = 0.01  # of the final AUROC
 
@@ -62,11 +63,13 @@ class CrossValidation:
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Return the results on nodules and slices; with few `repeats` there are fewer folds."""
-    data, results = out / "data", {}
+    data = out / "data"
+    results = {}
     public_images.check_data(data, "sars_cov2_ct", "luna_boxes")
     public_images.write_patches(data, out / "public")
     for name, public in {"nodules": out / "public", "slices": data / "luna_boxes"}.items():
-        file, projection = scenarios / f"{name}.yaml", out / f"{name}.safetensors"
+        file = scenarios / f"{name}.yaml"
+        projection = out / f"{name}.safetensors"
         if not projection.exists():  # once, instead of in every private run
             plan = compile_plan(pin_scenario(load_scenario(file)))
             projection.write_bytes(public_images.project(plan, str(public)).to_bytes())
@@ -75,7 +78,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 
 
 def _compare(validation: CrossValidation) -> Variants:
-    runs, methods = validation.run(), dict[str, dict[str, Any]]()
+    runs = validation.run()
+    methods = dict[str, dict[str, Any]]()
     aurocs = {name: run.values[SITE_AUROC] or 0.0 for name, run in runs.items()}
     predictions = {}
     for method in dict.fromkeys(name.split("_")[0] for name in runs):

@@ -47,7 +47,8 @@ class Cohorts:
 
     def draw_second_stage(self, fold: int, patients: int, draw: int) -> Lines:
         """Return the test images, and those of `patients` others, half drawn for each class."""
-        pool, generator = self._select(self.nodules, fold + 1), make_generator(fold, "draw", draw)
+        pool = self._select(self.nodules, fold + 1)
+        generator = make_generator(fold, "draw", draw)
         drawn: set[str] = set()
         for label in ("malignant", "benign"):
             names = sorted({line["patient"] for line in pool if line["label"] == label} - drawn)
@@ -62,7 +63,9 @@ class Cohorts:
 def cut_patches(data: Path, out: Path) -> Iterator[dict[str, str]]:
     """Write a patch of each nodule, and of one other bright spot of its slice; yield the lines."""
     for patch in cut_candidates(data, read_manifest(data), SIDE):
-        file, line, mm = f"patch-{patch.name}.png", patch.row, patch.nodule_mm
+        file = f"patch-{patch.name}.png"
+        line = patch.row
+        mm = patch.nodule_mm
         patch.image.save(out / file)
         yield {
             "file": file,
@@ -76,6 +79,7 @@ def cut_patches(data: Path, out: Path) -> Iterator[dict[str, str]]:
 def cut_nodules(data: Path, out: Path) -> Iterator[dict[str, str]]:
     """Write the central half of each crop, which is about as wide as a patch; yield the lines."""
     for number, line in enumerate(read_manifest(data)):
-        image, file = read_grey(data / line["file"]), f"nodule-{number}.png"
+        image = read_grey(data / line["file"])
+        file = f"nodule-{number}.png"
         cut_square(image, image.width / 2, image.height / 2, image.width / 4, SIDE).save(out / file)
         yield {**line, "file": file}

@@ -48,7 +48,8 @@ ARMS = (
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Run what is missing in `out`; `repeats` limits the folds (at least two) and the draws."""
-    runs, folds = Runs.prepare(scenarios, out), min(max(repeats, 2), FOLDS)
+    runs = Runs.prepare(scenarios, out)
+    folds = min(max(repeats, 2), FOLDS)
     return {arm.name: runs.compare_tasks(arm, folds, min(repeats, arm.draws)) for arm in ARMS}
 
 
@@ -102,7 +103,8 @@ class Runs:
         """Return the AUROC of one stage 2, which is run unless it has been."""
         folder = self._locate(arm, task, fold, draw)
         if not (folder / "finished").exists():
-            table, patients = self.images / "stage-2.csv", arm.patients + VALIDATION_PATIENTS
+            table = self.images / "stage-2.csv"
+            patients = arm.patients + VALIDATION_PATIENTS
             write_table(table, COLUMNS, self.cohorts.draw_second_stage(fold, patients, draw))
             settings: dict[str, Any] = {"data.manifest": table, "seed": fold, "out": folder}
             if task != NO_TASK:
@@ -130,7 +132,8 @@ class Runs:
 
 def _read_auroc(folder: Path) -> Estimate:
     run = load_run(folder)
-    labels, patients = run.facts.data["test_labels"], run.facts.data["test_patients"]
+    labels = run.facts.data["test_labels"]
+    patients = run.facts.data["test_patients"]
     recorded = [np.frombuffer(one.logits, "<f4") for one in run.history.predictions.values()]
     logits = np.array(recorded, float).reshape(-1, len(labels), 2)
     auroc = estimate_mean_auroc(logits, np.array(labels), np.array(patients))

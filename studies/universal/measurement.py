@@ -30,9 +30,11 @@ from studies.universal.tasks import TASKS, divide_patients, write_images
 SPLITS = (1, 2)  # the learning rates were chosen with split 0
 SCENARIO = "members.yaml"
 VARIANTS = ("merged", "local", "mean", "masked")
-SMALL, MEMBER = "small site", "member"
+SMALL = "small site"
+MEMBER = "member"
 SHRINK = {SMALL: 0.9, MEMBER: 0.3}
-FEW_LABELS, SMALL_SITES = 5, 10
+FEW_LABELS = 5
+SMALL_SITES = 10
 Scores = dict[tuple[int, str], Estimate | None]
 """AUROC by split and task."""
 
@@ -49,14 +51,17 @@ class Domain:
         if place == MEMBER:
             yield np.flatnonzero(self.parts == "train")
             return
-        labels, generator = self.cohort.labels, np.random.default_rng(0)
+        labels = self.cohort.labels
+        generator = np.random.default_rng(0)
         classes = [np.flatnonzero((self.parts == "small") & (labels == k)) for k in {*labels}]
         for _ in range(SMALL_SITES):
             yield np.concatenate([generator.permutation(rows)[:FEW_LABELS] for rows in classes])
 
     def judge(self, features: np.ndarray, place: str) -> Estimate | None:
         """Return the test AUROC of the heads that a place fits to features [images, width]."""
-        labels, test, logits = self.cohort.labels, self.parts == "test", []
+        labels = self.cohort.labels
+        test = self.parts == "test"
+        logits = []
         classes = int(labels.max()) + 1
         for rows in self.list_training_rows(place):
             statistics = compute_class_statistics(features[rows], labels[rows], classes)
@@ -88,7 +93,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 
 def write_split(data: Path, folder: Path, seed: int) -> dict[str, Domain]:
     """Write the members' images and tables, and return all images; E301 if data are missing."""
-    domains, patients = {}, dict[tuple[str, str], int]()
+    domains = {}
+    patients = dict[tuple[str, str], int]()
     for name, (source, read) in TASKS.items():
         if not (data / source).is_dir():
             fix = "docs/results/index.md lists the data"
@@ -128,7 +134,8 @@ def build_members(folder: Path, seed: int) -> dict[str, Any]:
 
 def read_encoder(run: Path, member: RegMeanTask) -> Vector:
     """Return a member's encoder at the end of a run, or the pooled one, under the initial head."""
-    task, files = member.task, sorted((run / "models").glob("*.safetensors"))
+    task = member.task
+    files = sorted((run / "models").glob("*.safetensors"))
     (file,) = [file for file in files if file.stem == task.name] or files
     saved = read_model_file(file)[1]
     shared = {name: saved[name] for name in task.training_plan(0).shared}
@@ -166,7 +173,8 @@ def _average(scores: Scores) -> Estimate:
 def _summarize(scores: Mapping[str, Scores], encoder: str) -> dict[str, Any]:
     """Return the mean AUROC, that of each split and task, and paired differences."""
     own = scores[encoder]
-    mean, splits = _average(own), sorted({split for split, _ in own})
+    mean = _average(own)
+    splits = sorted({split for split, _ in own})
 
     def select(part: int | str) -> float:
         return _average({key: own[key] for key in own if part in key}).value

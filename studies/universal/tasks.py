@@ -77,20 +77,23 @@ def _read_classes(
 
 def _read_radiographs(folder: Path) -> Iterator[Example]:
     with np.load(folder / "pneumoniamnist.npz") as arrays:
-        images, labels = arrays["train_images"][-700:], arrays["train_labels"][-700:, 0]
+        images = arrays["train_images"][-700:]
+        labels = arrays["train_labels"][-700:, 0]
     for number in np.unique(images, axis=0, return_index=True)[1]:  # some are copies
         yield Image.fromarray(images[number]), labels[number], number
 
 
 def _read_organs(folder: Path) -> Iterator[Example]:
     """Yield two axial patches around random voxels of each contoured organ."""
-    generator, half = np.random.default_rng(0), PATCH_VOXELS // 2
+    generator = np.random.default_rng(0)
+    half = PATCH_VOXELS // 2
     for file in sorted((folder / "ct").glob("*.nii.gz")):
         ct, mask = (
             np.asarray(nibabel.Nifti1Image.from_filename(folder / kind / file.name).dataobj)
             for kind in ("ct", "mask")
         )
-        voxels, organs = np.argwhere(mask), mask[mask > 0]
+        voxels = np.argwhere(mask)
+        organs = mask[mask > 0]
         for organ in np.unique(organs):
             for y, x, z in generator.permutation(voxels[organs == organ])[:2]:
                 grey = np.interp(ct[..., z], (724, 1524), (0, 255))  # -300 to 500 HU

@@ -26,14 +26,13 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Table
 
-    headings, rows = (
-        ["twin", "model", "time", "round", "score", "to match", "patients", "state"],
-        [],
-    )
+    headings = ["twin", "model", "time", "round", "score", "to match", "patients", "state"]
+    rows = []
     obstacles = {}  # of each twin's newest model
     with _open_store(folder) as store:
         for row in store.query("SELECT * FROM models ORDER BY twin, rowid"):
-            twin, hash = row["twin"], row["hash"]
+            twin = row["twin"]
+            hash = row["hash"]
             if not is_kept(store, twin, hash):
                 continue
             serving, is_pinned = get_serving(store, twin)
@@ -48,7 +47,8 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
             score = "none" if row["score"] is None else f"{row['metric']} {row['score']:.4g}"
             rival = "" if row["present_score"] is None else f"{row['present_score']:.4g}"
             when = time.strftime("%F %H:%M", time.localtime(row["created"]))
-            round, patients = str(row["round"]), str(row["patients"])
+            round = str(row["round"])
+            patients = str(row["patients"])
             rows.append([twin, hash, when, round, score, rival, patients, state])
     if rows:
         console = TerminalConsole()
@@ -106,7 +106,8 @@ def open_receiving_site(folder: Path) -> Site:
 
     site = open_site(folder)
     if site.config.pacs is None:
-        problem, fix = "this site receives no studies", "add the section pacs to site.yaml"
+        problem = "this site receives no studies"
+        fix = "add the section pacs to site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     return site
 

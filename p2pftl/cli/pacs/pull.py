@@ -53,7 +53,8 @@ def pull(
         raise UsageError(codes.INVALID_OPTIONS, "--rate is not above 0", fix="for example 30")
     site, settings, source = _open_site(folder, federation)
     twin = _choose_twin(site, twin)
-    lines, report = read_cohort(cohort, source), cohort.with_name(f"{cohort.stem}.missing.csv")
+    lines = read_cohort(cohort, source)
+    report = cohort.with_name(f"{cohort.stem}.missing.csv")
     check_writable(cohort.absolute().parent)
     feeder = Feeder(settings, site.config.scanners, site.open_store, source, _say)
     with feeder, closing(ProgressBar()) as bar:
@@ -77,7 +78,8 @@ def _open_site(folder: Path, federation: Which) -> tuple[Site, PacsSettings, Dic
     site, consent = find_federation(folder, federation)
     settings = site.config.pacs
     if settings is None or settings.archive is None:
-        problem, fix = "this site has no archive", "add to pacs: archive: {at: AE@HOST:PORT}"
+        problem = "this site has no archive"
+        fix = "add to pacs: archive: {at: AE@HOST:PORT}"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder / "site.yaml"), fix=fix)
     source = restore_source(find_run_folder(site, consent.terms))
     check_intake(settings, source)
@@ -89,7 +91,8 @@ def _open_site(folder: Path, federation: Which) -> tuple[Site, PacsSettings, Dic
 def _choose_twin(site: Site, named: str | None) -> str:
     twins = [*site.config.scanners]
     if named is not None and named not in twins:
-        problem, fix = f"{named} is no twin with a scanner", f"allowed: {', '.join(twins)}"
+        problem = f"{named} is no twin with a scanner"
+        fix = f"allowed: {', '.join(twins)}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     return named or (twins[0] if len(twins) == 1 else "")
 

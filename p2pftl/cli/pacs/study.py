@@ -24,10 +24,12 @@ def study(
     site = open_receiving_site(folder)
     are_answers_on = bool(site.config.pacs and site.config.pacs.answers)
     if resend and not are_answers_on:
-        problem, fix = "this site sends no answers", "set pacs.answers.to in site.yaml"
+        problem = "this site sends no answers"
+        fix = "set pacs.answers.to in site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     if not (name := ask_for_id("AccessionNumber or StudyInstanceUID").strip()):
-        problem, fix = "no study was named", "type its accession number or UID, or pipe it in"
+        problem = "no study was named"
+        fix = "type its accession number or UID, or pipe it in"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     with closing(site.open_store()) as store:
         studies = find_study_keys(store, name)

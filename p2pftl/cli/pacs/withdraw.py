@@ -60,11 +60,13 @@ def withdraw(
 
     site = open_site(folder)
     if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():
-        problem, fix = "this site receives no studies", "delete the patient in the twins' folders"
+        problem = "this site receives no studies"
+        fix = "delete the patient in the twins' folders"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     patient = (ask_for_id("PatientID") if patient is None else patient).strip()
     if names_nobody(patient):
-        problem, fix = "the PatientID is empty or a placeholder", "give it as the PACS shows it"
+        problem = "the PatientID is empty or a placeholder"
+        fix = "give it as the PACS shows it"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     with closing(site.open_store()) as store:
         _print_result(withdraw_patient(store, _find_patient(store, patient, issuer, in_advance)))

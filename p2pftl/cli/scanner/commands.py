@@ -195,7 +195,8 @@ def page(
         raise UsageError(
             codes.INVALID_OPTIONS, "the page of one log has no folder", fix="give --out DIR"
         )
-    names, run = _list_twin_names(place, None), _find_run_folder(place)
+    names = _list_twin_names(place, None)
+    run = _find_run_folder(place)
     print_text(f"page: {twin_monitor.write_pages(place, names, run, out, days)}")
     return 0
 
@@ -324,7 +325,8 @@ def watch(
 
     _refuse_file(out)
     _require_path(folder, "give the folder that DICOM files arrive in")
-    policy, site = _load_limits(limits), _load_site_rule(kernels, patient, protocol, shown)
+    policy = _load_limits(limits)
+    site = _load_site_rule(kernels, patient, protocol, shown)
     with twin_monitor.Monitor(
         out, on_alarm, alarm_file, alarm_webhook, alarm_timeout, once
     ) as monitor:

@@ -47,7 +47,8 @@ def print_unused_limits(policy: QaPolicy | None, out: Path) -> None:
 
     used = []
     for log in map(load_device_log, out.glob(f"*{DEVICE_LOG_SUFFIX}")):
-        state, facts = log.state, [entry.fact.data for entry in log.entries]
+        state = log.state
+        facts = [entry.fact.data for entry in log.entries]
         names = (state.name, state.get("attributes.model"), state.get("attributes.vendor"))
         for protocol in {QaProtocol(**data["settings"]) for data in facts if "settings" in data}:
             used += find_rules(policy, names, protocol)
@@ -58,7 +59,8 @@ def _print_unused_rules(policy: QaPolicy | None, used: Sequence[LimitRule]) -> N
     from p2pftl.scanner.qa.limits import SitePolicy
 
     for rule in policy.rules if isinstance(policy, SitePolicy) else ():
-        kvp, slice_mm = rule.kvp and f"{rule.kvp:g} kV", rule.slice_mm and f"{rule.slice_mm:g} mm"
+        kvp = rule.kvp and f"{rule.kvp:g} kV"
+        slice_mm = rule.slice_mm and f"{rule.slice_mm:g} mm"
         subject = ", ".join(part for part in (rule.scanner, kvp, rule.kernel, slice_mm) if part)
         if subject and rule not in used and (rule.limits or rule.charts or rule.inserts):
             print_text(f"note: the limits for {subject} were not used: no such phantom")

@@ -22,7 +22,8 @@ MAX_LOG_BYTES = 10_000_000
 
 def format_traceback(error: BaseException, later: tuple[BaseException, ...] = ()) -> list[str]:
     """Return the traceback of an error and its causes, without their messages."""
-    cause, later = error.__cause__ or error.__context__, (*later, error)
+    cause = error.__cause__ or error.__context__
+    later = (*later, error)
     # Ray has `raise e from e`.
     lines = [*format_traceback(cause, later), "\nthen\n"] if cause and cause not in later else []
     return [
@@ -64,7 +65,8 @@ class LogFile(logging.Handler):
         super().__init__(min(logging.INFO, package_logger.getEffectiveLevel()))
         layout = "%(asctime)s %(levelname)s %(name)s: %(message)s"
         self.setFormatter(LogFormatter(layout, "%Y-%m-%dT%H:%M:%S%z"))
-        self._path, self._enabled = folder.absolute() / LOG_FILE, enabled
+        self._path = folder.absolute() / LOG_FILE
+        self._enabled = enabled
         self._waiting: list[logging.LogRecord] = []
         self._attachment = ExitStack()
 

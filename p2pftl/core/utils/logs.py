@@ -19,7 +19,8 @@ notices = logging.getLogger("p2pftl.notices")
 @contextmanager
 def attach_handler(handler: logging.Handler) -> Iterator[None]:
     """Pass the records of p2pftl to `handler`, down to its level, within a `with` block."""
-    level, propagates = package_logger.level, package_logger.propagate
+    level = package_logger.level
+    propagates = package_logger.propagate
     effective = package_logger.getEffectiveLevel()
     # The lower level must not flood the handlers of an application, or of a notebook service.
     handlers = [handler, _RootHandler(effective)] if propagates else [handler]

@@ -22,7 +22,8 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 
-STATE_MAGIC, STATE_SCHEMA = b"P2TS", 9
+STATE_MAGIC = b"P2TS"
+STATE_SCHEMA = 9
 STATE_PREFIX = struct.Struct(">4sIBI")
 ZERO_SCAN_CHUNK = 65_536
 VERSION_HINT = "use the version of p2pftl that wrote it"
@@ -227,7 +228,8 @@ class _ArrayReader:
 
     def _load(self, place: Mapping[str, Any]) -> Any:
         array = np.zeros(place["shape"], np.dtype(place["dtype"]))
-        first, size = place["first"], place["bytes"]
+        first = place["first"]
+        size = place["bytes"]
         if size:
             stored = np.frombuffer(self._data, np.uint8, size, place["at"])
             array.reshape(-1).view(np.uint8)[first : first + size] = stored

@@ -214,7 +214,8 @@ class _Shelf(Generic[Item, Facts]):
     """The entries of one decoder for one data set."""
 
     def __init__(self, cache: DecodeCache, decoder: Decoder[Item, Facts]) -> None:
-        self.cache, self.decoder = cache, decoder
+        self.cache = cache
+        self.decoder = decoder
         self._settings = _hash_text(repr(decoder))[:12]
         self._origin = os.path.abspath(os.path.expanduser(cache.data or ""))
         root = get_cache_folder(cache.folder) / "decoded" / _hash_text(self._origin)[:16]
@@ -247,7 +248,8 @@ class _Shelf(Generic[Item, Facts]):
         started = time.monotonic()
         for done, slot in enumerate(slots):
             seconds = time.monotonic() - started
-            each, left = seconds / max(done, 1), len(slots) - done
+            each = seconds / max(done, 1)
+            left = len(slots) - done
             if done and left > 1 and min(seconds, each * left / 3) >= SERIAL_SECONDS:
                 yield from map_in_processes(self.build, slots[done:], int(BATCH_SECONDS / each) + 1)
                 return

@@ -36,7 +36,8 @@ _SPARE_FILES = 16
 def pack_entry(head: Mapping[str, object], arrays: Mapping[str, Array]) -> list[bytes | memoryview]:
     """Return the pieces of an entry; the first is what `unpack_head` reads."""
     body: list[bytes | memoryview] = []
-    places, size = {}, 0
+    places = {}
+    size = 0
     for name, array in arrays.items():
         raw = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
         places[name] = [array.dtype.str, list(array.shape), size, zlib.crc32(raw)]
@@ -93,7 +94,8 @@ def map_temporary(shape: Sequence[int], dtype: npt.DTypeLike, folder: Path | Non
 def _map_file(file: BinaryIO, access: int) -> mmap.mmap:
     """Map a whole file. The mapping outlives the file, even if that is closed and deleted."""
     if file.fileno() > _allow_many_open_files() - _SPARE_FILES:  # the lowest free number is given
-        problem, fix = "each volume needs an open file, and too few are allowed", "raise ulimit -Hn"
+        problem = "each volume needs an open file, and too few are allowed"
+        fix = "raise ulimit -Hn"
         raise UsageError(codes.FILE_NOT_ACCESSIBLE, problem, fix=fix)
     return mmap.mmap(file.fileno(), 0, access=access)
 
@@ -109,7 +111,8 @@ def _allow_many_open_files() -> int:
 
 def _read_head(file: BinaryIO) -> dict[str, Any]:
     """Read the head, and leave the file at the first array."""
-    size, prefix = os.fstat(file.fileno()).st_size, file.read(_LENGTH_BYTES)
+    size = os.fstat(file.fileno()).st_size
+    prefix = file.read(_LENGTH_BYTES)
     length = int.from_bytes(prefix, "little")
     length += -(_LENGTH_BYTES + length) % ALIGNMENT
     head = unpack_head(prefix + file.read(min(length, size)))

@@ -177,7 +177,8 @@ def _inflate(file: BinaryIO, where: str) -> BinaryIO:
         data = zlib.decompressobj(-zlib.MAX_WBITS).decompress(file.read(), INFLATED_CAP + 1)
         if len(data) <= INFLATED_CAP:
             return io.BytesIO(data)
-        problem, fix = f"inflates to more than {INFLATED_CAP >> 20} MB", "store it uncompressed"
+        problem = f"inflates to more than {INFLATED_CAP >> 20} MB"
+        fix = "store it uncompressed"
         raise DataError(codes.INVALID_COMPRESSED_DATA, problem, where=where, fix=fix)
     raise make_header_error(where)
 
@@ -187,7 +188,9 @@ class _LimitedReader:
 
     def __init__(self, file: BinaryIO, where: str) -> None:
         self.seek, self.tell, self._read = file.seek, file.tell, file.read
-        self._where, self._allowed, self._ended_early = where, HEADER_CAP, False
+        self._where = where
+        self._allowed = HEADER_CAP
+        self._ended_early = False
         start = file.tell()
         self._end = file.seek(0, io.SEEK_END)
         file.seek(start)
@@ -195,7 +198,8 @@ class _LimitedReader:
     def read(self, count: int) -> bytes:
         self._allowed -= count
         if self._allowed < 0:
-            problem, fix = f"has more than {HEADER_CAP >> 20} MB of header", "export the file again"
+            problem = f"has more than {HEADER_CAP >> 20} MB of header"
+            fix = "export the file again"
             raise DataError(codes.MALFORMED_HEADER, problem, where=self._where, fix=fix)
         data = self._read(count)
         # at the end of a whole file pydicom asks for the 8 bytes of one more tag, and gets none

@@ -59,7 +59,8 @@ def silence_pydicom() -> Iterator[None]:
             yield
     finally:
         for logger, (propagate, handlers) in zip(loggers, previous, strict=True):
-            logger.propagate, logger.handlers = propagate, handlers
+            logger.propagate = propagate
+            logger.handlers = handlers
 
 
 def get_tag(key: Key) -> int:
@@ -79,10 +80,12 @@ def parse_decimal(text: str) -> float | None:
 
 def make_header_error(where: str, failure: BaseException | None = None) -> DataError:
     """Return E311 or E324 for what pydicom has raised, without its text."""
-    code, problem = codes.MALFORMED_HEADER, "the header is cut short or not well formed"
+    code = codes.MALFORMED_HEADER
+    problem = "the header is cut short or not well formed"
     # pydicom turns a RecursionError into an OSError if the stack ends at the tag of an item
     if failure and RecursionError in (type(failure), type(failure.__context__)):
-        code, problem = codes.SEQUENCES_TOO_DEEP, "sequences are nested too deeply"
+        code = codes.SEQUENCES_TOO_DEEP
+        problem = "sequences are nested too deeply"
     return DataError(code, problem, where=where, fix="copy or export the file again")
 
 

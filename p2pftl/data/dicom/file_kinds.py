@@ -45,7 +45,8 @@ def classify_sop_class(uid: str) -> Kind:
 
 def classify_elements(elements: Elements) -> Kind:
     """Return what a file, or one of its frames, is."""
-    kind, image_type = classify_sop_class(elements.text("SOPClassUID")), read_image_type(elements)
+    kind = classify_sop_class(elements.text("SOPClassUID"))
+    image_type = read_image_type(elements)
     if kind in ("report", "document"):
         return kind
     if elements.text("Modality") != "CT":

@@ -207,10 +207,8 @@ class FolderReader:
             patients[entry.header.accession].add(entry.header.patient)
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
         if shared and (independent or self.broken == "refuse"):
-            problem, where = (
-                "several patients have this accession number",
-                next(iter(shared.values())),
-            )
+            problem = "several patients have this accession number"
+            where = next(iter(shared.values()))
             fix = "use StudyInstanceUID, or remove the line"
             if not independent:
                 fix += ", or set broken: skip"

@@ -39,7 +39,8 @@ class HeaderParser:
     """Parser and checks for the elements of one header."""
 
     def __init__(self, elements: Elements, where: str) -> None:
-        self._elements, self._where = elements, where
+        self._elements = elements
+        self._where = where
         self._text, self._numbers = elements.text, elements.numbers
         self._image_type = read_image_type(elements)
         self._unit = re.sub(r"[^A-Z0-9%]", "", elements.text("RescaleType").upper())
@@ -120,7 +121,8 @@ class HeaderParser:
 
     def _parse_size(self, frames: int) -> tuple[int, int]:
         """Return (rows, columns) of a single grey image."""
-        rows, columns = self._integer("Rows"), self._integer("Columns")
+        rows = self._integer("Rows")
+        columns = self._integer("Columns")
         if rows is None or columns is None:
             problem = f"Rows or Columns (0028,0010/0011) is missing; allowed: 16..{SIDE_CAP}"
             self._refuse(codes.INVALID_IMAGE_SIZE, problem)
@@ -147,7 +149,8 @@ class HeaderParser:
 
     def _parse_bits(self) -> tuple[int, bool]:
         """Return (bits stored, whether values are signed)."""
-        stored, signed = self._integer("BitsStored") or 0, self._integer("PixelRepresentation")
+        stored = self._integer("BitsStored") or 0
+        signed = self._integer("PixelRepresentation")
         fits = self._integer("BitsAllocated") == 16 and 8 <= stored <= 16
         if not fits or self._integer("HighBit") not in (None, stored - 1) or signed not in (0, 1):
             self._refuse(
@@ -254,6 +257,7 @@ def read_plane(
 
 
 def _is_orthonormal(cosines: tuple[float, ...]) -> bool:
-    row, column = cosines[:3], cosines[3:]
+    row = cosines[:3]
+    column = cosines[3:]
     unit = all(abs(math.hypot(*axis) - 1) < 1e-2 for axis in (row, column))
     return unit and abs(sum(a * b for a, b in zip(row, column, strict=True))) < 1e-2

@@ -51,7 +51,8 @@ def identify_patients(
     for key, group in by_id.items():
         is_placeholder = names_nobody(key) if independent else _is_for_everybody(key, by_id)
         people[key] = _tell_people_apart(group, is_placeholder)
-    keys, reasons = [], []
+    keys = []
+    reasons = []
     for header, name in zip(headers, names, strict=True):
         by_study, reason = people[header.patient]
         keys.append(f"1{name}" if name else by_study[header.study or header.series])

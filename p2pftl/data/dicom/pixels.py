@@ -81,7 +81,8 @@ def read_hounsfield(
     hu, padding, reasons = _rescale(header, data, where)
     if padding is not None:
         np.copyto(hu, PADDING_HU, where=padding)
-    lowest, highest = hu.min(), hu.max()
+    lowest = hu.min()
+    highest = hu.max()
     reasons += [_TOO_DENSE] * bool(highest > _USUAL_MAX_HU) + [_NO_AIR] * bool(lowest >= 0)
     if lowest < PADDING_HU or highest > _MAX_HU:
         np.clip(hu, PADDING_HU, _MAX_HU, out=hu)

@@ -93,7 +93,8 @@ class SliceHeader:
     def extent(self) -> tuple[float, float]:
         """Height and width of the slice in patient order: in mm, or in pixels without spacing."""
         between_rows, between_columns = self.spacing or (1.0, 1.0)
-        height, width = self.rows * between_rows, self.columns * between_columns
+        height = self.rows * between_rows
+        width = self.columns * between_columns
         return (width, height) if self.turn.transpose else (height, width)
 
     @property

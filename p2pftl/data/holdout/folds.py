@@ -56,7 +56,8 @@ def _deal_stratified(
 ) -> dict[str, int]:
     """Give each patient the fold with the fewest like it: of its site and class, site, class."""
     labels = {key: majority_label(samples) for key, samples in patients.items()}
-    sizes, folds = Counter(labels.values()), {}
+    sizes = Counter(labels.values())
+    folds = {}
     dealt: dict[object, list[int]] = defaultdict(lambda: [0] * count)
     shuffled = interleave_classes(patients, seed, "folds")
     # Rare classes come first, while every fold is still open to them.
@@ -72,7 +73,8 @@ def _deal_stratified(
 
 def _deal_in_order(patients: Patients, count: int) -> dict[str, int]:
     """Deal the patients of each class, which is their highest label, to the folds in turn."""
-    dealt, folds = Counter[int](), {}
+    dealt = Counter[int]()
+    folds = {}
     for key, samples in patients.items():
         label = max(sample.label for sample in samples)
         folds[key] = dealt[label] % count

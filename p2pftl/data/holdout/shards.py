@@ -80,7 +80,8 @@ def split_into_shards(
     rank = {key: i for i, key in enumerate(patients)}
     common_test = [key for twin in twins for key in own_test[twin]]
     test_samples = _collect_samples(patients, common_test, rank)
-    shards, tested_site = {}, fold and fold.find_site(twins)
+    shards = {}
+    tested_site = fold and fold.find_site(twins)
     for twin in (twin for twin in twins if twin != tested_site):
         own = {key: rest[key] for key in assigned[twin]}
         held_out = _draw_validation_patients(own, validation, seed, twin)

@@ -109,7 +109,8 @@ def split_site(
         DataError: E304 (too few patients or images), E306 (a patient in two parts, a trained image
             marked as test, or the record of another key)
     """
-    samples, identities = catalogue.samples, catalogue.identities
+    samples = catalogue.samples
+    identities = catalogue.identities
     if len(identities) != len(samples):
         raise ValueError("the catalogue has no identities; use list_site_samples")
     patients = group_by_patient(samples)
@@ -125,7 +126,8 @@ def split_site(
     record |= {
         m: "val" for own, part in zip(marks, parts, strict=True) if part == "val" for m in own
     }
-    test, validation = test * ("test" not in fixed), validation * ("val" not in fixed)
+    test = test * ("test" not in fixed)
+    validation = validation * ("val" not in fixed)
     groups = []
     for rows in _link_rows([sample.patient for sample in samples], marks, parts):
         # the least name, not the least draw, which would favour the test set

@@ -111,7 +111,8 @@ class DicomBoxes(_BoxSource, DicomSource):
         Raises:
             DataError: E3xx
         """
-        cohort, headers = self._slices.read(samples), self._read_headers(samples)
+        cohort = self._slices.read(samples)
+        headers = self._read_headers(samples)
         boxes = self._read_boxes(headers)
         spacings = tuple(max(header.extent) / self.size for header in headers)
         spacings = spacings if all(header.spacing for header in headers) else ()
@@ -131,7 +132,8 @@ class DicomBoxes(_BoxSource, DicomSource):
     def _read_boxes(self, headers: Sequence[SliceHeader]) -> list[Boxes]:
         """Return the boxes [k, 4] of each slice, in pixels of the resampled slice."""
         wanted = {key for header in headers for key in list_box_keys(header)}
-        annotations, boxes = find_boxed_slices(self.boxes, wanted), []
+        annotations = find_boxed_slices(self.boxes, wanted)
+        boxes = []
         for header in headers:
             path = next(filter(None, map(annotations.get, list_box_keys(header))), None)
             if path:
@@ -208,8 +210,11 @@ class CocoBoxes(_BoxSource):
                 where=self.annotations,
                 fix=suggest_name(missing[0], categories),
             )
-        files, notes = self._list_files(listed, len(listed)), Notes(self.broken)
-        notes.totals["files"], items, facts = len(files), [], []
+        files = self._list_files(listed, len(listed))
+        notes = Notes(self.broken)
+        notes.totals["files"] = len(files)
+        items = []
+        facts = []
         results = self.open_cache().index(self._pictures.decoder, files)
         for image, file, result in zip(listed, files, results, strict=True):
             with notes.skipping("files"):
@@ -240,7 +245,9 @@ class CocoBoxes(_BoxSource):
         images = [listed[sample.index] for sample in samples]
         files = self._list_files(images, len(listed))
         pixels, facts = self._pictures.read_files(files)
-        boxes, ignored, side = [], [], np.float32(self.size)
+        boxes = []
+        ignored = []
+        side = np.float32(self.size)
         for image, file, picture in zip(images, files, facts, strict=True):
             turn = self._find_box_turn(image, picture, file.where)
             edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
@@ -257,7 +264,8 @@ class CocoBoxes(_BoxSource):
         return {"deep_range": self._pictures.deep_range}
 
     def _list_files(self, images: Sequence[CocoImage], total: int) -> list[ListedFile]:
-        folder, table = Path(self.path).expanduser(), self.annotations
+        folder = Path(self.path).expanduser()
+        table = self.annotations
         return [
             ListedFile(folder / image.file, f"{table}: image {image.index + 1} of {total}")
             for image in images
@@ -273,7 +281,8 @@ class CocoBoxes(_BoxSource):
         """
         if not image.kinds:
             return Turn()
-        aspect, upright = image.width / image.height, picture.size[0] / picture.size[1]
+        aspect = image.width / image.height
+        upright = picture.size[0] / picture.size[1]
         is_swapped = not picture.is_square and math.isclose(aspect * upright, 1, rel_tol=0.005)
         is_same = not picture.is_square and math.isclose(aspect, upright, rel_tol=0.005)
         is_told = picture.turn.transpose and (is_same or is_swapped)

@@ -48,7 +48,8 @@ class CocoImage:
     def add_box(self, box: Sequence[float], kind: int) -> None:
         """Add a box of left, top, width and height, or count it as unusable."""
         left, top, width, height = map(float, box)
-        right, bottom = left + width, top + height
+        right = left + width
+        bottom = top + height
         is_inside = min(right, self.width) > max(left, 0) and min(bottom, self.height) > max(top, 0)
         if is_inside and math.isfinite(right + bottom):
             self.clipped += max(-left, -top, right - self.width, bottom - self.height) > 1
@@ -84,7 +85,9 @@ def read_coco_file(path: str, classes: Sequence[str]) -> tuple[tuple[str, ...], 
 
 
 def _parse_image(entry: Mapping[str, Any], index: int) -> CocoImage:
-    file, width, height = str(entry["file_name"]), float(entry["width"]), float(entry["height"])
+    file = str(entry["file_name"])
+    width = float(entry["width"])
+    height = float(entry["height"])
     if ".." in Path(file).parts or Path(file).is_absolute() or min(width, height) < 1:
         raise ValueError
     patient = str(entry["patient"]) if "patient" in entry else None

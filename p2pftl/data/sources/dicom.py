@@ -116,7 +116,8 @@ class Dicom(DicomSource):
                 at_site=self.at_site,
                 further=self.columns,
             )
-        label, reader = self._resolve_label_source(), self._make_reader(FolderReader)
+        label = self._resolve_label_source()
+        reader = self._make_reader(FolderReader)
         notes = reader.notes
         slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
         slices.sort(key=_IDS)  # so that the names of files do not decide which of two copies stays
@@ -128,7 +129,8 @@ class Dicom(DicomSource):
             notes.findings += unify_labels([item for item, _ in pairs], self, "slices")
         pairs = _drop_copies(pairs, notes, self.independent_patients)
         pairs.sort(key=lambda pair: (pair[0].patient, *_slice_sort_key(pair[1].header)))
-        items, slices = [item for item, _ in pairs], [entry for _, entry in pairs]
+        items = [item for item, _ in pairs]
+        slices = [entry for _, entry in pairs]
         classes = number_labels(items, self, self.path)
         self._note_series(slices, notes)
         if self.block:
@@ -159,7 +161,8 @@ class Dicom(DicomSource):
             )
             for file, rows in rows_by_file.items()
         ]
-        cache, found = self.open_cache(), []
+        cache = self.open_cache()
+        found = []
         pixels = cache.allocate((len(samples), self.size, self.size), np.int16)
         decoded_files = cache.load(SliceDecoder(self.size), files)
         for file, rows, decoded in zip(files, rows_by_file.values(), decoded_files, strict=True):
@@ -208,7 +211,8 @@ class Dicom(DicomSource):
                 labelled.append((entry, name))
                 continue
             other = "name its boxes UID_FRAME.xml" if label == "boxes" else "use a manifest"
-            problem, fix = f"{label} gives no label", f"{other}, or set broken: skip"
+            problem = f"{label} gives no label"
+            fix = f"{other}, or set broken: skip"
             error = DataError(codes.INVALID_LABEL, problem, where=entry.file.where, fix=fix)
             notes.leave_out("slices", error)
         if not labelled:
@@ -310,7 +314,8 @@ def _find_patients(
 
 def _drop_copies(pairs: Sequence[_Pair], notes: Notes, independent: bool) -> list[_Pair]:
     """Return the slices that are no copy of an earlier one, with pseudonyms; count the others."""
-    items, kept = [item for item, _ in pairs], []
+    items = [item for item, _ in pairs]
+    kept = []
     originals = find_originals(items, same_patient=False, within_patients=independent)
     for (item, entry), first in zip(pairs, originals, strict=True):
         if item is first:

@@ -152,7 +152,8 @@ class Domains(DataSource):
         listed: list[tuple[DataSource, Catalogue]] = []  # to read the headers of a folder once
         catalogues: dict[str, Catalogue] = {}
         for twin, name in domain_names.items():
-            domain, domain_seed = self.domains[name], _derive_domain_seed(seed, name)
+            domain = self.domains[name]
+            domain_seed = _derive_domain_seed(seed, name)
             full = next((known for source, known in listed if source == domain.source), None)
             if full is None:
                 full = domain.source.list_samples({twin: scanners[twin]}, domain_seed)

@@ -95,9 +95,11 @@ class PictureDecoder(FileDecoder[ImageFacts]):
     def decode(self, item: ListedFile) -> Decoded[ImageFacts]:
         stored, reasons, turn = _decode_image(item.path, item.where)
         height, width = stored.shape
-        levels, own_range = stored.astype(np.float32), None
+        levels = stored.astype(np.float32)
+        own_range = None
         if stored.dtype != np.uint8:
-            own_range, (black, white) = (int(stored.min()), int(stored.max())), self.deep_range
+            own_range = (int(stored.min()), int(stored.max()))
+            (black, white) = self.deep_range
             levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
         if self.stretch:
             levels = resize_to_square(levels, self.size)
@@ -163,7 +165,8 @@ def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
 
 def _identify_image(file: BinaryIO, where: str) -> Image.Image:
     """Return the image in a file, unless its format is unknown or it has too many pixels."""
-    problem, fix = f"has more than {PIXEL_CAP >> 20} million pixels", "scale it down"
+    problem = f"has more than {PIXEL_CAP >> 20} million pixels"
+    fix = "scale it down"
     try:
         image = Image.open(file, formats=sorted(set(FORMATS.values())))
         if image.width * image.height <= PIXEL_CAP:
@@ -171,7 +174,8 @@ def _identify_image(file: BinaryIO, where: str) -> Image.Image:
     except Image.DecompressionBombError:
         pass
     except Exception:
-        problem, fix = "is not an image of a known format", "allowed: " + ", ".join(sorted(FORMATS))
+        problem = "is not an image of a known format"
+        fix = "allowed: " + ", ".join(sorted(FORMATS))
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 

@@ -189,7 +189,8 @@ class Images(SiteSource):
         self, files: Sequence[ListedFile]
     ) -> tuple[npt.NDArray[np.uint8], list[ImageFacts]]:
         """Return the pixels of image files as [N, size, size], and the facts of each."""
-        cache, facts = self.open_cache(), []
+        cache = self.open_cache()
+        facts = []
         pixels = cache.allocate((len(files), self.size, self.size), np.uint8)
         for image, decoded in zip(pixels, cache.load(self.decoder, files), strict=True):
             image[:] = decoded.arrays["grey"]
@@ -251,7 +252,8 @@ class Images(SiteSource):
         rows = []
         for number, path in enumerate(files, 1):
             parts = [name for name, _ in folders[path]]
-            where, scanner = name_file_by_rank(root, number, len(files)), parts[0] * (depth == 2)
+            where = name_file_by_rank(root, number, len(files))
+            scanner = parts[0] * (depth == 2)
             rows.append(ManifestRow(where, path, parts[depth - 1], scanner=scanner))
         if depth == 2:
             _check_same_classes(rows, dict(folders[path][0] for path in files), root)
@@ -406,7 +408,8 @@ def _list_table_images(rows: Sequence[ManifestRow], notes: Notes) -> list[Manife
                 fix="remove the line",
             )
         for number, file in enumerate(files, 1):
-            where, patient = name_file_by_rank(row.where, number, len(files)), row.patient
+            where = name_file_by_rank(row.where, number, len(files))
+            patient = row.patient
             named.setdefault(
                 file, replace(row, file=file, where=where, patient=patient or row.where)
             )

@@ -112,7 +112,8 @@ class LabelledVolumes(VolumeSource):
         manifest = read_manifest(
             self.manifest, self.path, self.targets, at_site=self.at_site, further=self.columns
         )
-        notes, lines = finder.notes, len(manifest.rows)
+        notes = finder.notes
+        lines = len(manifest.rows)
         notes.findings += manifest.findings
         finder.index_files((row.file, row.where) for row in manifest.rows)
         found = [
@@ -143,7 +144,8 @@ class LabelledVolumes(VolumeSource):
         Raises:
             DataError: E3xx; E341 if files have changed since they were listed
         """
-        decoder, pixel_mm = self._make_decoder(), self.spacing[-1]
+        decoder = self._make_decoder()
+        pixel_mm = self.spacing[-1]
         voxels = self.open_cache().allocate((len(samples), *decoder.shape), np.int16)
         for box, decoded in zip(voxels, self._load(decoder, samples), strict=True):
             box[:] = decoded.arrays["hu"]
@@ -203,5 +205,6 @@ def _check_listed_once(volumes: Sequence[VolumeFiles]) -> None:
     first: dict[Path, str] = {}
     for volume in volumes:
         if (other := first.setdefault(volume.paths[0].resolve(), volume.where)) != volume.where:
-            problem, fix = f"one of its volumes is already in {other}", "keep one of the lines"
+            problem = f"one of its volumes is already in {other}"
+            fix = "keep one of the lines"
             raise DataError(codes.INVALID_MANIFEST, problem, where=volume.where, fix=fix)

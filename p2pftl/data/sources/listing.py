@@ -58,7 +58,8 @@ def unify_labels(items: Sequence[ListedItem], source: SiteSource, unit: str) -> 
     """Give each class one spelling, and return the notes; `unit` is a plural such as "slices"."""
     if source.targets:
         return ()
-    names, sites = [item.class_name for item in items], [item.row.scanner for item in items]
+    names = [item.class_name for item in items]
+    sites = [item.row.scanner for item in items]
     names, findings = unify_spellings(names, sites, source.get_declared_classes(), unit)
     for item, name in zip(items, names, strict=True):
         item.class_name = name
@@ -69,7 +70,8 @@ def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) ->
     """Set the labels, and return `Catalogue.classes`. Raises the errors of `number_classes`."""
     if source.targets:
         return source.targets
-    names, places = [item.class_name for item in items], [item.where for item in items]
+    names = [item.class_name for item in items]
+    places = [item.where for item in items]
     order = source.get_declared_classes()
     classes, labels = number_classes(names, order, places, root, source.at_site)
     for item, label in zip(items, labels, strict=True):
@@ -156,7 +158,8 @@ def group_into_bags(
         )
         return (Finding(codes.INVALID_LABEL, problem),)
     unit = _name_unit([[items[row].series for row in rows] for rows in groups], manifest, column)
-    bags, series = number_keys(keys).tolist(), number_keys(item.series for item in items).tolist()
+    bags = number_keys(keys).tolist()
+    series = number_keys(item.series for item in items).tolist()
     for item, *numbers in zip(items, bags, series, strict=True):
         item.place = BagPlace(unit, *numbers)
     return ()

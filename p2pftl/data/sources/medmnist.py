@@ -60,7 +60,8 @@ class MedMnist(DataSource):
         """
         known = _import_info().INFO
         if self.name not in known:
-            problem, fix = f"MedMNIST has no {self.name}", suggest_name(self.name.lower(), known)
+            problem = f"MedMNIST has no {self.name}"
+            fix = suggest_name(self.name.lower(), known)
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="data.name", fix=fix)
         if self.resolution not in (None, *self._resolutions):
             problem = f"{self.name} has no resolution {self.resolution}"
@@ -80,8 +81,10 @@ class MedMnist(DataSource):
             DataError: E301 if it cannot be downloaded, E330 if it is another file; those of `Npz`
         """
         archive = self._archive
-        path, suffix = Path(archive.path), _SUFFIXES[self._side]
-        url, expected = self._info[f"url{suffix}"], self._info[f"MD5{suffix}"]
+        path = Path(archive.path)
+        suffix = _SUFFIXES[self._side]
+        url = self._info[f"url{suffix}"]
+        expected = self._info[f"MD5{suffix}"]
         fix = f"download {url} and save it as {path}"
         if not path.exists() and not self._download(path):
             problem = f"{path.name} is not there and cannot be downloaded"

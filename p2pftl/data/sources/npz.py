@@ -104,7 +104,8 @@ class Npz(SiteSource):
         Raises:
             DataError: E330, E331, E333; E307 or E509 if the cache cannot be written
         """
-        cache, decoder = self.open_cache(), self._decoder
+        cache = self.open_cache()
+        decoder = self._decoder
         pixels = cache.allocate((len(samples), *decoder.shape), np.uint8)
         parts = [_Part(self.path, name) for name in sorted({sample.split for sample in samples})]
         for part, decoded in zip(parts, cache.load(decoder, parts), strict=True):
@@ -200,7 +201,8 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
         name = f"{part.name}_images"
         if f"{name}.npy" not in archive.namelist():
             if part.name == "train":
-                problem, fix = f"has no array {name}", "MedMNIST names: train_images, train_labels"
+                problem = f"has no array {name}"
+                fix = "MedMNIST names: train_images, train_labels"
                 raise DataError(codes.UNREADABLE_IMAGE, problem, where=part.where, fix=fix)
             nothing = _PartFacts(np.empty((0, 1), np.int64), np.empty((0, 16), np.uint8))
             return Decoded(nothing, {"images": np.empty((0, *self.shape), np.uint8)})
@@ -228,9 +230,11 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
         """Return the shape of one image or volume, without a single channel."""
         one = shape[1:3] if shape[3:] == (1,) else shape[1:]
         if self.slices:
-            sides, allowed = one[1:] * (one[:1] == (self.slices,)), f"[N, {self.slices}, H, W]"
+            sides = one[1:] * (one[:1] == (self.slices,))
+            allowed = f"[N, {self.slices}, H, W]"
         else:
-            sides, allowed = one[:2] if one[2:] == (3,) else one, "[N, H, W] or [N, H, W, 1 or 3]"
+            sides = one[:2] if one[2:] == (3,) else one
+            allowed = "[N, H, W] or [N, H, W, 1 or 3]"
         has_size = len(sides) == 2 and all(8 <= side <= SIDE_CAP for side in sides)
         if dtype == np.uint8 and has_size and shape[0] <= COUNT_CAP:
             return one
@@ -241,8 +245,10 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
 
     def _read_labels(self, archive: zipfile.ZipFile, part: _Part, count: int) -> npt.NDArray[Any]:
         """Return the labels of `count` images as [count, 1 or targets] int64."""
-        name, width = f"{part.name}_labels", self.targets or 1
-        problem, fix = f"has no array {name}", "add the labels"
+        name = f"{part.name}_labels"
+        width = self.targets or 1
+        problem = f"has no array {name}"
+        fix = "add the labels"
         if f"{name}.npy" in archive.namelist():
             with _open_array(archive, name, part.where) as (stream, shape, dtype):
                 fits = shape == (count, width) or (shape, width) == ((count,), 1)
@@ -274,6 +280,7 @@ def _open_array(
         if stream.tell() + math.prod(shape) * dtype.itemsize > member.file_size:
             raise DataError(codes.UNREADABLE_IMAGE, f"{name} is cut short", where=where, fix=_AGAIN)
         if is_fortran and len(shape) > 1:
-            problem, fix = f"{name} is in Fortran order", "save it with numpy.ascontiguousarray"
+            problem = f"{name} is in Fortran order"
+            fix = "save it with numpy.ascontiguousarray"
             raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
         yield stream, shape, dtype

@@ -16,9 +16,13 @@ from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Group, Sample, Sit
 from p2pftl.data.split import group_by_patient
 from p2pftl.data.volumes.cohort import VolumeCohort
 
-BINS, MAX_NAMES, MAX_NAME_LENGTH = 32, 32, 100
+BINS = 32
+MAX_NAMES = 32
+MAX_NAME_LENGTH = 100
 RANGES = {"HU": (-1024, 1024), "grey": (0, 256)}  # the outer bins take what lies beyond
-SAMPLED_PATIENTS, SAMPLED_IMAGES, SAMPLED_SIDE = 32, 3, 64
+SAMPLED_PATIENTS = 32
+SAMPLED_IMAGES = 3
+SAMPLED_SIDE = 64
 PROFILED_TWINS = 24
 
 Item = TypeVar("Item")

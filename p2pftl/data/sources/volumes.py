@@ -115,7 +115,8 @@ class Volumes(VolumeSource):
         Raises:
             DataError: E3xx
         """
-        finder, listing = self._make_finder(), self._list_cases()
+        finder = self._make_finder()
+        listing = self._list_cases()
         patterns = self._choose_patterns(listing)
         decoder = CaseDecoder(
             patterns, listing.labels, self.spacing, self.window, self.automatic_masks
@@ -124,7 +125,8 @@ class Volumes(VolumeSource):
         cases = self._index_cases(listing, decoder, finder)
         finder.notes.findings += explain_accounts([own.facts.account for own in cases])
         finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
-        are_named, volumes = listing.names_patients, [own.files for own in cases]
+        are_named = listing.names_patients
+        volumes = [own.files for own in cases]
         nested = _find_nesting(cases, tuple(patterns))
         finder.notes.findings += (
             Finding(codes.MASK_CHANGED, f"answers for {outer} include {', '.join(inner)}")
@@ -154,7 +156,9 @@ class Volumes(VolumeSource):
                 [], [], np.ones((0, len(names)), bool), self.spacing, self.window, names
             )
         decoder = replace(cases[0].decoder, spacing=self.spacing, window=self.window)
-        volumes, masks, originals = [], [], []
+        volumes = []
+        masks = []
+        originals = []
         for own, decoded in zip(cases, self._load(decoder, cases), strict=True):
             volumes.append(decoded.arrays["image"])
             masks.append(decoded.arrays["labels"])
@@ -175,7 +179,8 @@ class Volumes(VolumeSource):
     def _make_item(
         self, own: _ListedCase, make_sample: Callable[..., Sample], is_named: bool
     ) -> ListedItem:
-        case, checksum = own.case, own.facts.checksum
+        case = own.case
+        checksum = own.facts.checksum
         make_sample = partial(make_sample, files=own.files, checksum=checksum)
         return ListedItem(
             case.image,
@@ -224,7 +229,8 @@ class Volumes(VolumeSource):
             cases[k] = _ListedCase(index, case, files, facts, contoured)
             make_error = _make_automatic_error if automatic else _make_no_structure_error
             results.append(facts.volume if known else make_error(case.where))
-        used, total = finder.check_volumes(volumes, results, self.window), len(listing.cases)
+        used = finder.check_volumes(volumes, results, self.window)
+        total = len(listing.cases)
         if not used:
             raise finder.notes.make_empty_error("volume", self.path)
         problem = "have no volume that is used"
@@ -237,7 +243,8 @@ class Volumes(VolumeSource):
         Raises:
             DataError: E333 for structures that are missing, unknown, or no regular expression
         """
-        problem, fix = "", ""
+        problem = ""
+        fix = ""
         texts = self.structures or {
             name: re.escape(name) for name in listing.labels or listing.structures
         }
@@ -249,9 +256,11 @@ class Volumes(VolumeSource):
                 fix = "escape brackets and other signs with \\"
         unknown = sorted(set(self.complete) - set(texts))
         if not texts:
-            problem, fix = "no structures are named", "for example structures: {liver: (?i)liver}"
+            problem = "no structures are named"
+            fix = "for example structures: {liver: (?i)liver}"
         elif len(texts) > MAX_STRUCTURES:
-            problem, fix = f"{len(texts)} structures", f"allowed: 1..{MAX_STRUCTURES}"
+            problem = f"{len(texts)} structures"
+            fix = f"allowed: 1..{MAX_STRUCTURES}"
         elif unknown:
             problem = f"complete: {unknown[0]} is not one of the structures"
             fix = suggest_name(unknown[0], texts)
@@ -282,7 +291,8 @@ def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[st
         common.update({(outer, inner): count for outer, inner, count in own.facts.overlaps})
     nested: dict[str, list[str]] = {}
     for (j, k), count in sorted(common.items()):
-        outer, inner = names[j - 1], names[k - 1]
+        outer = names[j - 1]
+        inner = names[k - 1]
         size = sum(own.facts.sizes.get(inner, 0) for own in cases if outer in own.contoured)
         if count >= NESTED_SHARE * size:
             nested.setdefault(outer, []).append(inner)
@@ -314,7 +324,8 @@ def _explain_missing_structures(
     cases: Sequence[_ListedCase], names: Sequence[str]
 ) -> list[Finding]:
     """Return notes on the structures that no mask has, and on those that some masks lack."""
-    findings, present = [], {name for own in cases for name in own.present}
+    findings = []
+    present = {name for own in cases for name in own.present}
     if nowhere := [name for name in names if name not in present]:
         problem = f"no mask has a voxel of {', '.join(nowhere)}; check data.structures"
         findings.append(Finding(codes.INVALID_LABEL, problem))

@@ -68,7 +68,8 @@ def add_accounts(accounts: Iterable[Account], fate: Fate) -> Counter[str]:
 
 def explain_accounts(accounts: Sequence[Account]) -> list[Finding]:
     """Return a note for each loss or change in some volumes, with its count by structure."""
-    in_file, findings = add_accounts(accounts, Fate.IN_FILE), []
+    in_file = add_accounts(accounts, Fate.IN_FILE)
+    findings = []
     for fate in Fate:
         counts = add_accounts(accounts, fate)
         if fate in (Fate.IN_FILE, Fate.KEPT) or not counts:

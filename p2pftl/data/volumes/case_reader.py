@@ -160,7 +160,8 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         self, decoded: Decoded[CaseFacts], contoured: Collection[str]
     ) -> OriginalMasks:
         """Return the original masks of a case; a contoured structure that they lack is empty."""
-        facts, regions = decoded.facts, {}
+        facts = decoded.facts
+        regions = {}
         for number, name in enumerate(self.patterns, 1):
             if name in facts.boxes:
                 box = tuple(slice(*limits) for limits in facts.boxes[name])

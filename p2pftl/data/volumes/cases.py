@@ -97,7 +97,8 @@ class CaseList:
         known = sorted({case.site for case in self.cases} - {""})
         for site in sites:
             if site not in known:
-                problem, fix = f"no case is from the site {site}", suggest_name(site, known)
+                problem = f"no case is from the site {site}"
+                fix = suggest_name(site, known)
                 raise DataError(codes.SCANNER_MISMATCH, problem, where="data.sites", fix=fix)
         chosen = replace(self, cases=tuple(c for c in self.cases if c.site in (sites or [c.site])))
         notes = []
@@ -167,7 +168,8 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
                 codes.INVALID_MANIFEST, problem, where=where, fix="keep one of the lines"
             )
         images[image] = str(number)
-        patient, site = cells.get("patient", ""), cells.get("site", "")
+        patient = cells.get("patient", "")
+        site = cells.get("site", "")
         if max(len(patient), len(site)) > TEXT_CAP:
             problem = f"patient or site has more than {TEXT_CAP} characters"
             raise DataError(codes.INVALID_MANIFEST, problem, where=where)
@@ -242,7 +244,8 @@ def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[Findin
         doubt = Finding(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
         return None, () if found else (doubt,)
     if not found:
-        problem, fix = f"none of its {len(names)} channels is called CT", "give that name to the CT"
+        problem = f"none of its {len(names)} channels is called CT"
+        fix = "give that name to the CT"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in {found[0]} is read"
     return found[0], (Finding(codes.NOT_A_CT_SLICE, problem),)
@@ -254,7 +257,8 @@ def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]
     Raises:
         DataError: E334 if the file is damaged, or has an ignore label
     """
-    problem, fix = "is not nnU-Net's list of labels", 'write "labels": {"liver": 1}'
+    problem = "is not nnU-Net's list of labels"
+    fix = 'write "labels": {"liver": 1}'
     with suppress(ValueError, KeyError, TypeError, AttributeError):
         pairs = content["labels"].items()
         if all(key.isdecimal() and isinstance(name, str) for key, name in pairs):  # nnU-Net 1
@@ -265,7 +269,8 @@ def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]
             labels[name] = (*labels.get(name, ()), *filter(None, values))
         if "ignore" not in labels:
             return {name: values for name, values in labels.items() if values}
-        problem, fix = "has an ignore label, which cannot be read", "use fully labelled cases only"
+        problem = "has an ignore label, which cannot be read"
+        fix = "use fully labelled cases only"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
 
 
@@ -296,13 +301,17 @@ def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
     folders = {file.parent.name for file in root.glob(f"*/{IMAGE_FILE}")}
     cases: dict[str, Case] = {}
     for number, cells in table.lines:
-        name, where = cells["image_id"], f"{table.name}:{number}"
+        name = cells["image_id"]
+        where = f"{table.name}:{number}"
         if name in cases:
-            problem, fix = f"this image_id is already in {cases[name].where}", "keep one line"
+            problem = f"this image_id is already in {cases[name].where}"
+            fix = "keep one line"
             raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
         if name in folders:
-            site, split = _name_site(cells, site_by), parse_split(cells.get("split", ""), where)
-            image, masks = root / name / IMAGE_FILE, root / name / MASK_FOLDER
+            site = _name_site(cells, site_by)
+            split = parse_split(cells.get("split", ""), where)
+            image = root / name / IMAGE_FILE
+            masks = root / name / MASK_FOLDER
             cases[name] = Case(where, image, masks, name, site, split)
     if not cases:
         problem = f"no image_id names a folder with {IMAGE_FILE}"
@@ -335,7 +344,9 @@ def _list_masks(case: Case) -> set[str]:
 
 def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: int) -> list[Finding]:
     """Return notes on lines without a volume, volumes without a line, and unknown sites."""
-    lines, used, code = len(table.lines), len(cases), codes.INVALID_MANIFEST
+    lines = len(table.lines)
+    used = len(cases)
+    code = codes.INVALID_MANIFEST
     unknown = sum(case.site == UNKNOWN_SITE for case in cases.values())
     findings = [
         Finding(code, f"of {META_FILE} have no {IMAGE_FILE}", lines - used, lines, "lines"),

@@ -85,7 +85,8 @@ class VolumeCohort:
         """Return the masks against which the answer for a patient is scored."""
         if self.originals:
             return self.originals[row]
-        mask, numbers = self.masks[row], np.flatnonzero(self.contoured[row]) + 1
+        mask = self.masks[row]
+        numbers = np.flatnonzero(self.contoured[row]) + 1
         geometry = Geometry.from_affine(np.diag([*self.spacing_mm, 1]), mask.shape)
         return OriginalMasks(split_label_map(mask, numbers.tolist()), geometry)
 

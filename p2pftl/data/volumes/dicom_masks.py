@@ -114,7 +114,8 @@ def read_segments(
 def check_references(path: Path, image: Path, where: str) -> None:
     """Raise E342 if an RTSTRUCT or SEG names other series, or else frames, than a slice has."""
     own = read_elements(image, where, "SeriesInstanceUID", "FrameOfReferenceUID")
-    named, uid = identify_dicom_file(path).references, own.text("SeriesInstanceUID")
+    named = identify_dicom_file(path).references
+    uid = own.text("SeriesInstanceUID")
     if not named:
         mask = read_elements(path, where, "FrameOfReferenceUID", "StructureSetROISequence")
         regions = mask.items("StructureSetROISequence")
@@ -212,7 +213,8 @@ def _combine_areas(
     Others are joined, and one that is stored twice does not erase itself.
     """
     box = join_boxes(area.box for area, _ in areas)
-    filled, seen = np.zeros(measure_box(box), np.bool_), set()
+    filled = np.zeros(measure_box(box), np.bool_)
+    seen = set()
     for area, is_xor in sorted(areas, key=lambda pair: -pair[0].size):
         if (key := (repr(area.box), area.bits.tobytes())) in seen:
             for fate in (Fate.IN_FILE, Fate.REPEATED):
@@ -230,7 +232,8 @@ def _fill_contour(points: Points, k: int) -> Region:
     """Return the voxels of slice `k` whose centres are inside a contour, also beyond the image."""
     top, left = np.floor(points[:, 1:].min(0)).astype(int)
     row, column = (points[:, 1:] - (top, left)).T
-    next_row, next_column = np.roll(row, -1), np.roll(column, -1)
+    next_row = np.roll(row, -1)
+    next_column = np.roll(column, -1)
     # where a line from the left enters or leaves the contour
     crossings = np.zeros((int(row.max()) + 1, int(column.max()) + 3), np.uint8)
     lines = np.arange(len(crossings))[:, None]
@@ -276,7 +279,8 @@ def _place_frame(
     whole = np.rint(corners).astype(int)
     sides = whole[1:] - whole[0]  # down the frame, and across it
     if sides[0, 2]:
-        mask, sides = mask.T, sides[::-1]
+        mask = mask.T
+        sides = sides[::-1]
     fits = np.array_equal(np.abs(sides), [[0, mask.shape[0], 0], [0, 0, mask.shape[1]]])
     if not fits or np.abs(corners - whole).max() > TOLERANCE:
         raise DataError(
@@ -285,6 +289,7 @@ def _place_frame(
             where=where,
             fix="export them on the voxels of the series",
         )
-    down, across = sides[0, 1], sides[1, 2]
+    down = sides[0, 1]
+    across = sides[1, 2]
     start = whole[0, 1:] + np.minimum((down + 1, across + 1), 0)
     return Region.from_mask(mask[None, :: np.sign(down), :: np.sign(across)], (k, *start))

@@ -28,7 +28,8 @@ from p2pftl.data.volumes.grid import allocate
 
 MIN_GAP_MM = 0.01
 # as multiples of the usual distance: one slice may be missing, with a note, but not two in a row
-WIDE_GAP, MAX_GAP = 1.5, 2.5
+WIDE_GAP = 1.5
+MAX_GAP = 2.5
 MAX_COSINE_DIFFERENCE = 1e-3
 
 KIND_TAGS = (
@@ -71,7 +72,8 @@ def identify_dicom_file(path: Path) -> FileKind:
     """Return what a DICOM file is, without reading its pixels."""
     with suppress(DataError):
         header = read_elements(path, "", *KIND_TAGS)
-        modality, series = header.text("Modality"), header.text("SeriesInstanceUID")
+        modality = header.text("Modality")
+        series = header.text("SeriesInstanceUID")
         return FileKind(modality, series, find_references(header))
     return FileKind()
 
@@ -89,7 +91,8 @@ def read_series(
         DataError: E310..E323; E341 if they are no longer a volume
     """
     headers: list[SliceHeader] = []
-    fingerprints, reasons = [], list[Reason]()
+    fingerprints = []
+    reasons = list[Reason]()
     for path, places in groupby(slices, key=itemgetter(0)):
         with open_slices(path, where) as (present, data):
             for _, frame in places:
@@ -133,7 +136,8 @@ def _compute_geometry(slices: Sequence[SliceHeader]) -> Geometry:
     assert first.spacing
     corners = np.array([header.corner for header in slices], np.float64)
     steps = np.reshape(first.orientation, (2, 3))[::-1] * np.reshape(first.spacing, (2, 1))
-    turn, shape = first.turn, _measure_shape(first)
+    turn = first.turn
+    shape = _measure_shape(first)
     if turn.transpose:
         steps = steps[::-1]
     for step, size, flip in zip(steps, shape, (turn.flip_rows, turn.flip_columns), strict=True):

@@ -78,7 +78,9 @@ class Geometry:
     @property
     def affine(self) -> Affine:
         """Affine through the first and the last slice. It is exact only if `is_even`."""
-        first, last, gaps = np.array(self.corners[0]), self.corners[-1], self.shape[0] - 1
+        first = np.array(self.corners[0])
+        last = self.corners[-1]
+        gaps = self.shape[0] - 1
         step = (last - first) / gaps if gaps else self.normal * self.thicknesses[0]
         affine = np.eye(4)
         affine[:3] = np.transpose([step, self.row_step, self.column_step, first])
@@ -118,7 +120,8 @@ class Geometry:
         Rounded, it is the slice in which a point lies. Outside the volume it is below -0.5 or above
         slices - 0.5, and at most one slice away.
         """
-        positions, thicknesses = self.positions, self.thicknesses
+        positions = self.positions
+        thicknesses = self.thicknesses
         padded = [positions[0] - thicknesses[0], *positions, positions[-1] + thicknesses[-1]]
         return np.asarray(np.interp(points @ self.normal, padded, np.arange(len(padded)) - 1))
 

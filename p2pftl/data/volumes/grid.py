@@ -53,7 +53,8 @@ def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | No
             pixels and of the thin slices
     """
     part = geometry.crop(box)
-    normal, steps = part.normal, np.array([part.row_step, part.column_step])
+    normal = part.normal
+    steps = np.array([part.row_step, part.column_step])
     across = steps[1] / np.linalg.norm(steps[1])
     axes = np.array([normal, np.cross(normal, across), across])
     # the axes that are nearest to head, back and left
@@ -66,7 +67,8 @@ def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | No
     outline = np.array(list(product(*((-0.5, size - 0.5) for size in part.shape[1:])))) @ steps
     faces = [part.corners + np.outer(part.thicknesses, side * normal) for side in (-0.5, 0.5)]
     points = (np.concatenate(faces)[:, None] + outline).reshape(-1, 3) @ axes.T
-    low, high = points.min(0), points.max(0)
+    low = points.min(0)
+    high = points.max(0)
     shape = np.maximum(1, np.rint(np.round((high - low) / spacing, _DIGITS))).astype(int)
     affine = np.eye(4)
     affine[:3, :3] = axes.T * spacing
@@ -113,9 +115,11 @@ def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
     Returns:
         int16 HU in the shape of the grid, memory-mapped if large
     """
-    image, source = allocate(grid.shape, np.int16), geometry.crop(grid.box)
+    image = allocate(grid.shape, np.int16)
+    source = geometry.crop(grid.box)
     planes, target = _view_as_slices(image, grid, source)
-    hu, scanned = hu[grid.box], np.ones(source.shape[1:], np.uint8)
+    hu = hu[grid.box]
+    scanned = np.ones(source.shape[1:], np.uint8)
 
     @lru_cache(maxsize=2)
     def sample(j: int) -> Array:  # all planes of the grid have the same pixels
@@ -123,7 +127,8 @@ def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
         return np.where(inside, _sample_slice(hu[j], source, j, target, 0, order=1), PADDING_HU)
 
     for k, position in enumerate(_match_slices(source, target)):
-        before, weight = sample(math.floor(position)), position % 1
+        before = sample(math.floor(position))
+        weight = position % 1
         planes[k] = np.rint(before + weight * (sample(math.ceil(position)) - before))
     return image
 
@@ -134,7 +139,8 @@ def resample_labels(labels: Array, geometry: Geometry, grid: Grid) -> Array:
     Returns:
         An array of the same dtype in the shape of the grid, memory-mapped if large
     """
-    result, source = allocate(grid.shape, labels.dtype), geometry.crop(grid.box)
+    result = allocate(grid.shape, labels.dtype)
+    source = geometry.crop(grid.box)
     planes, target = _view_as_slices(result, grid, source)
     _copy_nearest(labels[grid.box], source, planes, target, "grid-constant")
     return result
@@ -147,7 +153,8 @@ def restore_labels(labels: Array, grid: Grid, geometry: Geometry) -> Array:
         An array of the same dtype in the shape of the volume, 0 outside `grid.box`; memory-mapped
         if large
     """
-    result, target = allocate(geometry.shape, labels.dtype), geometry.crop(grid.box)
+    result = allocate(geometry.shape, labels.dtype)
+    target = geometry.crop(grid.box)
     planes, source = _view_as_slices(labels, grid, target)
     _copy_nearest(planes, source, result[grid.box], target, "nearest")
     return result
@@ -190,7 +197,8 @@ def _sample_slice(
 
     points = np.array([(0, 0, 0), target.row_step, target.column_step]) + target.corners[k]
     pixels = source.find_pixels(points, j)
-    matrix, offset = (pixels[1:] - pixels[0]).T.round(_DIGITS), pixels[0].round(_DIGITS)
+    matrix = (pixels[1:] - pixels[0]).T.round(_DIGITS)
+    offset = pixels[0].round(_DIGITS)
     dtype = np.float32 if order else image.dtype
     return np.asarray(
         ndimage.affine_transform(image, matrix, offset, target.shape[1:], dtype, order, mode)
@@ -219,5 +227,6 @@ def allocate(shape: Shape, dtype: DTypeLike) -> Array:
     try:
         return map_temporary(shape, dtype)
     except OSError:
-        problem, fix = "no room for a large volume", "free some space, or set TMPDIR"
+        problem = "no room for a large volume"
+        fix = "free some space, or set TMPDIR"
         raise UsageError(codes.DISK_FULL, problem, where=tempfile.gettempdir(), fix=fix) from None

@@ -48,7 +48,8 @@ class Drawing:
         def read(of_region: str, of_segment: str) -> str:
             return str(item.get(of_region) or item.get(of_segment) or "")
 
-        name, mark = read("ROIName", "SegmentLabel"), read("ROIDescription", "SegmentDescription")
+        name = read("ROIName", "SegmentLabel")
+        mark = read("ROIDescription", "SegmentDescription")
         algorithm = read("ROIGenerationAlgorithm", "SegmentAlgorithmType").strip().upper()
         key = mark if mark.startswith(NAME_MARK) else name.strip().casefold()
         return cls(name, key, algorithm == "AUTOMATIC")
@@ -67,7 +68,8 @@ class MaskChoice:
     """Decides which drawings count, while the files are read as `order_files` yields them."""
 
     def __init__(self, found: FoundStructures, takes_automatic: bool) -> None:
-        self._found, self._takes_automatic = found, takes_automatic
+        self._found = found
+        self._takes_automatic = takes_automatic
         self._age = ("", 0)  # of the file that is being read; newer is greater
         self._ages: dict[str, tuple[str, int]] = {}  # key of a drawing -> that of its newest file
         self._by_people: frozenset[str] | None = None  # known once their drawings are read
@@ -78,7 +80,8 @@ class MaskChoice:
         Args:
             places: file -> its place in the user's list; at equal times the later one is newer
         """
-        where, keywords = self._found.where, [key for pair in _MOMENTS for key in pair]
+        where = self._found.where
+        keywords = [key for pair in _MOMENTS for key in pair]
         ages = {
             path: (read_creation_time(read_elements(path, where, *keywords)), place)
             for path, place in places.items()
@@ -87,11 +90,13 @@ class MaskChoice:
             for path in sorted(ages, key=ages.__getitem__, reverse=True):
                 self._age = ages[path]
                 yield path
-            self._by_people, self._ages = frozenset(self._found.regions), {}
+            self._by_people = frozenset(self._found.regions)
+            self._ages = {}
 
     def admit(self, drawing: Drawing) -> list[str]:
         """Return the structures for which a drawing counts, and account for the others."""
-        found, is_turn_of_programs = self._found, self._by_people is not None
+        found = self._found
+        is_turn_of_programs = self._by_people is not None
         structures = found.match(drawing.name)
         if not is_turn_of_programs:
             found.count(Fate.UNMATCHED, [""], not structures)

@@ -74,7 +74,8 @@ def write_masks(
     Returns:
         "mask" and maybe "dicom_seg" -> file, and in what they are not as usual
     """
-    reasons, segmentation = [], b""
+    reasons = []
+    segmentation = b""
     if volume.nifti:
         image = _place_like_file(mask, volume.nifti)
     else:
@@ -115,7 +116,8 @@ def _place_in_patient(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
     affine = geometry.affine
     if not is_regular:
         grid = choose_grid(geometry, (slice(None),) * 3, None)
-        mask, affine = resample_labels(mask, geometry, grid), np.array(grid.affine)
+        mask = resample_labels(mask, geometry, grid)
+        affine = np.array(grid.affine)
     image: Any = nibabel.Nifti1Image(mask.T, None)  # type: ignore[no-untyped-call]
     for set_form in (image.set_qform, image.set_sform):
         set_form(RAS_TO_LPS @ affine[:, [2, 1, 0, 3]], "scanner")
@@ -172,7 +174,8 @@ def _read_sources(volume: VolumeFiles, slice_mm: float) -> list[Dataset]:
     sources = [read_source(path, volume.where, _SOURCE_KEYWORDS) for path in volume.paths]
     frame_of_reference = sources[0].get("FrameOfReferenceUID") or generate_uid()
     for source in sources:
-        source.FrameOfReferenceUID, source.Modality = frame_of_reference, "CT"
+        source.FrameOfReferenceUID = frame_of_reference
+        source.Modality = "CT"
         if "PixelSpacing" in source and (source.get("SliceThickness") or 0) <= 0:
             source.SliceThickness = round(slice_mm, 6)
         for keyword in _DECIMALS:

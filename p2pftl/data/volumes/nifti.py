@@ -82,11 +82,13 @@ def read_nifti(
     import nibabel
 
     check_regular_file(path, where)
-    problem, fix = "is no NIfTI file of one volume, or is damaged", "export it again"
+    problem = "is no NIfTI file of one volume, or is damaged"
+    fix = "export it again"
     with silence_pydicom(), suppress(Exception):  # its messages contain the path
         image: Any = nibabel.load(path)
         affine, reasons = _read_affine(image.header)
-        shape, channels = image.shape[:3], math.prod(image.shape[3:])
+        shape = image.shape[:3]
+        channels = math.prod(image.shape[3:])
         if not np.isfinite(affine).all() or np.linalg.cond(affine[:3, :3]) > 1e4:
             problem = "its sform or qform gives the voxels no size, or no three directions"
         elif (channels > 1) if channel is None else (channel >= channels):
@@ -113,7 +115,8 @@ def _read_voxels(image: Any, path: Path) -> Array:
 
 def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
     """Return the affine from the file's indices to mm, and what was converted or is in doubt."""
-    affine, reasons = np.asarray(header.get_best_affine(), np.float64), []
+    affine = np.asarray(header.get_best_affine(), np.float64)
+    reasons = []
     if not header["sform_code"] and not header["qform_code"]:
         reasons.append(_NO_ORIENTATION)
     elif header["sform_code"] and header["qform_code"] and not _forms_agree(header):
@@ -147,7 +150,8 @@ def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int], b
     """
     voxels, affine, reasons = read_nifti(path, where)
     found = np.unique(np.concatenate([np.unique(image[image != 0]) for image in voxels]))
-    problem, fix = "", "keep only masks beside the volume, or name the mask in a table"
+    problem = ""
+    fix = "keep only masks beside the volume, or name the mask in a table"
     if not (np.abs(found) < 2**31).all() or len(values := np.unique(np.rint(found))) > LABELS_CAP:
         problem = "its values are too many, too large or not finite"
     elif (np.abs(found - np.rint(found)) > _LABEL_TOLERANCE).any():

@@ -11,7 +11,9 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MAX_COSINE_DIFFERENCE, MIN_GAP_MM
 
 # More odd images than this are a second stack or phase, of which none is known to be the right one.
-FEW_IMAGES, FEW_SHARE, MAX_SHARE = 2, 0.05, 0.2
+FEW_IMAGES = 2
+FEW_SHARE = 0.05
+MAX_SHARE = 0.2
 
 
 def select_stack(

@@ -47,7 +47,8 @@ class Region:
         own = np.unpackbits(self.bits, count=math.prod(shape)).view(np.bool_).reshape(shape)
         if box is None:
             return own
-        mask, common = np.zeros(measure_box(box), np.bool_), intersect_boxes(box, self.box)
+        mask = np.zeros(measure_box(box), np.bool_)
+        common = intersect_boxes(box, self.box)
         mask[_locate_box(common, box)] = own[_locate_box(common, self.box)]
         return mask
 
@@ -98,7 +99,8 @@ def split_label_map(labels: Array, values: Iterable[int]) -> dict[int, Region]:
 
     values = list(values)
     box = bound_mask(labels)
-    part, start = labels[box], [side.start for side in box]
+    part = labels[box]
+    start = [side.start for side in box]
     boxes = find_objects(part, 255) if part.dtype == np.uint8 and part.size else None
     regions = {}
     for value in values:

@@ -150,7 +150,8 @@ class VolumeFinder(FolderReader):
             DataError: an error in `results`; E320 for values on another scale than the others
         """
         scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
-        trained, self.scale = self.scale, self.scale or expect_scale(scales, window)
+        trained = self.scale
+        self.scale = self.scale or expect_scale(scales, window)
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
             unit: Unit = "slices" if volume.slices else "files"

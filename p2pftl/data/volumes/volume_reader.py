@@ -132,10 +132,15 @@ def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
     Raises:
         DataError: E320 if they are normalised; E332, a NotASliceError, if all are the same
     """
-    hu, low, high, is_filled = allocate(voxels.shape, np.int16), np.inf, -np.inf, False
+    hu = allocate(voxels.shape, np.int16)
+    low = np.inf
+    high = -np.inf
+    is_filled = False
     for k, image in enumerate(voxels):
-        values, finite = image.astype(np.float32), np.isfinite(image)
-        low, high = values.min(initial=low, where=finite), values.max(initial=high, where=finite)
+        values = image.astype(np.float32)
+        finite = np.isfinite(image)
+        low = values.min(initial=low, where=finite)
+        high = values.max(initial=high, where=finite)
         is_filled |= not finite.all()
         hu[k] = np.where(finite, np.rint(values.clip(-(2**15), 2**15 - 1)), PADDING_HU)
     if high <= low:

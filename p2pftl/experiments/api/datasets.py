@@ -189,7 +189,10 @@ def _read_item(site: str, dataset: _Dataset, index: int) -> _Item:
 
 def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
     """Read all images once, without keeping them, and check that they fit together."""
-    extremes, places, labels, patients = [], [], set(), set()
+    extremes = []
+    places = []
+    labels = set()
+    patients = set()
     with _fix_random_state():
         first = next(_read_items(sites))
         _warn_of_random_transforms(sites)
@@ -223,7 +226,8 @@ def _warn_of_random_transforms(sites: Mapping[str, _Dataset]) -> None:
 
 
 def _check_like_first(item: _Item, first: _Item) -> None:
-    shape, (_, height, width) = item.values.shape, first.values.shape
+    shape = item.values.shape
+    (_, height, width) = first.values.shape
     if shape != first.values.shape or height != width or not MIN_SIDE <= width <= MAX_SIDE:
         other = f", {first.where} {list(first.values.shape)}" * (shape != first.values.shape)
         raise DataError(
@@ -244,8 +248,10 @@ def _choose_range(extremes: images.Values) -> images.ValueRange:
 
     Values from 0 to 1 and whole numbers up to 255 keep their scale, so 8-bit images stay exact.
     """
-    lows, highs = extremes[:, 0].min(0), extremes[:, 1].max(0)
-    low, high = float(lows.min()), float(highs.max())
+    lows = extremes[:, 0].min(0)
+    highs = extremes[:, 1].max(0)
+    low = float(lows.min())
+    high = float(highs.max())
     if high - low > 256:
         problem = f"the images have values from {low:.0f} to {high:.0f}, too many for 8 bits"
         raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where="data", fix=images.WINDOW_FIX)
@@ -285,7 +291,8 @@ def _find_classes(dataset: object) -> Iterator[tuple[str, ...]]:
 def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) -> str:
     """Write a PNG file for each image, and their table; return a hash of all of it."""
     make_private_folder(folder)
-    digest, rows = hashlib.sha256(), []
+    digest = hashlib.sha256()
+    rows = []
     changes: dict[str, list[tuple[float, int]]] = {site: [] for site in sites}
     numbers: dict[tuple[str, str], int] = {}  # the ids of patients are not written
     with _fix_random_state():
@@ -311,8 +318,10 @@ def _report_rounding(
     Args:
         changes: site -> for each image its largest change and its contrast, in grey levels
     """
-    black, white = np.min(value_range), np.max(value_range)
-    text, largest = f"values from {black:.3g} to {white:.3g} are rounded to 256 grey levels", 0.0
+    black = np.min(value_range)
+    white = np.max(value_range)
+    text = f"values from {black:.3g} to {white:.3g} are rounded to 256 grey levels"
+    largest = 0.0
     for site, rows in changes.items():
         errors, contrasts = np.array(rows).T
         if errors.max() < _EXACT:
@@ -339,5 +348,6 @@ def _check_images(folder: Path, survey: _Survey) -> None:
     try:
         Images(manifest=table, classes=tuple(survey.classes), cache_folder=None).list_samples({}, 0)
     except DataError as error:
-        where, fix = name_items(error.where), name_items(error.fix)
+        where = name_items(error.where)
+        fix = name_items(error.fix)
         raise DataError(error.code, error.problem, where=where, fix=fix) from None

@@ -119,8 +119,10 @@ def convert_batch(images: Any, size: int, value_range: ValueRange) -> tuple[Valu
 
 def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:
     """Refuse values far beyond the training range, and those that lack its normalisation."""
-    low, high = min(image.min() for image in values), max(image.max() for image in values)
-    black, white = np.min(value_range), np.max(value_range)
+    low = min(image.min() for image in values)
+    high = max(image.max() for image in values)
+    black = np.min(value_range)
+    white = np.max(value_range)
     margin = _RANGE_TOLERANCE * (white - black)
     was_normalised = black < -_RANGE_TOLERANCE or white > 1 + _RANGE_TOLERANCE
     if low < black - margin or high > white + margin or (was_normalised and 0 <= low <= high <= 1):

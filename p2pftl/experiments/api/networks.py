@@ -36,7 +36,8 @@ class DatasetInput(nn.Module):
 
     def __init__(self, network: nn.Module, value_range: ValueRange) -> None:
         super().__init__()
-        self.network, (self.black, self.white) = network, value_range[0]
+        self.network = network
+        (self.black, self.white) = value_range[0]
 
     def forward(self, images: Tensor) -> object:
         return self.network((images[:, :1] - self.black) / (self.white - self.black))
@@ -52,7 +53,8 @@ def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:
         ScenarioError: E140 if it gives no network
     """
     if not isinstance(model, nn.Module):
-        state, name = _hash_state(_try_builder(_make_builder(model))), f"build_{_get_name(model)}"
+        state = _hash_state(_try_builder(_make_builder(model)))
+        name = f"build_{_get_name(model)}"
         with suppress(ScenarioError):  # the source is not known, or needs more than it can take
             file = PolicyFile(f"{_FILE_STEM}.py", _write_builder(model, name).encode())
             if _hash_state(_try_builder(getattr(import_policy_file(file), name))) == state:
@@ -171,7 +173,8 @@ def _write_builder(factory: Callable[..., object], name: str) -> str:
     call = factory if isinstance(factory, partial) else partial(factory)
     arguments = [*map(repr, call.args), *(f"{k}={value!r}" for k, value in call.keywords.items())]
     arguments += [f"{key}=num_classes"] if key else []
-    own_name, module = _get_name(factory), call.func.__module__ or "__main__"
+    own_name = _get_name(factory)
+    module = call.func.__module__ or "__main__"
     source = f"from {module} import {own_name}\n"
     if not _is_installed(module):
         source = write_module({own_name: call.func})

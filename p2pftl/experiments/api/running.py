@@ -73,12 +73,15 @@ def run(
     from p2pftl.reporting.report.terminal.live import choose_display
 
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
-    folder, resume = None if out is None else Path(out).expanduser(), False
+    folder = None if out is None else Path(out).expanduser()
+    resume = False
     if isinstance(source, Path) and source.is_dir():
         if folder:
             problem = "out cannot be changed when a run continues"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave it out")
-        folder, source, resume = source, source / SCENARIO_FILE, True
+        folder = source
+        source = source / SCENARIO_FILE
+        resume = True
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
     settings |= {"model": model, "data": data}
@@ -118,7 +121,8 @@ def _check_network_unchanged(scenario: Scenario) -> None:
         return
     fingerprint = json.loads(scenario.model.arguments).get("fingerprint")
     if fingerprint in BUILDERS and compute_fingerprint(BUILDERS[fingerprint]) != fingerprint:
-        problem, fix = "has changed since the run began", "restore it, or start a new run"
+        problem = "has changed since the run began"
+        fix = "restore it, or start a new run"
         raise UsageError(codes.CANNOT_RESUME, problem, where="model", fix=fix)
 
 
@@ -127,7 +131,8 @@ def restore_torch_settings() -> Iterator[None]:
     """Give torch its threads back after a run, which computes with one, and deterministically."""
     import torch
 
-    threads, mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
+    threads = torch.get_num_threads()
+    mode = torch.get_deterministic_debug_mode()
     try:
         yield
     finally:

@@ -116,7 +116,8 @@ class Run:
             UsageError: E613 if they have no metric in common
         """
         other = other if isinstance(other, Run) else open(other)
-        ours, theirs = self.summary["mean"], other.summary["mean"]
+        ours = self.summary["mean"]
+        theirs = other.summary["mean"]
         keys = [key for key in ours if None not in (ours[key], theirs.get(key))]
         if not keys:
             raise UsageError(
@@ -134,7 +135,8 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Return the outcome in words and the twins' test scores, for a notebook."""
-        run, scores = load_run(self.path), _tabulate_scores(self.summary)
+        run = load_run(self.path)
+        scores = _tabulate_scores(self.summary)
         sentences = *judge_run(run).sentences, describe_cloud_result(run.summary, ())
         return render_page("run/notebook.html", "", sentences=sentences, scores=scores)
 

@@ -54,15 +54,18 @@ def provide_scenario(
         problem = f"executor is {executor}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
     settings = dict(settings)
-    model, data = settings.pop("model", None), settings.pop("data", None)
+    model = settings.pop("model", None)
+    data = settings.pop("data", None)
     if scenario is None and data is None:
         fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'
         raise UsageError(codes.INVALID_OPTIONS, "there are no data", fix=fix)
     if isinstance(scenario, Path):
-        path, document = scenario, read_document(scenario)
+        path = scenario
+        document = read_document(scenario)
     else:
         text = _dump(DEFAULT_SCENARIO if scenario is None else scenario)
-        path, document = Path("scenario"), parse_yaml(text, "", fixed_place="scenario")
+        path = Path("scenario")
+        document = parse_yaml(text, "", fixed_place="scenario")
     files = [PolicyFile(f"{NOTEBOOK}.py", write_module(classes).encode())] if classes else []
     model = _convert_model(model, executor, files) if (is_object := _is_object(model)) else model
     if _holds_images(data):

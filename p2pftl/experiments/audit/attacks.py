@@ -60,7 +60,8 @@ def score_patients(
 
 def _draw_halves(twin: Candidates, shadows: int, seed: int) -> Flags:
     """Return who is in each shadow model, [shadows, patients]; everybody is in half of them."""
-    generator, count = make_generator(seed, "halves", twin.task.name), len(twin.patients)
+    generator = make_generator(seed, "halves", twin.task.name)
+    count = len(twin.patients)
     halves = np.array([generator.permutation(count) < count // 2 for _ in range(shadows // 2)])
     return np.concatenate((halves, ~halves))
 

@@ -57,7 +57,8 @@ class Candidates:
         Args:
             round: round that it is from; the outputs of layers frozen then are computed once
         """
-        task, network = self.task, self.task.model
+        task = self.task
+        network = self.task.model
         recipe = replace(task.recipe, shift=0, flip=False, augment=None, views=None)
         objective = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, 0))
         phases = task.training_plan(round).phases
@@ -90,8 +91,10 @@ class Candidates:
         Raises:
             TrainingDiverged: E340
         """
-        task, key = self.task, (seed, self.task.name, round)
-        recipe, plan = task.recipe.at_round(round), task.training_plan(round)
+        task = self.task
+        key = (seed, self.task.name, round)
+        recipe = task.recipe.at_round(round)
+        plan = task.training_plan(round)
         patients = [rows for rows, chosen in zip(self.patients, inside, strict=True) if chosen]
         rows = np.concatenate(patients)
         whole = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, round))
@@ -119,7 +122,8 @@ class _ObjectivePart(Objective):
     """Some rows of an objective. Unlike a smaller cohort, they share its cached features."""
 
     def __init__(self, whole: Objective, rows: RowIndices) -> None:
-        self._whole, self._rows = whole, rows
+        self._whole = whole
+        self._rows = rows
         self.max_gradient_norm = whole.max_gradient_norm
 
     def __len__(self) -> int:

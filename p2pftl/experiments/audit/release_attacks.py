@@ -54,7 +54,8 @@ class View:
 
 def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View]]:
     """Return what a member of the run sees, and could see after a change of patients, by attack."""
-    secure, names = plan.scenario.secure_aggregation, list(senders)
+    secure = plan.scenario.secure_aggregation
+    names = list(senders)
     if len(names) < (secure.k if secure else 1):
         return {}
     firsts = {name: _make_first_part(sender) for name, sender in senders.items()}
@@ -107,7 +108,8 @@ def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outc
         (unit for sender in senders.values() for unit in _list_units(_seed_noise(sender))),
         key=lambda unit: float(np.linalg.norm(unit[0].release(unit[1], 0.0))),
     )
-    vector, nobody = sender.release(rows, 0.0), np.zeros_like(rows)
+    vector = sender.release(rows, 0.0)
+    nobody = np.zeros_like(rows)
 
     def play(rows: RowMask, first: int) -> Scores:
         draws = range(first, TRIALS, 2)
@@ -141,7 +143,8 @@ def _send(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
 def _compute_noise_shares(plan: Plan, names: Sequence[str]) -> dict[str, float]:
     if not plan.scenario.secure_aggregation:
         return dict.fromkeys(names, 1.0)
-    roster, ring = Roster(tuple((name, 0) for name in sorted(names))), KeyStore.generate(names).ring
+    roster = Roster(tuple((name, 0) for name in sorted(names)))
+    ring = KeyStore.generate(names).ring
     return {name: compute_noise_share(roster, name, ring, _count_colluders(plan)) for name in names}
 
 
@@ -153,7 +156,8 @@ def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
     """Yield the differences of a twin's exact records while patients come, or go, one by one."""
 
     def list_differences() -> Iterator[tuple[RowMask, Floats]]:
-        twin, offers = sender.with_new_ledger(), _list_offers(sender, adds=adds)
+        twin = sender.with_new_ledger()
+        offers = _list_offers(sender, adds=adds)
         before = twin.select_batch(next(offers))
         for after in map(twin.select_batch, offers):
             if before.any() and (before != after).any():
@@ -166,7 +170,9 @@ def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
 
 def _list_later_batches(sender: Sender) -> list[Part]:
     """Return the batches that follow a twin's first while patients come one by one."""
-    twin, released, batches = sender.with_new_ledger(), np.zeros_like(sender.is_training), []
+    twin = sender.with_new_ledger()
+    released = np.zeros_like(sender.is_training)
+    batches = []
     for offered in _list_offers(sender, adds=True):
         if (rows := twin.select_batch(offered, released)).any():
             batches.append(rows)
@@ -185,7 +191,8 @@ def _list_offers(sender: Sender, *, adds: bool) -> Iterator[RowMask]:
 
 def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
     """Compare the patients of a difference with as many others; each is asked about once."""
-    members, others = _shuffle(sender, rows), _shuffle(sender, ~sender.is_training)
+    members = _shuffle(sender, rows)
+    others = _shuffle(sender, ~sender.is_training)
     others = others[number::VERSIONS][: len(members)]
     return Part(sender, rows, members[: len(others)], others)
 

@@ -121,7 +121,8 @@ def audit_run(
 
 def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
     """Yield name and candidates of each twin that trained."""
-    factory, source = plan.make_participant_factory(None), plan.scenario.data.source
+    factory = plan.make_participant_factory(None)
+    source = plan.scenario.data.source
     factory = replace(factory, settings=replace(factory.settings, knowledge=None))
     for name, shard in plan.shards.items():
         if name in plan.held_out_twins:
@@ -129,7 +130,8 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         samples = (*shard.train, *shard.validation)
         task = factory.build_task(name, {"train": factory.read_samples(name, samples)})
         if not isinstance(task, LocalTask):
-            problem, fix = "the task has no loss for one image", "derive it from NetworkTask"
+            problem = "the task has no loss for one image"
+            fix = "derive it from NetworkTask"
             raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)
         patients = group_privacy_units(samples, "patient")
         is_member = np.array([rows[0] < len(shard.train) for rows in patients])
@@ -178,7 +180,8 @@ def _measure_attacks(
     plan: Plan, on_models: Outcomes, on_messages: Outcomes, privacy: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     """Return the figures of each attack over the patients of all twins, and what is claimed."""
-    delta, attacks = privacy["delta"] if privacy else Privacy.delta, {}
+    delta = privacy["delta"] if privacy else Privacy.delta
+    attacks = {}
     risk = RISK / (len(on_models) + len(on_messages))
     for attack, outcomes in {**on_models, **on_messages}.items():
         generator = make_generator(0, "audit", "ties")
@@ -207,7 +210,9 @@ def _measure_attacks(
 
 def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
     """Yield what limits the meaning of the figures."""
-    scenario, shards, group = plan.scenario, plan.shards.values(), plan.catalogue.group
+    scenario = plan.scenario
+    shards = plan.shards.values()
+    group = plan.catalogue.group
     if document["non_members"] < ENOUGH_NON_MEMBERS:
         yield (
             f"with only {document['non_members']} validation {group}s to compare with, the audit"
@@ -233,7 +238,9 @@ def _list_message_notes(
     plan: Plan, document: Mapping[str, Any], views: Mapping[str, Sequence[View]]
 ) -> Iterator[str]:
     """Yield what was not attacked of all that travels, and how to read the other attacks."""
-    scenario, attacks, group = plan.scenario, document["attacks"], plan.catalogue.group
+    scenario = plan.scenario
+    attacks = document["attacks"]
+    group = plan.catalogue.group
     if not views:
         if scenario.exchanges and not scenario.sends_statistics_once:
             yield "the models or updates that travel in each round were not attacked"

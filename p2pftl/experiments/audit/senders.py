@@ -28,7 +28,8 @@ class _EmbeddedTask:
     """A classification task that has embedded its training images once, for many releases."""
 
     def __init__(self, task: Any, embeddings: Floats) -> None:
-        self._task, self._embeddings = task, embeddings
+        self._task = task
+        self._embeddings = embeddings
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._task, name)
@@ -98,7 +99,8 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
     def project(embeddings: Floats) -> Floats:
         return project_to_sphere(embeddings, plan.projection) if plan.projection else embeddings
 
-    factory, references = plan.make_participant_factory(None), dict[object, Floats]()
+    factory = plan.make_participant_factory(None)
+    references = dict[object, Floats]()
     for name in names:
         shard = plan.shards[name]
         samples = (*shard.train, *shard.validation)

@@ -58,7 +58,8 @@ def compute_likelihood_ratios(
             half of the models, at least two
     """
     models = len(shadows)
-    mean_in, mean_out = shadows.mean(0, where=inside), shadows.mean(0, where=~inside)
+    mean_in = shadows.mean(0, where=inside)
+    mean_out = shadows.mean(0, where=~inside)
     residuals = shadows - np.where(inside, mean_in, mean_out)
     variance = max(float((residuals**2).sum(0).mean()) / (models - 2), 1e-12)
     gaps = mean_in - mean_out
@@ -87,7 +88,8 @@ def bound_true_positive_rate(members: Scores, others: Scores) -> list[float]:
     Clopper-Pearson limit; the four limits share the risk. A bootstrap never draws a score above
     the largest, so with few others its interval would show a leak where there is none.
     """
-    level, count = 0.05 / 4, len(members)
+    level = 0.05 / 4
+    count = len(members)
     fewest, most = binom.ppf([level, 1 - level], len(others), FALSE_POSITIVE_RATE).astype(int)
     descending = np.concatenate(([np.inf], np.sort(others)[::-1], [-np.inf]))
     low, high = (int((members > descending[rank]).sum()) for rank in (fewest, most + 1))
@@ -115,7 +117,8 @@ def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) ->
     level = risk / (2 * len(THRESHOLDS))
 
     def limit_from_below(successes: npt.NDArray[np.bool_]) -> Scores:
-        count, trials = successes.sum(0), len(successes)
+        count = successes.sum(0)
+        trials = len(successes)
         return np.where(count, beta.ppf(level, np.maximum(count, 1), trials - count + 1), 0.0)
 
     true_positive = limit_from_below(members[:, None] > THRESHOLDS)

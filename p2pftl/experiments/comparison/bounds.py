@@ -17,7 +17,8 @@ from p2pftl.scenario.plan import Plan, compile_plan
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 
-LOCAL_VARIANT, POOLED_VARIANT = "local", "pooled"
+LOCAL_VARIANT = "local"
+POOLED_VARIANT = "pooled"
 BOUNDS: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
 
 
@@ -66,9 +67,11 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
     def count_images(steps: int) -> int:
         return samples_seen(replace(scenario.training, steps=steps), training_plan, sum(sizes))
 
-    low, high = 1, 2
+    low = 1
+    high = 2
     while count_images(high) < target and high < 1_000_000:
-        low, high = high, 2 * high
+        low = high
+        high = 2 * high
     while high - low > 1:
         middle = (low + high) // 2
         if count_images(middle) < target:

@@ -426,11 +426,14 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
         )
     attackers = sorted(list_attackers(attack for row in rows for attack in row.scenario.attacks))
     if options.twins is not None:
-        option, text = "--twins", options.twins
+        option = "--twins"
+        text = options.twins
     elif options.excluded_twins is not None:
-        option, text = "--except", options.excluded_twins
+        option = "--except"
+        text = options.excluded_twins
     elif attackers:
-        option, text = "--except", ",".join(attackers)
+        option = "--except"
+        text = ",".join(attackers)
     else:
         return ALL_TWINS
     names = tuple(dict.fromkeys(part.strip() for part in text.split(",")))

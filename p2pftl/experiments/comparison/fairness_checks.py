@@ -57,7 +57,8 @@ class FairnessConditions:
 
 def get_fairness_conditions(federation: Federation) -> FairnessConditions:
     """Return the conditions of a run; studies count as the twins acquired them, also if pooled."""
-    scenario, catalogue = federation.scenario, federation.catalogue
+    scenario = federation.scenario
+    catalogue = federation.catalogue
     shards = federation.acquired_shards
     scanners = {name: _describe_scanner(federation, name) for name in shards}
     images = [
@@ -66,7 +67,9 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         for part, samples in (("train", shard.train), ("validation", shard.validation))
         for sample in samples
     ]
-    model, training, task = scenario.model, scenario.training, scenario.task
+    model = scenario.model
+    training = scenario.training
+    task = scenario.task
     per_round = (
         f"training.steps {training.steps}"
         if training.steps is not None

@@ -71,7 +71,8 @@ def _split_grid_axis(text: str) -> tuple[str, list[str]]:
 
 
 def _split_at_commas(text: str) -> list[str]:
-    parts, depth = [""], 0
+    parts = [""]
+    depth = 0
     for character in text:
         depth += (character in "[{") - (character in "]}")
         if character == "," and depth == 0:

@@ -370,7 +370,8 @@ def count_folds(rows: Sequence[Variant]) -> int:
         for one in (row.scenario for row in rows)
     }
     if len(counts) > 1:
-        problem, fix = "the variants have different folds", "give all the same twins and data.folds"
+        problem = "the variants have different folds"
+        fix = "give all the same twins and data.folds"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--folds", fix=fix)
     return counts.pop()
 

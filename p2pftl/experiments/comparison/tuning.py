@@ -63,7 +63,8 @@ def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[T
     folder.mkdir(parents=True, exist_ok=True)
     file.write_text(dump_scenario(variant.scenario), encoding="utf-8")
     copy_policy_files(variant.scenario.files, folder)
-    measured, trials = variant.scenario.measured, []
+    measured = variant.scenario.measured
+    trials = []
     metric = measured[tuning.metric] if tuning.metric else measured.leading
     for number, point in enumerate(_choose_points(variant.name, tuning), 1):
         settings = [f"{key}={json.dumps(value)}" for key, value in point.items()]
@@ -129,7 +130,8 @@ def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:
 
 def average_validation_scores(summary: Mapping[str, Any], key: str) -> float | None:
     """Return the mean of a metric over the honest twins' validation data; None if undefined."""
-    twins, attackers = summary["twins"], summary.get("attackers", ())
+    twins = summary["twins"]
+    attackers = summary.get("attackers", ())
     scores = [twins[name]["validation"].get(key) for name in twins if name not in attackers]
     known = [score for score in scores if score is not None]
     return fmean(known) if known else None

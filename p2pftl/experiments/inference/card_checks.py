@@ -109,7 +109,8 @@ def check_card_for_task(card: Mapping[str, Any], task: TaskPolicy, where: str) -
     Raises:
         CheckpointError: E502
     """
-    images, masks = card["input"], "masks" in task.data_kinds
+    images = card["input"]
+    masks = "masks" in task.data_kinds
     volumes = masks or images["slices"]
     needed = {"size": not masks, "window": volumes or images["unit"] == "HU", "spacing": volumes}
     for key, is_needed in needed.items():

@@ -37,9 +37,11 @@ from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import Federation
 
-MAX_ERRORS, MAX_CORRECT = 12, 8
+MAX_ERRORS = 12
+MAX_CORRECT = 8
 MAX_SIDE = 320  # pixels of an image on the page
-HEAT_RGB, MAX_OPACITY = (255, 90, 0), 0.6
+HEAT_RGB = (255, 90, 0)
+MAX_OPACITY = 0.6
 
 
 @dataclass(frozen=True)
@@ -86,7 +88,8 @@ class CasePage:
         _write_page(file, "page", self.model, unit=self.model.label_unit, **cases, **counts)
 
     def _explain(self, example: Example) -> Case:
-        row, answer = example.row, example.row["prediction"]
+        row = example.row
+        answer = example.row["prediction"]
         label = self.model.data.classes.index(answer)
         heat = self.grad_cam.compute_map(torch.from_numpy(example.image)[None], label)
         overlay = np.dstack([np.full((*heat.shape, 3), HEAT_RGB), 255 * MAX_OPACITY * heat])
@@ -127,7 +130,8 @@ class BoxPage:
 
     def write_outcomes(self, file: Path, cohort: BoxCohort, files: Sequence[str]) -> None:
         """Write images with misses, those with the surest false positives, and some with hits."""
-        marks, groups = self.mark_outcomes(cohort), {}
+        marks = self.mark_outcomes(cohort)
+        groups = {}
         titles = {"miss": "misses", "false positive": "false positives", "hit": "hits"}
         for outcome, title in titles.items():
             found = [
@@ -147,7 +151,8 @@ class BoxPage:
     def mark_outcomes(self, cohort: BoxCohort) -> list[list[Mark]]:
         """Return the boxes of each image at the model's threshold, as the report counts them."""
         boxes = [row["boxes"] for row in answer_images(self.model, cohort)]
-        matches, threshold = match_detections(boxes, cohort), self.model.threshold
+        matches = match_detections(boxes, cohort)
+        threshold = self.model.threshold
         marks = [
             [Mark("ignored", edges, int(kind)) for *edges, kind in cohort.get_ignored(k).tolist()]
             for k in range(len(cohort))
@@ -164,7 +169,8 @@ class BoxPage:
         return marks
 
     def _show(self, example: Example) -> tuple[bytes, str, list[Mark]]:
-        row, image = example.row, example.image[0]
+        row = example.row
+        image = example.image[0]
         marks = row.get("marks") or [
             Mark("found", edges, int(kind), score) for *edges, score, kind in row["boxes"].tolist()
         ]
@@ -177,7 +183,8 @@ def create_page(model: TrainedModel) -> CasePage | BoxPage:
 
 
 def _write_page(file: Path, template: str, model: TrainedModel, **content: object) -> None:
-    title, notes = f"Cases of {model.card['twin']}", model.list_notes()
+    title = f"Cases of {model.card['twin']}"
+    notes = model.list_notes()
     page = render_page(f"cases/{template}.html", title, card=model.card, notes=notes, **content)
     try:
         write_atomically(file, page, mode=0o600)
@@ -205,7 +212,8 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
     model = load_model(files[twin], trust=True)  # the run's scenario builds this network as well
     page = create_page(model)
     plan = restore_at_site(run, twin) if record.site else restore_plan(run)
-    samples, source = plan.shards[twin].test, plan.scenario.data.source
+    samples = plan.shards[twin].test
+    source = plan.scenario.data.source
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
     cohort = attach_bags(source.read(samples), samples, model.pooling)
     if isinstance(page, BoxPage) and isinstance(cohort, BoxCohort):
@@ -251,7 +259,8 @@ def _spread_evenly(total: int, count: int) -> npt.NDArray[np.int64]:
 
 
 def _encode_png(levels: npt.NDArray[np.floating | np.integer], side: int = MAX_SIDE) -> bytes:
-    picture, file = Image.fromarray(np.rint(levels).astype(np.uint8)), io.BytesIO()
+    picture = Image.fromarray(np.rint(levels).astype(np.uint8))
+    file = io.BytesIO()
     picture.thumbnail((side, side))
     picture.save(file, "PNG")
     return file.getvalue()

@@ -45,7 +45,8 @@ def judge_classes(truth: Numbers, named: Numbers, patients: Numbers) -> Evidence
     from scipy.stats import boschloo_exact, fisher_exact
 
     rows = _pick_cases(truth, patients)
-    truth, named = truth[rows], named[rows]
+    truth = truth[rows]
+    named = named[rows]
     classes, sizes = np.unique(truth, return_counts=True)
     if len(classes) < 2:
         return Evidence("unproven", "all validation patients are of one class")
@@ -68,7 +69,9 @@ def judge_labels(truth: Floats, shares: Floats, patients: Numbers) -> Evidence:
     """Test whether a label is more probable where it is true; [cases, labels], NaN if unknown."""
     from scipy.stats import mannwhitneyu
 
-    values, areas, sizes = [], [], []
+    values = []
+    areas = []
+    sizes = []
     for own, answers in zip(truth.T, shares.T, strict=True):
         known = np.flatnonzero(np.isfinite(own))
         rows = known[_pick_cases(own[known].astype(np.int64), patients[known])]
@@ -125,7 +128,8 @@ def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) ->
     if not len(rows) or len({*patients[rows]}) < 2:
         return Evidence("unproven", "fewer than two validation patients have a finding")
     limit = match_detections(detections, cohort).find_threshold(1.0)
-    truth, shares = cohort.without_pixels().select(rows), []
+    truth = cohort.without_pixels().select(rows)
+    shares = []
     for sources in (rows, np.roll(rows, len(rows) // 2)):
         matches = match_detections([detections[row] for row in sources], truth)
         hits = (matches.finding_scores > limit).astype(np.float64)
@@ -139,7 +143,9 @@ def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
     """Return for each structure the better Dice of the whole volume and the whole body."""
     from p2pftl.data.volumes.cohort import list_labels
 
-    mask, body, scores = cohort.masks[row], cohort.volumes[row] > BODY_HU, []
+    mask = cohort.masks[row]
+    body = cohort.volumes[row] > BODY_HU
+    scores = []
     for labels in list_labels(cohort.nested, cohort.structures):
         true = np.isin(mask, [*labels])
         size, inside, room = map(np.count_nonzero, (true, true & body, body))

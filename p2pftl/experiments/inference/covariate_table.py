@@ -47,7 +47,8 @@ def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable |
     Raises:
         P2pftlError: E620 if the table is missing or of no use, and those of `read_manifest`
     """
-    covariates, where = model.data.model.covariates, str(model.path)
+    covariates = model.data.model.covariates
+    where = str(model.path)
     if table is None:
         if not covariates:
             return None
@@ -55,7 +56,8 @@ def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable |
         fix = f"give files, and as --table a CSV table with the columns file,{','.join(covariates)}"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     if not covariates:
-        problem, fix = "it takes no covariates", "leave out --table"
+        problem = "it takes no covariates"
+        fix = "leave out --table"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     manifest = parse_manifest(
         read_table(str(table)),

@@ -63,8 +63,10 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
 
 def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
     """Return the content of the file, and how far its answers are from those of the run."""
-    network, takes_one = model.network, model.task.is_detector
-    where, fix = str(model.path), "try another --format"
+    network = model.network
+    takes_one = model.task.is_detector
+    where = str(model.path)
+    fix = "try another --format"
     channels, *sides = model.task.make_example(model.data).shape[1:]
     count = model.data.model.covariate_width
     shape = (1 if takes_one else TRACED_BATCH, channels + count, *sides)
@@ -97,7 +99,8 @@ def _export_program(network: nn.Module, example: Inputs) -> torch.export.Exporte
 
 
 def _convert_to_torch(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
-    program, content = _export_program(network, example), io.BytesIO()
+    program = _export_program(network, example)
+    content = io.BytesIO()
     torch.export.save(program, content, extra_files={f"{CARD_KEY}.json": json.dumps(model.card)})
     return content.getvalue(), program.module()
 

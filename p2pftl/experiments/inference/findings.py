@@ -61,7 +61,8 @@ class SliceBox:
         """
         if self.centre is None or other.centre is None or self.row["class"] != other.row["class"]:
             return False
-        offset, radius = self.centre - other.centre, max(self.diameter, other.diameter) / 2
+        offset = self.centre - other.centre
+        radius = max(self.diameter, other.diameter) / 2
         within = np.linalg.norm(np.reshape(self.header.orientation or (), (2, 3)) @ offset)
         reach = max(2 * radius if is_next else radius, MAX_STEP * (self.header.thickness or radius))
         is_near = within <= radius and offset @ offset - within**2 <= reach**2
@@ -125,7 +126,8 @@ def tabulate_findings(rows: Sequence[Row]) -> list[Row]:
     """Return a row for each finding of each series, and an empty one for a series without any."""
     table = []
     for group in _group_by_series(rows):
-        first, findings = group[0], join_boxes(group)
+        first = group[0]
+        findings = join_boxes(group)
         own = [finding.to_row(number) for number, finding in enumerate(findings, 1)]
         empty = dict.fromkeys(FINDING_COLUMNS) | {"file": first["file"]}
         table += [row | {key: first[key] for key in ("study", "series")} for row in own or [empty]]
@@ -134,7 +136,8 @@ def tabulate_findings(rows: Sequence[Row]) -> list[Row]:
 
 def describe_gaps(rows: Sequence[Row]) -> list[str]:
     """Return a note if the slices of some series leave a part of the patient out."""
-    series, gaps = _group_by_series(rows), []
+    series = _group_by_series(rows)
+    gaps = []
     for group in series:
         thickness = max(row[HEADER].thickness or 0 for row in group)
         step = np.diff(_list_positions(group)).max(initial=0)

@@ -208,7 +208,8 @@ def predict_files(
     import torch
 
     by = choose_level(model, by)
-    images, result = model.card["input"], Predictions()
+    images = model.card["input"]
+    result = Predictions()
     size = images.get("read_size") or images["size"]
     result.notes += [*model.list_notes(), *check_dataset_range(model), *_check_level(model, by)]
     if covariates := read_covariates(model, table):
@@ -276,7 +277,8 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
     """
     read_covariates(model, None)  # a model that needs some is refused
     origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
-    labels, form = np.zeros(len(pixels), np.int64), model.card["input"]
+    labels = np.zeros(len(pixels), np.int64)
+    form = model.card["input"]
     cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
     if form["unit"] == "HU" and not form.get("read_size"):
         centre, width = form["window"]
@@ -306,7 +308,9 @@ def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
 
     from p2pftl.learning.tasks.image_network import compute_answers
 
-    reference, task, columns = model.card.get("familiar"), model.task, dict[str, Any]()
+    reference = model.card.get("familiar")
+    task = model.task
+    columns = dict[str, Any]()
     with torch.no_grad():
         with ExitStack() as stack:
             batches = stack.enter_context(model.record_embeddings()) if reference else []
@@ -379,7 +383,8 @@ def _read_slices(
     paths: Sequence[Path], images: Any, notes: list[str], choice: SeriesChoice
 ) -> _Batches:
     """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
-    size, kernels = images["size"], images.get("kernels", {})
+    size = images["size"]
+    kernels = images.get("kernels", {})
     reader = FolderReader("skip", images.get("assume_hu", False), kernels, choice=choice)
     files: list[ListedFile] = []
     for path in paths:
@@ -388,10 +393,13 @@ def _read_slices(
         else:
             files.append(ListedFile(path, str(path)))
     reader.notes.totals["files"] = len(files) + len(reader.notes.reasons["files"])
-    slices, is_empty = _decode_slices(reader, files, size), True
+    slices = _decode_slices(reader, files, size)
+    is_empty = True
     while batch := [*islice(slices, BATCH)]:
         origins, facts, pixels = zip(*batch, strict=True)
-        labels, window, is_empty = np.zeros(len(batch), np.int64), tuple(images["window"]), False
+        labels = np.zeros(len(batch), np.int64)
+        window = tuple(images["window"])
+        is_empty = False
         pixel_mm = measure_pixel_mm(facts, size)
         yield [*origins], Cohort(np.stack(pixels), labels, "HU", window, pixel_mm)
     if is_empty:
@@ -424,7 +432,8 @@ def _decode_slices(
 def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield the file of each picture, and its pixels."""
     found = list_unfolded_files(path) if is_folder(path) else [path]
-    own, is_empty = Notes(), True
+    own = Notes()
+    is_empty = True
     files = select_images(found, str(path), own)
     own.totals["files"] = len(files) + len(own.reasons["files"])
     deep_range = images["deep_range"] or (0, 2**16 - 1)
@@ -432,7 +441,8 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     for number, file in enumerate(files, 1):
         with own.skipping("files"):
             picture = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
-            pixels, is_empty = picture.arrays["grey"], False
+            pixels = picture.arrays["grey"]
+            is_empty = False
             if picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
                 own.reasons["files"].append(_FAINT)
             restore = partial(_restore_picture_boxes, picture.facts.size, images["size"])
@@ -446,7 +456,9 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
 
 def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
     """Yield the file of each volume, and the box of voxels that the network sees."""
-    slices, size, window = images["slices"], images["size"], tuple(images["window"])
+    slices = images["slices"]
+    size = images["size"]
+    window = tuple(images["window"])
     decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = decoder.fit_box(hu, geometry)[None]
@@ -502,7 +514,8 @@ def _read_volumes(
 
 def list_structures(model: TrainedModel) -> Structures:
     """Return the name of each structure of a segmentation model -> its labels in a mask."""
-    names, nested = model.data.classes, model.card["input"].get("nested", {})
+    names = model.data.classes
+    nested = model.card["input"].get("nested", {})
     return dict(zip(names, list_labels(nested, names), strict=True))
 
 
@@ -524,8 +537,10 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
 
     Call it without gradients. It adds to `notes` what reading left out or changed.
     """
-    images, names = model.card["input"], model.data.classes
-    window, spacing = tuple(images["window"]), tuple(images["spacing"])
+    images = model.card["input"]
+    names = model.data.classes
+    window = tuple(images["window"])
+    spacing = tuple(images["spacing"])
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = find_box(hu, window[0] - window[1] / 2)
         grid = choose_grid(geometry, box, spacing)
@@ -540,7 +555,9 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
 
 def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
     """Write the mask of each volume; add a row with its files and each structure's ml."""
-    structures, first, reasons = list_structures(model), len(result.rows), []
+    structures = list_structures(model)
+    first = len(result.rows)
+    reasons = []
     for volume, mask, geometry, is_unfamiliar in segment_volumes(model, path, result.notes):
         stem = masks / f"{len(result.rows) + 1:04d}"
         files, changes = write_masks(mask, geometry, volume, structures, stem)

@@ -37,7 +37,8 @@ def score_model(
 
     task = restore_task(model)
     cohort = attach_bags(cohort, samples, model.pooling)
-    threshold, is_finite = model.card.get("threshold"), True
+    threshold = model.card.get("threshold")
+    is_finite = True
 
     def answer(inputs: Tensor) -> Tensor:
         nonlocal is_finite
@@ -45,7 +46,8 @@ def score_model(
         is_finite &= bool(outputs.isfinite().all())
         if threshold and task.is_classifier:
             # the larger logit then names the class, and the ranking stays
-            limit, outputs = threshold["value"], outputs.double().clone()
+            limit = threshold["value"]
+            outputs = outputs.double().clone()
             outputs[:, threshold["positive"]] -= math.log((limit + _TINY) / (1 - limit + _TINY))
         return outputs
 

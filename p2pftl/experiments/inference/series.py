@@ -95,7 +95,8 @@ def join_group(model: TrainedModel, rows: Sequence[Row]) -> Row:
 def add_joint_answers(model: TrainedModel, rows: Sequence[Row]) -> None:
     """Add to each DICOM row of a classifier the class of its series and of its study."""
     for by in ("series", "study") if model.is_classifier else ():
-        named, keys = [row for row in rows if all(_name_group(row, by).values())], LEVEL_COLUMNS[by]
+        named = [row for row in rows if all(_name_group(row, by).values())]
+        keys = LEVEL_COLUMNS[by]
         answers = {tuple(map(r.get, keys)): r["prediction"] for r in join_rows(model, named, by)}
         for row in named:
             row[f"{by} prediction"] = answers[tuple(map(row.get, keys))]

@@ -72,7 +72,8 @@ class TrainedModel:
             problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
             fix = "give the task a method build_inference_network, or read it with safetensors"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(self.path), fix=fix)
-        layout, state = network.layout, network.module.state_dict()
+        layout = network.layout
+        state = network.module.state_dict()
         constants = (self.tensors.keys() & state.keys()) - set(layout.names)
         shapes = dict(zip(layout.names, layout.shapes, strict=True))
         tensors = dict(self.tensors)
@@ -115,7 +116,8 @@ class TrainedModel:
 
     def list_notes(self) -> list[str]:
         """Return its caveats, and a note on a threshold other than 0.5."""
-        notes, threshold = list(self.card["caveats"]), self.card.get("threshold")
+        notes = list(self.card["caveats"])
+        threshold = self.card.get("threshold")
         if self.task.is_detector:
             rule = threshold["rule"] if threshold else "default"
             notes.append(
@@ -181,7 +183,8 @@ class TrainedModel:
         self, tensors: Mapping[str, Vector], shapes: Mapping[str, tuple[int, ...]]
     ) -> None:
         if shapes != {name: tensors[name].shape for name in shapes if name in tensors}:
-            problem, fix = "does not hold all parameters of its network", "run with models: all"
+            problem = "does not hold all parameters of its network"
+            fix = "run with models: all"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(self.path), fix=fix)
 
 
@@ -207,7 +210,8 @@ def load_model(
     if network:
         kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows", "crop"}
         card["model"] = {**{key: card["model"][key] for key in kept}, **network}
-    size, folder = card["input"]["size"] or 0, _find_code_folder(path)
+    size = card["input"]["size"] or 0
+    folder = _find_code_folder(path)
     try:
         with ExitStack() as provided:
             for file in find_code_files(card, folder):

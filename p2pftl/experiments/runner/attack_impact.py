@@ -38,7 +38,9 @@ class AttackImpactCheck:
     ) -> None:
         self._distils = distils
         self._attacks, self._attackers = attacks, list_attackers(attacks)
-        self._aggregator, self._cloud_rule, self._suspicion = aggregator, cloud_rule, suspicion
+        self._aggregator = aggregator
+        self._cloud_rule = cloud_rule
+        self._suspicion = suspicion
         self._attack_rounds: set[tuple[str, int]] = set()
         self._received_rounds: dict[tuple[str, str], int] = {}  # by receiver and attacker
         self._filtered: Counter[str] = Counter()  # by receiver, since its last merge
@@ -71,7 +73,8 @@ class AttackImpactCheck:
             if (name, self._received_rounds.get((receiver, name))) in self._attack_rounds
         ]
         if self._distils and receiver != CLOUD:
-            rule, weights = None, dict.fromkeys(weights, 1.0)
+            rule = None
+            weights = dict.fromkeys(weights, 1.0)
         if len(malicious) <= count_tolerated(
             rule and rule.discount_attackers(filtered), neighbours
         ):

@@ -259,7 +259,8 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
         )
     _check_privacy_plan(folder, before, now)
     for key in sorted(before.keys() | now.keys()):
-        old, new = before.get(key), now.get(key)
+        old = before.get(key)
+        new = now.get(key)
         if old != new and key.split(".")[0] not in CHANGEABLE_KEYS and not _are_paths(old, new):
             raise UsageError(
                 codes.CANNOT_RESUME,

@@ -82,7 +82,8 @@ def examine_installation() -> Iterator[Row]:
 def _describe_machine() -> Iterator[Row]:
     memory = psutil.virtual_memory()
     yield "cores", f"{count_usable_cores()} usable"
-    free, total = memory.available / 2**30, memory.total / 2**30
+    free = memory.available / 2**30
+    total = memory.total / 2**30
     yield "memory", f"{free:.1f} of {total:.1f} GiB free; a container or job may get less"
     yield "cache", f"{get_cache_folder()} (P2PFTL_CACHE)"
     if find_spec("huggingface_hub"):
@@ -101,7 +102,8 @@ def _describe_gpu() -> Generator[Row, None, bool]:
         warnings.simplefilter("always")
         has_gpu = torch.cuda.is_available()
     if has_gpu:
-        gpu, count = torch.cuda.get_device_properties(0), torch.cuda.device_count()
+        gpu = torch.cuda.get_device_properties(0)
+        count = torch.cuda.device_count()
         others = f" (the first of {count})" if count > 1 else ""
         yield "GPU", f"{gpu.name}, {gpu.total_memory / 2**30:.1f} GiB{others}"
     elif not torch.version.cuda:
@@ -127,7 +129,9 @@ def _train_one_step(device: Device) -> tuple[tuple[float, float], Vector]:
     Returns:
         the training loss and the test loss after the step, and the update of the weights
     """
-    count, size, data = 8, 32, CurrentData()
+    count = 8
+    size = 32
+    data = CurrentData()
     pixels = make_generator(0, "doctor").integers(0, 256, (count, size, size), np.uint8)
     setup = TwinSetup(
         name="doctor",

@@ -89,6 +89,7 @@ class EarlyStopping:
             return
         mean = fmean(self._scores.values())
         if self.metric.is_better(mean, self._best, self.stop.min_delta):
-            self._best, self._evaluations = mean, 0
+            self._best = mean
+            self._evaluations = 0
         else:
             self._evaluations += 1

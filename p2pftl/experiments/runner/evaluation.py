@@ -42,7 +42,8 @@ def collect_answers(
     plan: Plan, twins: Sequence[str], models: ModelSource, state: RunState
 ) -> RunAnswers:
     """Return the test set of a simulated run, and the answers of those `twins` that are honest."""
-    answers, known = RunAnswers(describe_test_set(plan)), dict[str, str]()
+    answers = RunAnswers(describe_test_set(plan))
+    known = dict[str, str]()
     for name in (
         twins if plan.scenario.local_baseline and not plan.catalogue.classes_by_twin else ()
     ):
@@ -73,7 +74,8 @@ def save_detections(answers: RunAnswers, classes: Sequence[str], folder: Path) -
     """
     if not answers.detectors:
         return
-    truth, test = next(iter(answers.detectors.values())).truth, answers.test
+    truth = next(iter(answers.detectors.values())).truth
+    test = answers.test
     dataset = build_coco_dataset(list_coco_annotations(truth), len(truth), classes[1:])
     for row, image in enumerate(dataset["images"]):
         image |= {"patient": int(test.patients[row]), "site": test.sites[row]}
@@ -103,7 +105,8 @@ def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | N
 
     None for classifiers, whose answers give it, and for tasks without a network.
     """
-    task, shard = plan.scenario.task, plan.shards[name]
+    task = plan.scenario.task
+    shard = plan.shards[name]
     split, samples = ("test", shard.test) if plan.scenario.at_site else ("own_test", shard.own_test)
     if task.is_classifier or not (samples and isinstance(task, NetworkTask)):
         return None
@@ -123,9 +126,12 @@ def _estimate_leading_metric(
 
     if isinstance(task, WrappingTask):
         task, vector = task.task, task.split_vector(vector)[0]
-    policy, cohort, key = task.policy, task.cohort(split, data), task.policy.metrics.leading.key
+    policy = task.policy
+    cohort = task.cohort(split, data)
+    key = task.policy.metrics.leading.key
     if policy.answer_kind == "boxes":
-        boxes, thresholds = task.detect(vector, cohort), np.zeros(len(cohort))
+        boxes = task.detect(vector, cohort)
+        thresholds = np.zeros(len(cohort))
         return ScoredDetections(boxes, cohort, cases.patients, thresholds).score()[key]
     if not policy.has_estimates:  # so it gets no interval
         value = task.score(vector, split, data, round).get(key)
@@ -239,14 +245,16 @@ def list_subgroups(
 def describe_test_set(plan: Plan) -> HeldOutSet:
     """Return patients and subgroups of the test images, and how all images were divided."""
     tests = {name: plan.list_cases(shard.test) for name, shard in plan.acquired_shards.items()}
-    samples, owners = plan.test_cases, list[str]()
+    samples = plan.test_cases
+    owners = list[str]()
     if plan.scenario.at_site or plan.catalogue.classes_by_twin:
         owners = sites = [name for name, test in tests.items() for _ in test]
     else:
         own = {s.patient: name for name, one in plan.acquired_shards.items() for s in one.own_test}
         sites = [own.get(sample.patient, plan.tested_site) for sample in samples]
     keys = [f"{site} {sample.patient}" for site, sample in zip(sites, samples, strict=True)]
-    has_patients, columns = plan.catalogue.group == "patient", plan.scenario.evaluate.subgroups
+    has_patients = plan.catalogue.group == "patient"
+    columns = plan.scenario.evaluate.subgroups
     subgroups, order = list_subgroups(samples, sites, keys, columns, has_patients=has_patients)
     positive, is_assumed = plan.positive_class or (None, False)
     return HeldOutSet(
@@ -271,13 +279,16 @@ def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
 
     Each is an LDA of the training cases: of all twins, or at a live site of its own.
     """
-    inputs, shards = plan.scenario.columns.name_inputs(), plan.acquired_shards.values()
+    inputs = plan.scenario.columns.name_inputs()
+    shards = plan.acquired_shards.values()
     if not (inputs and plan.has_common_classifier and plan.test_samples):
         return {}
     train, labels = _stack_covariates(plan, [shard.train for shard in shards])
     tests = [shard.test for shard in shards] if plan.scenario.at_site else [plan.test_samples]
-    test, classes = _stack_covariates(plan, tests)[0], len(plan.catalogue.classes)
-    names, predicted = [*dict.fromkeys(inputs)], {}
+    test = _stack_covariates(plan, tests)[0]
+    classes = len(plan.catalogue.classes)
+    names = [*dict.fromkeys(inputs)]
+    predicted = {}
     for chosen in (*([name] for name in names), names) if len({*labels}) > 1 else ():
         used = np.isin(inputs, chosen)
         statistics = compute_class_statistics(train[:, used], labels, classes)

@@ -80,7 +80,8 @@ class OpenedSink:
 
     def __init__(self, sink: SinkPolicy, folder: Path) -> None:
         self.name = type(sink).__name__
-        self._sink, self._folder = sink, folder
+        self._sink = sink
+        self._folder = folder
         self._send: EventSink | None = None
         self._resources = ExitStack()
 

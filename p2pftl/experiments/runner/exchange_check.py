@@ -47,7 +47,8 @@ class ExchangeCheck:
     def __init__(
         self, *, lockstep: bool, incidents: Sequence[Incident], attackers: Set[str] = frozenset()
     ) -> None:
-        self._lockstep, self._attackers = lockstep, attackers
+        self._lockstep = lockstep
+        self._attackers = attackers
         self._disturbed = {
             name
             for incident in incidents

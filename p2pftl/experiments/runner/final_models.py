@@ -200,7 +200,8 @@ def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
     if not has_extra_parameters(policy):
         return vector
     layout = strip_extra_layout(plan.layout)
-    model, statistics = vector[: layout.size], vector[layout.size :]
+    model = vector[: layout.size]
+    statistics = vector[layout.size :]
     return np.concatenate((policy.set_head(model, statistics, layout), statistics))
 
 
@@ -245,7 +246,8 @@ class _ConsensusDistance:
     def __init__(self, shared: Ranges) -> None:
         self.shared = shared
         self.first = self.total = np.zeros(0)
-        self.squares, self.count = 0.0, 0
+        self.squares = 0.0
+        self.count = 0
 
     def add(self, vector: Vector) -> None:
         part = gather_ranges(vector, self.shared).astype(np.float64)

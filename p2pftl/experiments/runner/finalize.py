@@ -125,7 +125,8 @@ def write_results(
         reasons=outcome.reasons,
     )
     if outcome.answers:
-        state, local = outcome.summary.last_state, None
+        state = outcome.summary.last_state
+        local = None
         if local_baseline and local_baseline.answers and state.facts.has_partners:
             local = local_baseline.answers, local_baseline.summary.last_state
         entry = document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
@@ -149,7 +150,8 @@ def _format_closing_lines(
     if at_site := "sites" in document:
         yield from describe_site_scores(document)
     for metric in () if at_site else summary.read_metrics(document).leading_on_all_tests:
-        value, margin = document["mean"].get(metric.key), margins.get(metric.key)
+        value = document["mean"].get(metric.key)
+        margin = margins.get(metric.key)
         if value is not None:
             against = (
                 f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""

@@ -36,7 +36,8 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     Raises:
         DataError: E3xx if the first training image cannot be read
     """
-    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
+    scenario = plan.scenario
+    layout = strip_extra_layout(plan.layout)
     sections = dump_sections(scenario, ("task", "model"))
     for section in sections.values():
         section.pop("weights", None)
@@ -55,7 +56,8 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         "head_tensors": layout.names_in_groups(layout.depth - 1),
         "caveats": _list_caveats(plan),
     }
-    inputs, cards = _describe_inputs(plan), {}
+    inputs = _describe_inputs(plan)
+    cards = {}
     for twin in plan.shards:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
@@ -74,7 +76,8 @@ def complete_cards(
     cards: Mapping[str, Mapping[str, Any]], state: RunState
 ) -> dict[str, dict[str, Any]]:
     """Return the cards of `describe_models` with the run's privacy and suspects so far."""
-    guarantee, suspects = describe_guarantee(state), abbreviate_names(state.suspicion.suspects)
+    guarantee = describe_guarantee(state)
+    suspects = abbreviate_names(state.suspicion.suspects)
     doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
     doubts += state.records.list_findings()
     caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
@@ -125,7 +128,8 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
 
 def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
     """Return name and arguments for `torchvision.models.get_model`, None for another network."""
-    model, arguments = plan.scenario.model, {"num_classes": len(plan.catalogue.classes)}
+    model = plan.scenario.model
+    arguments = {"num_classes": len(plan.catalogue.classes)}
     task = plan.scenario.task
     has_other_layers = task.describe_network() or task.output_names != ("outputs",)
     if has_other_layers or model.windows or model.crop < 1:

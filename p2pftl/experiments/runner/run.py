@@ -168,7 +168,8 @@ def _iterate_stages(
         return
     with interrupts.allow_interrupts():
         source = SourceStage.from_target(build_federation(target.scenario))
-    first, path = source.scenario, Path(task.folder or target.folder.path / SOURCE_FOLDER)
+    first = source.scenario
+    path = Path(task.folder or target.folder.path / SOURCE_FOLDER)
     if task.folder is None:
         if not target.resume:
             target.write_scenario()  # so that an interrupted source task can be resumed
@@ -328,7 +329,8 @@ class _StageRunner:
         """Yield the title and the pass of each baseline."""
         like = replace(first, previews=None)
         if stage.scenario.local_baseline:
-            plan, folder = first.plan.without_exchange(), first.folder / LOCAL_BASELINE_FOLDER
+            plan = first.plan.without_exchange()
+            folder = first.folder / LOCAL_BASELINE_FOLDER
             yield "local-only baseline", replace(like, plan=plan, folder=folder)
         if stage.no_transfer:
             # With `privacy`, its models would be a second release of the same patients.
@@ -385,7 +387,11 @@ class _BaselineProgress:
     """Shows the progress of a baseline in one line."""
 
     def __init__(self, view: RunDisplay, title: str, rounds: int) -> None:
-        self.view, self.title, self.rounds, self.done, self.twins = view, title, rounds, 0, 1
+        self.view = view
+        self.title = title
+        self.rounds = rounds
+        self.done = 0
+        self.twins = 1
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, RunPlanned):

@@ -152,7 +152,8 @@ class RunFolder:
             folder.rmdir()
 
     def _check_free(self, force: bool) -> None:
-        where, fix = str(self.path), "choose another --out"
+        where = str(self.path)
+        fix = "choose another --out"
         try:
             if not self.path.exists():
                 return
@@ -258,7 +259,8 @@ def choose_run_path(name: str) -> Path:
 
 def _find_free_folder(folder: Path) -> Path:
     """Return the first of FOLDER, FOLDER-2, FOLDER-3 ... that does not exist."""
-    number, candidate = 1, folder
+    number = 1
+    candidate = folder
     while candidate.exists():
         number += 1
         candidate = folder.with_name(f"{folder.name}-{number}")

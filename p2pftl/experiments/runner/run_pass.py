@@ -159,7 +159,8 @@ class RunPass:
             except Exception as error:
                 if not self.has_started:
                     raise
-                outcome.status, outcome.error = "failed", error
+                outcome.status = "failed"
+                outcome.error = error
             try:
                 for event in scheduler.remaining() if scheduler and not outcome.ran_to_end else ():
                     dispatch(event)
@@ -177,7 +178,8 @@ class RunPass:
 
     def _start_participants(self, point: ResumePoint | None, saver: RunSaver) -> Scheduler:
         """Start all participants, at the beginning or at `point`."""
-        plan, checkpoint = self.plan, point.checkpoint if point else None
+        plan = self.plan
+        checkpoint = point.checkpoint if point else None
         workers = plan.pack_processes(self.cores).workers
         if checkpoint is not None:  # without those that were lost before
             living = [[name for name in group if name in checkpoint.files] for group in workers]
@@ -270,7 +272,8 @@ class RunPass:
         cards: dict[str, dict[str, object]],
         run_digest: str | None,
     ) -> float | None:
-        living, folder = self._list_living(scheduler), self.folder / MODELS_FOLDER
+        living = self._list_living(scheduler)
+        folder = self.folder / MODELS_FOLDER
         assert self.frozen is not None
         return save_final_models(
             self.plan, living, self.executor, folder, cards, self.frozen, run_digest
@@ -313,7 +316,8 @@ class RunFlaws:
         """Return one line for each flaw so far."""
         losses = self.scheduler.degraded if self.scheduler else ()
         doubts = [*self._attacks.reasons, *self._skips.reasons]
-        records, heads = self.state.records, set[str]()
+        records = self.state.records
+        heads = set[str]()
         for name, row in self.state.rows.items() if self._gossips else ():
             if row.model and name not in self.state.attackers:  # other sites report their head
                 heads.add(records.last[name].head if name in records.last else row.model)

@@ -59,7 +59,8 @@ class InterruptHandler:
 
     def reset(self) -> None:
         """Prepare for another run, after the last one was cleaned up."""
-        self._cleaning_up, self._ignore_until = False, 0.0
+        self._cleaning_up = False
+        self._ignore_until = 0.0
 
     @property
     def stop_signal(self) -> int | None:
@@ -161,7 +162,8 @@ class InterruptHandler:
         Args:
             clean_up: ends the run; the second call must end it by force
         """
-        self._ignore_until, self._cleaning_up = time.monotonic() + GRACE, True
+        self._ignore_until = time.monotonic() + GRACE
+        self._cleaning_up = True
         try:
             with self.allow_interrupts():
                 clean_up()

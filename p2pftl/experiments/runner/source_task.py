@@ -67,7 +67,8 @@ class SourceStage:
 
     def facts(self) -> SourceFacts:
         """Return the facts of the source task that the plan shows, with its predicted cost."""
-        data, cost = self.federation.catalogue, self.plan.cost
+        data = self.federation.catalogue
+        cost = self.plan.cost
         return {
             "name": self.scenario.name,
             "seed": self.scenario.seed,
@@ -132,7 +133,8 @@ class SourceStage:
             )
 
     def _check_classes(self) -> None:
-        classes, source_classes = self.target.catalogue.classes, self.federation.catalogue.classes
+        classes = self.target.catalogue.classes
+        source_classes = self.federation.catalogue.classes
         if self.task.head and classes != source_classes:
             problem = (
                 f"source.head: the classes of {self.scenario.name} are {', '.join(source_classes)},"
@@ -208,7 +210,8 @@ class SourceStage:
         return file
 
     def _list_start_parameters(self) -> list[str]:
-        scenario, source = self.target.scenario, self.plan.layout
+        scenario = self.target.scenario
+        source = self.plan.layout
         classes = self.target.catalogue.classes
         data = DataShape(classes, scenario.data.source.size, scenario.model)
         return list(scenario.task.list_source_parameters(data, source, head=self.task.head))

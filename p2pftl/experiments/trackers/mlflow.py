@@ -74,7 +74,8 @@ class MLflow(Tracker):
         file = run.folder / f"mlflow{KEEP_SUFFIX}"
         if not file.exists():
             write_atomically(file, secrets.token_hex(16).encode())
-        token, name = file.read_text(), self.experiment or run.scenario
+        token = file.read_text()
+        name = self.experiment or run.scenario
         found = client.get_experiment_by_name(name)
         experiment = found.experiment_id if found else client.create_experiment(name)
         for earlier in client.search_runs([experiment], f"tags.p2pftl_run = '{token}'"):

@@ -71,7 +71,8 @@ class Tracker(SinkPolicy):
     @contextmanager
     def open(self, folder: Path) -> Iterator[Callable[[Event], None]]:
         """Give the function that takes the events; see `events.SinkPolicy`."""
-        run, curves = read_tracked_run(folder), CurveBuilder()
+        run = read_tracked_run(folder)
+        curves = CurveBuilder()
         points: list[Point] = []
         due = 0.0
 

@@ -97,7 +97,8 @@ def _list_warnings(data: LabelledData, answers: Answers) -> Iterator[str]:
 
 
 def _describe_cases(data: LabelledData) -> HeldOutSet:
-    sites, patients = [case.site for case in data.cases], [case.patient for case in data.cases]
+    sites = [case.site for case in data.cases]
+    patients = [case.patient for case in data.cases]
     named = data.catalogue.group == "patient"
     groups, order = list_subgroups(
         data.cases, sites, patients, data.columns.subgroups, has_patients=named
@@ -106,7 +107,10 @@ def _describe_cases(data: LabelledData) -> HeldOutSet:
 
 
 def _score_classifier(data: LabelledData, answers: Answers) -> dict[str, object]:
-    card, classes, positive, threshold = data.model.card, data.model.data.classes, None, None
+    card = data.model.card
+    classes = data.model.data.classes
+    positive = None
+    threshold = None
     if stored := card.get("threshold"):
         positive = stored["positive"]
         threshold = Threshold(**{field.name: stored[field.name] for field in fields(Threshold)})
@@ -123,7 +127,8 @@ def _score_classifier(data: LabelledData, answers: Answers) -> dict[str, object]
 
 
 def _score_detector(data: LabelledData, answers: Answers) -> dict[str, object]:
-    model, run = data.model, RunAnswers(_describe_cases(data))
+    model = data.model
+    run = RunAnswers(_describe_cases(data))
     stored = model.card.get("threshold") or {"rule": "default"}
     threshold = Threshold(model.threshold, stored["rule"], stored.get("positives", 0))
     run.add(model.card["twin"], DetectorAnswers(*answers.detect(), threshold))
@@ -132,10 +137,13 @@ def _score_detector(data: LabelledData, answers: Answers) -> dict[str, object]:
 
 
 def _score_task(data: LabelledData, answers: Answers) -> dict[str, object]:
-    score, everything = answers.make_scorer(), np.arange(len(data.cases))
-    whole, own = score(everything), data.model.task.metrics
+    score = answers.make_scorer()
+    everything = np.arange(len(data.cases))
+    whole = score(everything)
+    own = data.model.task.metrics
     further = [one for one in _FURTHER_METRICS if (one.key, "") in whole and one.key not in own]
-    metrics, test = MetricSet((*own, *further)), _describe_cases(data)
+    metrics = MetricSet((*own, *further))
+    test = _describe_cases(data)
 
     def describe(rows: Rows) -> dict[str, object]:
         counts = {"cases": len(rows), "patients": len(np.unique(data.patients[rows]))}

@@ -63,8 +63,10 @@ class LabelledData:
     selection: str = ""
 
     def __post_init__(self) -> None:
-        images, catalogue = self.model.card["input"], self.catalogue
-        own, theirs = self.model.data.classes, catalogue.classes
+        images = self.model.card["input"]
+        catalogue = self.catalogue
+        own = self.model.data.classes
+        theirs = catalogue.classes
         found = catalogue.input_facts.get("scale", HU) if catalogue.unit == "HU" else "grey"
         wanted = images.get("scale", HU) if images["unit"] == "HU" else "grey"
         if catalogue.classes_by_twin:
@@ -80,7 +82,8 @@ class LabelledData:
         if not fits:
             problem = f"the data have {join_names(theirs)}, and the model {join_names(own)}"
             raise _refuse(problem, "name the labels as the model does, and leave out the others")
-        named, sample = [*self.columns.covariates, *self.columns.subgroups], self.samples[0]
+        named = [*self.columns.covariates, *self.columns.subgroups]
+        sample = self.samples[0]
         if named and not (sample.covariates or sample.subgroups):
             raise _refuse(f"no table of labels gives {join_names(named)}", "give such a table")
         self.model.task.check_data(catalogue)
@@ -137,7 +140,8 @@ def list_labelled_data(
     Raises:
         P2pftlError: E346 if they do not fit the model, and the errors of their source
     """
-    is_run, scenario = (path / SCENARIO_FILE).is_file() and (path / EVENTS_FILE).is_file(), None
+    is_run = (path / SCENARIO_FILE).is_file() and (path / EVENTS_FILE).is_file()
+    scenario = None
     if is_run or path.suffix.lower() in (".yaml", ".yml"):
         scenario = restore_plan(path).scenario if is_run else load_scenario(path)
         subgroups = subgroups or scenario.evaluate.subgroups
@@ -145,7 +149,8 @@ def list_labelled_data(
     # Synthetic images exist only once they have been dealt to twins.
     if scenario and (is_run or not isinstance(scenario.data.source, SiteSource)):
         made = _prepare_federation(model, scenario, columns)
-        source, catalogue = made.scenario.data.source, made.catalogue
+        source = made.scenario.data.source
+        catalogue = made.catalogue
         if is_run:
             return LabelledData(
                 model, source, catalogue, columns, made.test_samples, "the run's test set"
@@ -201,7 +206,8 @@ def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> No
     kind = "masks" if source.has_masks else "boxes" if source.has_boxes else kind
     fix = "give data of the kind that it has learnt from"
     if kind not in model.task.data_kinds:
-        found, wanted = kind.removeprefix("volume_"), model.task.data_kinds[0]
+        found = kind.removeprefix("volume_")
+        wanted = model.task.data_kinds[0]
         raise _refuse(f"the data have {found}, and the model needs {wanted}", fix)
     shape = source.volume_slices, source.size
     if not source.has_masks and shape != (own := (model.card["input"]["slices"] or 0, size)):

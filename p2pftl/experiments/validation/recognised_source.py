@@ -30,7 +30,8 @@ def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSour
     """
     if not path.exists():
         raise DataError(codes.DATA_NOT_FOUND, "no such folder or file", where=str(path))
-    use, targets = _choose_source(model), model.data.classes * bool(model.task.answer_kind)
+    use = _choose_source(model)
+    targets = model.data.classes * bool(model.task.answer_kind)
     if path.suffix.lower() == ".npz":
         return _make_source("npz", {"path": path, "targets": targets})
     if model.task.is_detector:
@@ -95,7 +96,8 @@ def _is_coco(file: Path) -> bool:
 
 def _take_only(candidates: list[Path], folder: Path) -> Path | None:
     if len(candidates) > 1:
-        problem, fix = f"holds {len(candidates)} sets of labels", "give one file, or a scenario"
+        problem = f"holds {len(candidates)} sets of labels"
+        fix = "give one file, or a scenario"
         raise DataError(codes.INVALID_LABEL, problem, where=str(folder), fix=fix)
     return next(iter(candidates), None)
 

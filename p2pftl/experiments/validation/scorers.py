@@ -53,7 +53,8 @@ class Answers:
 
     def detect(self) -> tuple[Detections, BoxCohort]:
         """Return the boxes of a detector in each image, and the findings."""
-        boxes, findings = [], []
+        boxes = []
+        findings = []
         for cohort in self._read_batches(BATCH):
             boxes += self._task.predict(self._answer, cohort, self._model.card)["boxes"]
             findings.append(cohort.without_pixels())
@@ -66,7 +67,8 @@ class Answers:
         return self._score_by_case() if self._task.has_estimates else self._score_by_task()
 
     def _score_by_case(self) -> Scorer:
-        task, data = self._task, self._data
+        task = self._task
+        data = self._data
         if self._model.pooling:
             results = self._compute_outputs()
         else:
@@ -85,7 +87,8 @@ class Answers:
 
     def _score_by_task(self) -> Scorer:
         """Score any task by its own `score`; each input passes the network once."""
-        data, known = self._data, dict[bytes, Any]()
+        data = self._data
+        known = dict[bytes, Any]()
 
         def answer(inputs: Tensor) -> Tensor:
             keys = [hashlib.sha256(one.contiguous().numpy().data).digest() for one in inputs]
@@ -105,7 +108,8 @@ class Answers:
         return self._data.bags.pool(outputs) if self._data.bags else outputs
 
     def _answer_images(self) -> list[Row]:
-        model, rows = self._model, []
+        model = self._model
+        rows = []
         for cohort in self._read_batches(1 if self._data.source.volume_slices else BATCH):
             rows += answer_images(model, prepare_input(model, cohort))
         if UNFAMILIAR in rows[0]:
@@ -130,5 +134,6 @@ class Answers:
         return outputs
 
     def _refuse(self, problem: str) -> UsageError:
-        where, fix = str(self._model.path), "p2pftl predict shows its answers"
+        where = str(self._model.path)
+        fix = "p2pftl predict shows its answers"
         return UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)

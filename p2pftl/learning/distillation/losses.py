@@ -35,7 +35,8 @@ def compute_kl_loss(teacher: Tensor, student: Tensor, temperature: float = 1.0) 
         temperature: T
     """
     if student.dim() > 2:
-        teacher, student = flatten_logits(teacher), flatten_logits(student)
+        teacher = flatten_logits(teacher)
+        student = flatten_logits(student)
     student_log = log_softmax(student / temperature, dim=1)
     teacher_log = log_softmax(teacher.detach() / temperature, dim=1)
     return kl_div(student_log, teacher_log, reduction="batchmean", log_target=True) * temperature**2
@@ -101,10 +102,12 @@ class PeerModel:
         Args:
             keep_peer: whether the peer becomes the twin's model after local training
         """
-        self.start, self.vector = student.vector, vector
+        self.start = student.vector
+        self.vector = vector
         self.recipe, self.network = student.recipe, student.peer_model
         self.objective = student.make_objective(self.network)
-        self.kl_weight, self.keep_peer = kl_weight, keep_peer
+        self.kl_weight = kl_weight
+        self.keep_peer = keep_peer
         self.network.load(vector)
 
     def common_depth(self, frozen: int) -> int:
@@ -127,7 +130,8 @@ class PeerModel:
         self.network.freeze()
 
     def _train_peer(self, peer_outputs: Tensor, logits: Tensor, batch: Batch) -> None:
-        gradient, objective = self.network.grad, self.objective
+        gradient = self.network.grad
+        objective = self.objective
         gradient.zero_()
         peer_ce = objective.compute_loss(peer_outputs, batch.targets)
         peer_kl = compute_kl_loss(logits, get_answer(peer_outputs))

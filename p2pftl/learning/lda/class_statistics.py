@@ -49,10 +49,13 @@ def compute_class_statistics(
         selected: which images count, [images]; by default all
     """
     rows = np.arange(len(labels)) if selected is None else np.flatnonzero(selected)
-    counts, width = np.bincount(labels[rows], minlength=classes), embeddings.shape[1]
-    sums, products = np.zeros((classes, width)), np.zeros((width, width))
+    counts = np.bincount(labels[rows], minlength=classes)
+    width = embeddings.shape[1]
+    sums = np.zeros((classes, width))
+    products = np.zeros((width, width))
     for part in np.split(rows, range(_CHUNK_ROWS, len(rows), _CHUNK_ROWS)):
-        own, own_labels = embeddings[part], labels[part]
+        own = embeddings[part]
+        own_labels = labels[part]
         sums += np.stack([own[own_labels == label].sum(0) for label in range(classes)])
         products += own.T @ own
     upper = products[_mask_upper(width)]
@@ -81,7 +84,8 @@ def fit_linear_discriminant(
         shrink: shrinkage of the covariance, 0 to 1; None: the more, the fewer images there are
     """
     _, products, counts = moments = unpack_statistics(statistics, classes)
-    width, present = len(products), counts > 0
+    width = len(products)
+    present = counts > 0
     if shrink is None:  # by the rarest class: the negative slices of whole studies are much alike
         features_per_image = width / (counts[present].min() * present.sum())
         shrink = max(SHRINK, FEW_IMAGES_SHRINK * min(1.0, features_per_image))

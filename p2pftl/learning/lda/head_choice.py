@@ -23,11 +23,14 @@ from p2pftl.learning.lda.private_statistics import (
 )
 from p2pftl.learning.lda.projection import Floats
 
-SHARED, BLEND, OWN = "shared", "blend", "own"
+SHARED = "shared"
+BLEND = "blend"
+OWN = "own"
 FOLDS = 5
 MIN_PATIENTS = 5
 """Of each class; a site with fewer keeps the default head."""
-MIN_GAIN, MIN_STANDARD_ERRORS = 0.01, 1.5
+MIN_GAIN = 0.01
+MIN_STANDARD_ERRORS = 1.5
 """By how much another head must lead in AUROC to replace the default."""
 
 
@@ -47,7 +50,8 @@ class EmbeddedImages:
         selected = np.asarray(np.isfinite(self.embeddings).all(1))
         if self.bags and len(rows := np.flatnonzero(selected)):
             embeddings = self.embeddings if selected.all() else self.embeddings[rows]
-            labels, bags = self.labels[rows], self.bags.select(rows)
+            labels = self.labels[rows]
+            bags = self.bags.select(rows)
             head = fit_key_slice_head(
                 embeddings, labels, bags, self.classes, FEW_IMAGES_SHRINK, "diagonal"
             )
@@ -95,7 +99,8 @@ class EmbeddedImages:
         self, logits: Mapping[str, Floats], folds: Labels | None = None
     ) -> dict[str, Estimate]:
         """Return the AUROC of each head, given the results of `compute_logits`."""
-        labels, patients = self.select_cases(self.labels), self.select_cases(self.patients)
+        labels = self.select_cases(self.labels)
+        patients = self.select_cases(self.patients)
         return {
             name: estimate
             for name, own in logits.items()

@@ -31,7 +31,8 @@ def select_key_slices(logits: Floats, labels: Rows, bags: Bags) -> RowMask:
 
     These are all images of negative bags, and of classes that the head does not know.
     """
-    negative, selected = bags.pooling.negative, np.ones(len(labels), np.bool_)
+    negative = bags.pooling.negative
+    selected = np.ones(len(labels), np.bool_)
     if negative is None or not len(labels):
         return selected
     is_known = _find_known_classes(logits)

@@ -32,7 +32,9 @@ Labels = npt.NDArray[np.int64]
 LinearHead = tuple[Floats, Floats]
 """Weight [classes, width] and bias [classes]."""
 
-SUM_SHARE, PRODUCT_SHARE, COUNT_SHARE = 0.55, 0.4, 0.05
+SUM_SHARE = 0.55
+PRODUCT_SHARE = 0.4
+COUNT_SHARE = 0.05
 RIDGE_PER_IMAGE = 0.1  # times the mean eigenvalue of the products
 RIDGE_PER_NOISE = 3.0  # times half the largest eigenvalue of the noise in the products
 
@@ -56,10 +58,12 @@ def project_to_sphere(embeddings: Floats, projection: Projection) -> Floats:
 
 def sum_clipped(units: Floats, labels: Labels, patients: Labels, classes: int) -> Floats:
     """Return the sum of the patients' clipped vectors; each argument has a row for each image."""
-    indicators, factors = np.eye(classes)[labels], np.ones(len(labels))
+    indicators = np.eye(classes)[labels]
+    factors = np.ones(len(labels))
     for patient in np.unique(patients):
         rows = patients == patient
-        own, marks = units[rows], indicators[rows]
+        own = units[rows]
+        marks = indicators[rows]
         square = (
             SUM_SHARE * np.square(marks.T @ own).sum()
             + PRODUCT_SHARE
@@ -68,7 +72,8 @@ def sum_clipped(units: Floats, labels: Labels, patients: Labels, classes: int) -
         )
         factors[rows] = 1 / max(1.0, math.sqrt(square))
     axes = units.shape[1]
-    sums, products = (indicators.T * factors) @ units, (units.T * factors) @ units
+    sums = (indicators.T * factors) @ units
+    products = (units.T * factors) @ units
     plain = np.concatenate((sums.ravel(), products[np.triu_indices(axes)], factors @ indicators))
     return plain * _compute_scales(classes, axes)
 
@@ -92,7 +97,8 @@ def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
     """
     sums, products, counts = unpack_release(total, classes, axes)
     counts = np.maximum(counts, 1.0)
-    means, images = sums / counts[:, None], counts.sum()
+    means = sums / counts[:, None]
+    images = counts.sum()
     values, vectors = np.linalg.eigh(products - np.outer(sums.sum(0), sums.sum(0)) / images)
     noise = math.sqrt(max(total[-1], 0.0) * axes / (2 * PRODUCT_SHARE))
     ridge = RIDGE_PER_IMAGE * images / axes + RIDGE_PER_NOISE * noise
@@ -139,10 +145,13 @@ def blend_heads(
     If the site has all classes, their means give the bias: strong noise can shift that of the
     shared head so far that one class is always predicted.
     """
-    weight, bias, labels = np.zeros_like(heads[0][0]), np.zeros_like(heads[0][1]), labels[selected]
+    weight = np.zeros_like(heads[0][0])
+    bias = np.zeros_like(heads[0][1])
+    labels = labels[selected]
     for one in heads:
         spread = math.sqrt((embeddings @ one[0].T)[selected].var(0).mean()) if len(labels) else 0.0
-        weight, bias = weight + one[0] / (spread or 1.0), bias + one[1] / (spread or 1.0)
+        weight = weight + one[0] / (spread or 1.0)
+        bias = bias + one[1] / (spread or 1.0)
     if len(np.unique(labels)) == len(weight):
         logits = (embeddings @ weight.T)[selected]
         means = np.stack([logits[labels == label].mean(0) for label in range(len(weight))])

@@ -47,7 +47,8 @@ def fit_projection(public: Floats, covariates: Sequence[str] = ()) -> Projection
     Args:
         covariates: the column of each input that follows an embedding; each keeps an axis
     """
-    mean, deviation = public.mean(0), public.std(0)
+    mean = public.mean(0)
+    deviation = public.std(0)
     # An element that hardly varies in the public images may vary in the private ones.
     deviation = deviation + 0.1 * deviation.mean()
     values, vectors = np.linalg.eigh(np.atleast_2d(np.cov(((public - mean) / deviation).T)))

@@ -82,7 +82,9 @@ def judge_statistics(
         hashes: of each site's statistics; the twins of a process share results under them
         suspects: "drop" also caps the other sites, see `cap_weights`; None to look for none
     """
-    classes, refused, mean_squares = checks.classes, {}, {}
+    classes = checks.classes
+    refused = {}
+    mean_squares = {}
     counts = {site: float(get_class_counts(s, classes).sum()) for site, s in statistics.items()}
     for site, values in statistics.items():
         problem, mean_square = remember((hashes[site],), inspect_statistics, values, classes)
@@ -116,7 +118,8 @@ def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
     sums, products, counts = moments = unpack_statistics(statistics, classes)
     if (counts < 0).any() or (counts % 1).any() or not counts.any() or sums[counts == 0].any():
         return "its counts are impossible", 0.0
-    trace, scatter = np.trace(products), compute_scatter(moments)[1]
+    trace = np.trace(products)
+    scatter = compute_scatter(moments)[1]
     scatter[np.diag_indices(len(scatter))] += ROUNDING * abs(trace) + 1e-30
     try:
         np.linalg.cholesky(scatter)
@@ -135,9 +138,11 @@ def find_wrong_lengths(mean_squares: Mapping[str, float], *, is_normalised: bool
     """
     usual = float(np.median([*mean_squares.values()])) if mean_squares else 1.0
     if is_normalised:  # layers that hardly respond stay below 1
-        low, high = 0.9 * min(usual, 1.0), 1.01
+        low = 0.9 * min(usual, 1.0)
+        high = 1.01
     elif len(mean_squares) >= 3:
-        low, high = usual / LENGTH_RATIO, usual * LENGTH_RATIO
+        low = usual / LENGTH_RATIO
+        high = usual * LENGTH_RATIO
     else:
         return []
     return [site for site, value in mean_squares.items() if not low <= value <= high]
@@ -182,7 +187,9 @@ class _LeaveOut:
     """
 
     def __init__(self, statistics: list[Vector], checks: Checks) -> None:
-        classes, shrink, towards = checks.classes, checks.shrink, checks.towards
+        classes = checks.classes
+        shrink = checks.shrink
+        towards = checks.towards
         weights = cap_weights({str(k): s for k, s in enumerate(statistics)}, classes).values()
         total = sum(w * s.astype(np.float64) for w, s in zip(weights, statistics, strict=True))
         pooled = unpack_statistics(np.asarray(total), classes)

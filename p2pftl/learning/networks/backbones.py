@@ -59,14 +59,17 @@ class StagedNetwork(GroupedNetwork):
         self.normalise = Normalise(mean, std)
         for name, child in module.named_children():
             self.add_module(name, child)
-        self.groups, self.flatten_after = groups, flatten_after
-        self.output_channels, self.is_multilevel = output_channels, False
+        self.groups = groups
+        self.flatten_after = flatten_after
+        self.output_channels = output_channels
+        self.is_multilevel = False
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
         head = len(self.groups) - 1
         for depth in range(start, stop):
             if self.is_multilevel and depth < head:
-                group, widths = partial(self._run_group, depth), self.output_channels[:depth]
+                group = partial(self._run_group, depth)
+                widths = self.output_channels[:depth]
                 values = run_level(group, values, widths, last=depth == head - 1)
             else:
                 values = self._run_group(depth, values)
@@ -98,7 +101,8 @@ def build_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
     if spec.embedding == "all":
         width = sum(network.output_channels)
         head = replace_with_linear_head(network, network.groups[-1], width, classes)
-        network.groups, network.is_multilevel = (*network.groups[:-1], (head,)), True
+        network.groups = (*network.groups[:-1], (head,))
+        network.is_multilevel = True
     return network
 
 

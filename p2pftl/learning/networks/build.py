@@ -226,7 +226,8 @@ class NetworkBuilder:
                 return read_structure(module)
             return trace_structure(module, inputs, layers, select or (lambda outputs: outputs))
 
-        structure, transfer = find_structure(), self.transfer
+        structure = find_structure()
+        transfer = self.transfer
         if self.spec.weights is not None:
             load_module_weights(module, structure.layout, self.spec, name)
         if isinstance(transfer, PartialTransfer):
@@ -264,7 +265,8 @@ def _choose_logits(
             f"returns several outputs: {_list_shapes(outputs)}",
             fix=f"choose the one with the scores of the classes, for example output: {first}",
         )
-    shape, expected = list(select(outputs).shape), [len(inputs), classes]
+    shape = list(select(outputs).shape)
+    expected = [len(inputs), classes]
     if shape != expected:
         raise ScenarioError(
             codes.USER_CODE_FAILED,

@@ -57,10 +57,12 @@ class WithCovariates(nn.Module):
 
     def __init__(self, preprocess: nn.Module | None, network: GroupedNetwork) -> None:
         super().__init__()
-        self.preprocess, self.network = preprocess or nn.Identity(), network
+        self.preprocess = preprocess or nn.Identity()
+        self.network = network
 
     def forward(self, images: Tensor, covariates: Tensor | None = None) -> Tensor:
-        count, head = self.network.covariates, len(self.network.groups) - 1
+        count = self.network.covariates
+        head = len(self.network.groups) - 1
         if covariates is None:
             if images.shape[1] != 1 + count:
                 raise ValueError(f"this network needs images and covariates [B, {count}]")

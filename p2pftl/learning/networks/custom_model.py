@@ -39,7 +39,8 @@ def build_custom_module(spec: CustomModelSpec, classes: int) -> nn.Module:
         ScenarioError: E126, E139 or E140, see `_find_builder`; E140 if the arguments do not fit, or
             it returns no network
     """
-    build, arguments = _find_builder(spec), json.loads(spec.arguments)
+    build = _find_builder(spec)
+    arguments = json.loads(spec.arguments)
     signature = inspect.signature(build)
     parameters = signature.parameters
     wanted = next((key for key in CLASSES_ARGUMENTS if key in parameters), None)
@@ -118,7 +119,8 @@ def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
             for key in ("mean", "std")
         )
         usual = mean, std
-    mean, std = spec.mean or usual[0], spec.std or usual[1]
+    mean = spec.mean or usual[0]
+    std = spec.std or usual[1]
     return Normalise(mean * (channels // len(mean)), std)
 
 

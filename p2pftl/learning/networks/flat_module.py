@@ -91,7 +91,8 @@ class FlatModule:
             preprocess: turns inputs into what the module takes
             select: picks from its outputs
         """
-        self.module, self.compute = module, compute
+        self.module = module
+        self.compute = compute
         self.covariates = module.covariates if isinstance(module, GroupedNetwork) else 0
         self.device = torch.device(compute.device)
         self.layout = structure.layout.keep(structure.trained or structure.layout.names)
@@ -166,7 +167,8 @@ class FlatModule:
     @contextmanager
     def use_32_bits(self) -> Iterator[None]:
         """Compute as a saved model does, whatever the precision of the run."""
-        compute, self.compute = self.compute, replace(self.compute, precision="fp32")
+        compute = self.compute
+        self.compute = replace(self.compute, precision="fp32")
         try:
             yield
         finally:
@@ -239,7 +241,9 @@ class FlatModule:
         Args:
             flat: flat tensor that holds exactly the elements of these groups
         """
-        layout, views, start = self.layout, {}, 0
+        layout = self.layout
+        views = {}
+        start = 0
         for name, shape, group in zip(layout.names, layout.shapes, layout.groups, strict=True):
             if group < depth:
                 continue

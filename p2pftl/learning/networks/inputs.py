@@ -10,7 +10,8 @@ from torch.nn.functional import interpolate
 
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
-GREY_MEAN, GREY_STD = 0.5, 0.35
+GREY_MEAN = 0.5
+GREY_STD = 0.35
 
 
 class Normalise(nn.Module):

@@ -46,7 +46,8 @@ class GramRecorder(TorchFunctionMode):
 
 def _iterate_rows(call: Mapping[str, Any]) -> Iterator[Tensor]:
     """Yield the vectors [groups, N, d] that a call multiplies with the rows of its weight."""
-    inputs, weight = call["input"].float(), call["weight"]
+    inputs = call["input"].float()
+    weight = call["weight"]
     for part in inputs.split(max(1, _CHUNK_ELEMENTS // inputs[0].numel())):
         rows = part if weight.dim() == 2 else _extract_patches(part, weight.shape[2:], call)
         yield rows.reshape(-1, call.get("groups", 1), weight[0].numel()).transpose(0, 1)
@@ -54,7 +55,8 @@ def _iterate_rows(call: Mapping[str, Any]) -> Iterator[Tensor]:
 
 def _extract_patches(inputs: Tensor, kernel: Sequence[int], call: Mapping[str, Any]) -> Tensor:
     """Return the patches [B, *positions, C, *kernel] of a convolution's inputs [B, C, ...]."""
-    axes, padding = len(kernel), call.get("padding", 0)
+    axes = len(kernel)
+    padding = call.get("padding", 0)
     strides, dilations = (np.broadcast_to(call.get(k, 1), axes) for k in ("stride", "dilation"))
     reaches = dilations * (np.array(kernel) - 1)
     if isinstance(padding, str):

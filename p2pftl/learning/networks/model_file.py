@@ -79,7 +79,8 @@ def read_model_file(path: Path) -> tuple[dict[str, Any], dict[str, Vector]]:
     try:
         return card, merge_lora(tensors)
     except (LookupError, ValueError):
-        problem, fix = "does not hold all parameters of its network", "run with models: all"
+        problem = "does not hold all parameters of its network"
+        fix = "run with models: all"
         raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None
 
 
@@ -92,7 +93,8 @@ def merge_lora(tensors: Mapping[str, Vector]) -> dict[str, Vector]:
     merged = dict(tensors)
     for path in {name.partition(".lora_A.")[0] for name in tensors if ".lora_A." in name}:
         down, up = (merged.pop(f"{path}.lora_{part}.default.weight") for part in "AB")
-        weight, scale = merged.pop(f"{path}.base_layer.weight"), merged.pop(f"{path}.{LORA_SCALE}")
+        weight = merged.pop(f"{path}.base_layer.weight")
+        scale = merged.pop(f"{path}.{LORA_SCALE}")
         update = up.reshape(len(up), -1).astype(np.float64) @ down.reshape(len(down), -1)
         merged[f"{path}.weight"] = (weight + scale * update.reshape(weight.shape)).astype(
             np.float32

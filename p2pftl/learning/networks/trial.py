@@ -34,7 +34,8 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
     They can if the answer is a vector that they alone compute, if the features of a sample do not
     depend on its batch, and if training the head adds no dropout before it, and no outputs.
     """
-    tail, layout = _list_tail(network), network.layout
+    tail = _list_tail(network)
+    layout = network.layout
     head_names = layout.names_in_groups(layout.depth - 1)
     if network.head is network.module and layout.depth > 1:
         return None
@@ -76,7 +77,8 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
     Its outputs then stay between 0 and 1 even if its head answers extreme values. A head that is
     not called as a module shows only a softmax, by outputs that add up to 1.
     """
-    vector, found = network.to_vector(), False
+    vector = network.to_vector()
+    found = False
     for trained in ((), network.layout.names):
         network.set_trainable(trained)
         usual = get_answer(network(example))
@@ -98,7 +100,8 @@ def has_embeddings(network: FlatModule, example: Tensor) -> bool:
     """Return whether the head is one linear layer, and the output of the network is its output."""
     if isinstance(network.module, GroupedNetwork):
         return True
-    layers, layout = _list_head_layers(network), network.layout
+    layers = _list_head_layers(network)
+    layout = network.layout
     return (
         network.tail is not None
         and len(layers) == 1

@@ -18,7 +18,8 @@ import numpy.typing as npt
 RENYI_ORDERS = np.array([*(1 + k / 10 for k in range(1, 100)), *range(11, 64), 128, 256, 512, 1024])
 """Much noise needs high orders, little noise fractional ones near 1."""
 ROUNDING_MARGIN = 1e-6  # relative; so that rounding never makes an epsilon too small
-MIN_NOISE, MAX_NOISE = 0.1, 1000.0
+MIN_NOISE = 0.1
+MAX_NOISE = 1000.0
 
 
 def compute_epsilon(
@@ -51,7 +52,8 @@ def find_noise(sampling_rate: float, epsilon: float, steps: int, delta: float) -
 
     The arguments are those of `compute_epsilon`. None if even `MAX_NOISE` is too little.
     """
-    low, high = MIN_NOISE, MAX_NOISE
+    low = MIN_NOISE
+    high = MAX_NOISE
     if compute_epsilon(sampling_rate, high, steps, delta) > epsilon:
         return None
     while high > 1.001 * low:
@@ -83,7 +85,8 @@ def import_opacus(analysis: str) -> Any:
     """Return a module of `opacus.accountants.analysis`."""
     # Opacus calls `logging.basicConfig`, after which the logs of all libraries would be printed,
     # and some quote patient data. That call does nothing while the root logger has a handler.
-    root, placeholder = logging.getLogger(), logging.NullHandler()
+    root = logging.getLogger()
+    placeholder = logging.NullHandler()
     root.addHandler(placeholder)
     try:
         return import_module(f"opacus.accountants.analysis.{analysis}")

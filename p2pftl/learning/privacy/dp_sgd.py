@@ -118,7 +118,8 @@ class PrivateTraining:
             TrainingDiverged: E340 if the parameters are not finite
             ScenarioError: E167 if the network changed values that no noise covers
         """
-        network, keeps_state = self.network, not self.recipe.reset_optimizer
+        network = self.network
+        keeps_state = not self.recipe.reset_optimizer
         network.load(start)
         phases = [drop_statistics(phase, network) for phase in plan.phases]
         anchor = {n: network.parameters[n].detach().clone() for p in phases for n in p.trained}
@@ -148,10 +149,14 @@ class PrivateTraining:
             phase: a phase without norm statistics, see `drop_statistics`
             anchor: trained parameters by name, as they were when training began
         """
-        network, objective, mechanism = self.network, self.objective, self.mechanism
+        network = self.network
+        objective = self.objective
+        mechanism = self.mechanism
         parameters = {name: network.parameters[name] for name in phase.trained}
         gradients = UnitGradients(network, objective, parameters, self.recipe.batch, self.source)
-        clip, rate, units = mechanism.privacy.clip, mechanism.sampling_rate, mechanism.units
+        clip = mechanism.privacy.clip
+        rate = mechanism.sampling_rate
+        units = mechanism.units
         for _, rows in iterate_batches(len(objective), self.recipe, phase):
             if rows.start == 0:
                 objective.begin_epoch(self._epochs)
@@ -227,8 +232,11 @@ class UnitGradients:
         batch: int,
         source: NoiseSource,
     ) -> None:
-        self._network, self._objective, self._parameters = network, objective, parameters
-        self._batch, self._source = batch, source
+        self._network = network
+        self._objective = objective
+        self._parameters = parameters
+        self._batch = batch
+        self._source = source
         self.size = sum(parameter.numel() for parameter in parameters.values())
         self.uses_vmap = isinstance(network, FlatModule)
 
@@ -253,7 +261,8 @@ class UnitGradients:
 
     def _compute_alone(self, unit: Unit) -> tuple[Tensor, float]:
         parameters = list(self._parameters.values())
-        gradient, total = torch.zeros(self.size, device=self._network.device), 0.0
+        gradient = torch.zeros(self.size, device=self._network.device)
+        total = 0.0
         for part in np.array_split(unit, math.ceil(len(unit) / self._batch)):
             loss = self._compute_loss(self._make_batch(part.tolist())) * len(part)
             total += float(loss.detach())
@@ -297,7 +306,8 @@ class _LossModule(nn.Module):
 
     def __init__(self, network: nn.Module, compute_loss: Callable[[Batch], Tensor]) -> None:
         super().__init__()
-        self.network, self.compute_loss = network, compute_loss
+        self.network = network
+        self.compute_loss = compute_loss
 
     def forward(self, batch: Batch) -> Tensor:
         return self.compute_loss(batch)

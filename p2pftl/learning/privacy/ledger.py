@@ -104,7 +104,8 @@ class SimulatedLedger(ReleaseLedger):
         is_key = cohort.find_key_slices()
         if min_patients == 1:
             return allowed & is_key
-        rows, patients = np.flatnonzero(allowed), cohort.get_patients().tolist()
+        rows = np.flatnonzero(allowed)
+        patients = cohort.get_patients().tolist()
         offered = [
             OfferedImage(
                 patients[row], hash_pixels(cohort.pixels[row]), str(cohort.labels[row]), is_key[row]

@@ -57,7 +57,8 @@ class BagObjective(NetworkObjective):
 
     def _compute_image_outputs(self) -> Floats:
         """Return the outputs [N, K]. Each bag runs alone, since a layer may mix its batch."""
-        size, bags = self.cohort.inference_batch, self._bags.rows
+        size = self.cohort.inference_batch
+        bags = self._bags.rows
         parts = [part for rows in bags for part in np.split(rows, range(size, len(rows), size))]
         outputs = join_batches(iterate_outputs(self._layers, self.cohort, parts), len(self.cohort))
         return outputs.double().numpy()[np.concatenate(bags).argsort()]

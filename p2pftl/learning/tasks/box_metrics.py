@@ -56,7 +56,8 @@ class Matches:
 
     def find_threshold(self, rate: float) -> float:
         """Return the lowest score above which there are at most `rate` false positives an image."""
-        allowed, scores = int(rate * self.images), self.false_scores
+        allowed = int(rate * self.images)
+        scores = self.false_scores
         return float(scores[allowed]) if allowed < len(scores) else 0.0
 
     def compute_sensitivity(self, rate: float) -> float:
@@ -82,8 +83,10 @@ def match_detections(detections: Detections, truth: BoxCohort) -> Matches:
     finding_rows = _list_rows(truth.kinds)
     finding_scores = np.zeros(len(finding_rows))
     for image in filter(None, scorer.evalImgs):
-        own, partners = np.array(image["dtIds"], int) - 1, image["dtMatches"].astype(int)
-        is_hit[:, own], is_false[:, own] = (partners > 0) & ~image["dtIgnore"], partners == 0
+        own = np.array(image["dtIds"], int) - 1
+        partners = image["dtMatches"].astype(int)
+        is_hit[:, own] = (partners > 0) & ~image["dtIgnore"]
+        is_false[:, own] = partners == 0
         finding_scores[partners[0, is_hit[0, own]] - 1] = boxes[own[is_hit[0, own]], 4]
     table = scorer.eval["precision"].reshape(len(IOUS), -1)  # -1 for a class without findings
     order = np.argsort(-boxes[:, 4], kind="stable")

@@ -59,7 +59,8 @@ class LocalTask:
         return self.start
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
-        plan, available = self.training_plan(round), len(self.cohort("train", data))
+        plan = self.training_plan(round)
+        available = len(self.cohort("train", data))
         return RoundWorkload(plan.shared, samples_seen(self.recipe, plan, available), available)
 
     def train_locally(
@@ -77,9 +78,11 @@ class LocalTask:
             DataError: E304 if there are no training data
         """
         assert not teachers
-        recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
+        recipe = self.recipe.at_round(round)
+        key = (self.seed, self.name, round)
         objective = self.make_objective(self.cohort("train", data), recipe, key)
-        plan, shift = self.training_plan(round), self._spread_shift(round, data, objective)
+        plan = self.training_plan(round)
+        shift = self._spread_shift(round, data, objective)
         result = train_network(
             self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state,
             step_shift=shift,
@@ -106,7 +109,8 @@ class LocalTask:
             TrainingDiverged: E340 if the parameters are not finite
             ScenarioError: E167 if the network changed values that no noise covers
         """
-        recipe, key = self.recipe.at_round(round), (self.seed, self.name, round)
+        recipe = self.recipe.at_round(round)
+        key = (self.seed, self.name, round)
         is_seeded = mechanism.privacy.randomness == "seed"
         source = NoiseSource((self.seed, self.name, steps_spent) if is_seeded else None)
         objective = self.make_objective(self.cohort("train", data), recipe, key)

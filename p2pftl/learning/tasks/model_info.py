@@ -111,7 +111,8 @@ def check_embeddings(network: FlatModule, spec: ModelSpec, key: str = "knowledge
     from p2pftl.learning.networks.trial import has_embeddings
 
     if spec.backbone == "squeezenet1_1" and spec.embedding == "last":
-        problem, fix = "squeezenet1_1 ends in a ReLU", "use squeezenet1_1_linear"
+        problem = "squeezenet1_1 ends in a ReLU"
+        fix = "use squeezenet1_1_linear"
     elif not has_embeddings(network, torch.zeros(2, *spec.get_input_shape(spec.image_size))):
         problem = f"{spec.backbone} has another one"
         fix = "use another policy, or let the network end in nn.Linear(width, classes)"

@@ -204,7 +204,8 @@ class NetworkLearner(LocalTask):
             vector = self.measure_features(vector, round, data)
             return super().train_locally(vector, round, data, optimizer_state)
         student = self.make_student(vector, round, data, self.peer_model)
-        plan, loss = self.training_plan(round), self.knowledge.build_loss(student, teachers)
+        plan = self.training_plan(round)
+        loss = self.knowledge.build_loss(student, teachers)
         return self.summarise_training(
             train_with_distillation(student, loss, plan, self.transfer, optimizer_state)
         )
@@ -222,7 +223,8 @@ class NetworkLearner(LocalTask):
         Args:
             peer_model: second network, for another model
         """
-        cohort, recipe = self.cohort("train", data), self.recipe.at_round(round)
+        cohort = self.cohort("train", data)
+        recipe = self.recipe.at_round(round)
         key = self.seed, self.name, round
 
         def make_objective(network: FlatModule) -> NetworkObjective:
@@ -234,7 +236,8 @@ class NetworkLearner(LocalTask):
 
     def measure_features(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return `vector` with the twin's statistics, if its standardised head has none yet."""
-        head, cohort = find_standardised_head(self.layout), self.cohort("train", data)
+        head = find_standardised_head(self.layout)
+        cohort = self.cohort("train", data)
         if head is None or not len(cohort):
             return vector
         tensors = self.layout.unflatten(vector)

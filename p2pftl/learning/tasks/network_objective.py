@@ -55,7 +55,8 @@ class NetworkObjective(Objective):
         self._view = None
 
     def begin_epoch(self, epoch: int) -> None:
-        recipe, (seed, twin, round) = self.recipe, self.key
+        recipe = self.recipe
+        (seed, twin, round) = self.key
         if self._augments and recipe.views is not None:
             number = (round + epoch) % recipe.views
             generator = make_generator(seed, "view", twin, number)
@@ -68,16 +69,16 @@ class NetworkObjective(Objective):
         self._layers.prefetch(self._view)
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        layers, (seed, twin, round) = self._layers, self.key
+        layers = self._layers
+        (seed, twin, round) = self.key
         if self._view is not None:
-            inputs, targets = (
-                layers.read(self._view, rows),
-                self.policy.get_targets(self.cohort, rows),
-            )
+            inputs = layers.read(self._view, rows)
+            targets = self.policy.get_targets(self.cohort, rows)
         else:
             generator = make_generator(seed, "augment", twin, round, step)
             batch = self.policy.make_batch(self.cohort, rows, self.recipe, generator)
-            inputs, targets = batch.inputs, batch.targets
+            inputs = batch.inputs
+            targets = batch.targets
             if (augment := self.recipe.augment) is not None:
                 inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
             if self.network.covariates:

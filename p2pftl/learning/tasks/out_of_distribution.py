@@ -50,7 +50,8 @@ def record_reference(
     from p2pftl.learning.tasks.network_learner import NetworkLearner
 
     if isinstance(task, WrappingTask):
-        vector, task = task.split_vector(vector)[0], task.task
+        vector = task.split_vector(vector)[0]
+        task = task.task
     if not isinstance(task, NetworkLearner):
         return None
     cohort = task.cohort("train", data)
@@ -89,7 +90,8 @@ def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
 
 def _crop_to_body(volume: Volume, floor: float) -> Volume:
     """Return the box of the voxels above `floor`, HU, without STRAY_SHARE of them on each side."""
-    is_tissue, box = volume > floor, []
+    is_tissue = volume > floor
+    box = []
     for axes in ((1, 2), (0, 2), (0, 1)):
         total = is_tissue.sum(axes).cumsum()
         first, last = np.searchsorted(total, total[-1] * np.array([STRAY_SHARE, 1 - STRAY_SHARE]))

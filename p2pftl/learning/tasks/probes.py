@@ -63,7 +63,8 @@ def record_answers(
 
     with torch.random.fork_rng(devices=[]), torch.no_grad():
         try:
-            images, random_state = draw_probes(policy, data), torch.get_rng_state()
+            images = draw_probes(policy, data)
+            random_state = torch.get_rng_state()
             outputs = task.compute_outputs(vector, images)  # type: ignore[attr-defined]
             answers = select_answers(policy, outputs)
         except Exception:  # code of the user's own must not cost a finished run its models

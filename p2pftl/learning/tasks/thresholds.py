@@ -59,9 +59,12 @@ class ThresholdRule:
         """
         if isinstance(self.threshold, float):
             return Threshold(self.threshold, "fixed")
-        scores, is_positive = probabilities[:, self.positive], labels == self.positive
-        positives, negatives = np.sort(scores[is_positive]), np.sort(scores[~is_positive])
-        counts, ordered = (len(positives), len(negatives)), np.unique(np.r_[0.0, scores])
+        scores = probabilities[:, self.positive]
+        is_positive = labels == self.positive
+        positives = np.sort(scores[is_positive])
+        negatives = np.sort(scores[~is_positive])
+        counts = (len(positives), len(negatives))
+        ordered = np.unique(np.r_[0.0, scores])
         if self.sensitivity is not None and len(positives):
             lowest = positives[-math.ceil(self.sensitivity * len(positives) - 1e-9)]
             below = ordered[max(0, np.searchsorted(ordered, lowest) - 1)]
@@ -87,7 +90,8 @@ class ThresholdRule:
         """
         if isinstance(self.threshold, float):
             return Threshold(self.threshold, "fixed")
-        hits, count = -np.sort(-findings[findings > 0]), len(findings)
+        hits = -np.sort(-findings[findings > 0])
+        count = len(findings)
         if not len(hits) or (count < MIN_FINDINGS and not self.sensitivity):
             return Threshold(DEFAULT_THRESHOLD, "default", count)
         if self.sensitivity:
@@ -113,7 +117,8 @@ def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int,
         is_negative = [*map(_sounds_negative, classes)]
         return int(is_negative != [False, True]), is_negative[0] == is_negative[1]
     if named not in classes:
-        problem, where = f"the data have no class {named}", "evaluate.positive_class"
+        problem = f"the data have no class {named}"
+        where = "evaluate.positive_class"
         raise ScenarioError(
             codes.OUT_OF_RANGE, problem, where=where, fix=suggest_name(named, classes)
         )

@@ -27,7 +27,8 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
         P2pftlError: E650 without a proposal, E641 if it is not what the organiser may propose, and
             those of `admit`
     """
-    store, members = ProposalStore(site.folder, present.terms), present.load_members()
+    store = ProposalStore(site.folder, present.terms)
+    members = present.load_members()
     if not store.is_pending():
         problem = f"no experiment is proposed after {present.terms.name}"
         fix = "a proposal comes by the running node; keep it running with p2pftl run FILE --stay"
@@ -35,9 +36,11 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
     number, path = store.unpack()
     file = read_federation(path)
     if file.terms.sequel != Sequel(consortium=present.terms.consortium, number=number):
-        problem, fix = "is not the experiment that was proposed", "tell the organiser"
+        problem = "is not the experiment that was proposed"
+        fix = "tell the organiser"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
-    organiser, earlier = _find_organiser(file, members), present.read()
+    organiser = _find_organiser(file, members)
+    earlier = present.read()
 
     def ask_about_changes(rows: Rows) -> str:
         fingerprint = format_fingerprint(file.terms.fingerprint)
@@ -72,7 +75,8 @@ def _find_organiser(file: FederationFile, members: Members) -> Card:
 
 def _compare_rows(before: Rows, after: Rows) -> Iterator[tuple[str, str]]:
     """Yield in full each subject whose text has changed, and then the titles of the others."""
-    old, new = _group_rows(before), _group_rows(after)
+    old = _group_rows(before)
+    new = _group_rows(after)
     for title in new | old:
         if old.get(title) != new.get(title):
             texts = new.get(title, ["none any more"])

@@ -50,11 +50,13 @@ def stand_by(
     Raises:
         P2pftlError: those of `Node.run`, E512 if the site's node is running
     """
-    site, terms = admission.site, admission.file.terms
+    site = admission.site
+    terms = admission.file.terms
     was_late = get_today() > terms.ends
 
     async def watch(node: Node) -> None:
-        node.board.leaving, shown = True, ""
+        node.board.leaving = True
+        shown = ""
         while not (interrupts.stop_requested or admission.consent.find_successor()):
             if was_late and get_today() <= terms.ends:
                 return

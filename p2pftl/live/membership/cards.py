@@ -96,7 +96,9 @@ class Members:
     def __init__(
         self, fingerprint: bytes, organiser: bytes, signed: Signed, confirmed: Collection[str] = ()
     ) -> None:
-        self.fingerprint, self.organiser, self.signed = fingerprint, organiser, signed
+        self.fingerprint = fingerprint
+        self.organiser = organiser
+        self.signed = signed
         self.listed = signed.open(MemberList, organiser, fingerprint)
         self.confirm(confirmed)
 
@@ -117,7 +119,8 @@ class Members:
             return False
         if listed.version <= self.listed.version:
             return False
-        self.signed, self.listed = signed, listed
+        self.signed = signed
+        self.listed = listed
         self.confirm(self.confirmed)
         return True
 

@@ -204,7 +204,8 @@ def check_terms(file: FederationFile, site: Site) -> None:
     Raises:
         UsageError: E641 if they name a path or a sink, E644 if they exceed a limit
     """
-    scenario, limits = file.scenario.value, site.config.limits
+    scenario = file.scenario.value
+    limits = site.config.limits
     for key in ("data", "compute", "checkpoint"):
         if not isinstance(_look_up(scenario, key), dict):
             raise _refuse_terms(file, f"its scenario lacks {key}")
@@ -238,7 +239,8 @@ def check_terms(file: FederationFile, site: Site) -> None:
 
 def _check_batch_size(terms: Terms, site: Site) -> None:
     """Raise E644 if the site's batches would bring more noise than the organiser has planned."""
-    wanted, own = terms.outline.new_studies or 0, site.config.limits.batch_patients
+    wanted = terms.outline.new_studies or 0
+    own = site.config.limits.batch_patients
     if terms.outline.has_private_statistics and site.config.scanners and own < wanted:
         problem = f"the federation asks for batches of {wanted} patients, and this site's are {own}"
         fix = (
@@ -250,10 +252,12 @@ def _check_batch_size(terms: Terms, site: Site) -> None:
 
 def check_secure_sums(terms: Terms, site: Site) -> None:
     """Raise E644 if the site requires secure aggregation, and one site could see through it."""
-    least, wanted = terms.outline.secure_sum, SecureAggregation().k
+    least = terms.outline.secure_sum
+    wanted = SecureAggregation().k
     if not site.config.limits.require_secure_aggregation or (least or 0) >= wanted:
         return
-    problem, fix = "the federation has none", "add secure_aggregation"
+    problem = "the federation has none"
+    fix = "add secure_aggregation"
     if least:
         problem = f"in a sum of {least} sites each can subtract its own value"
         fix = f"raise secure_aggregation.k to {wanted}"
@@ -296,7 +300,8 @@ def describe_terms(
     file: FederationFile, members: Members, site: Site, covered: Collection[Card]
 ) -> list[tuple[str, str]]:
     """Return title and text of everything that the operator agrees to."""
-    terms, cards = file.terms, members.listed.cards
+    terms = file.terms
+    cards = members.listed.cards
     rounds = f"{terms.outline.rounds} rounds"
     if terms.outline.new_studies:
         rounds += f" whenever a twin has {terms.outline.describe_news()}"
@@ -361,7 +366,8 @@ def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
 
 
 def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> Iterator[str]:
-    outline, seen = file.terms.outline, "encrypted for them"
+    outline = file.terms.outline
+    seen = "encrypted for them"
     if outline.secure_sum:
         others = format_count(outline.secure_sum - 1, "other site")
         seen = f"masked, so that only their sum with those of at least {others} is revealed"

@@ -56,7 +56,8 @@ _SHOWN_ELSEWHERE = frozenset(
 
 def describe_data(federation: Federation) -> tuple[str, ...]:
     """Return what is learnt from a site's data, what else is read, and all keys of `data`."""
-    source, names = federation.scenario.data.source, _join(federation.catalogue.classes)
+    source = federation.scenario.data.source
+    names = _join(federation.catalogue.classes)
     lines = [f"learns from the pixels and {_describe_labels(source, names)}"]
     columns = federation.scenario.columns
     if columns.covariates:
@@ -72,7 +73,8 @@ def describe_data(federation: Federation) -> tuple[str, ...]:
 
 def describe_network(plan: Plan) -> tuple[str, ...]:
     """Return the architecture and size of the network that was built, and its settings."""
-    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
+    scenario = plan.scenario
+    layout = strip_extra_layout(plan.layout)
     facts = [_describe_architecture(scenario), f"{layout.size + layout.frozen:,} parameters"]
     is_tasks_own = bool(scenario.task.describe_network())
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -130,9 +132,12 @@ def _describe_architecture(scenario: Scenario) -> str:
         return f"torchvision's {model.backbone}"
     config = json.loads(model.architecture)
     if "pretrained_cfg" in config:
-        library, name, keys = "timm", config.get("architecture"), ["model_args", "global_pool"]
+        library = "timm"
+        name = config.get("architecture")
+        keys = ["model_args", "global_pool"]
     else:
-        library, name = "transformers", config.get("model_type")
+        library = "transformers"
+        name = config.get("model_type")
         keys = ["depths", "num_hidden_layers", "hidden_size", "hidden_sizes", "patch_size"]
         config = config.get("vision_config") or config
     settings = _list_settings({key: config.get(key) for key in keys})

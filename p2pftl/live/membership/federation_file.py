@@ -27,7 +27,8 @@ FEDERATION_SUFFIX = ".federation"
 SCENARIO_ENTRY = "scenario.yaml"
 SOURCE_WEIGHTS = "source.safetensors"  # no entry can have this name: each site adds the file
 FINGERPRINT_FILE = "fingerprint"  # in a run folder, whose name holds only a part of it
-_TERMS_ENTRY, _MEMBERS_ENTRY = "terms.json", "members.json"
+_TERMS_ENTRY = "terms.json"
+_MEMBERS_ENTRY = "members.json"
 ENDLESS_ROUNDS = 2**31 - 1  # the most that the header of a message can hold
 _MAX_RECORD_BYTES = 1 << 24
 # No dot in the name of a Python file: a scenario would take it for an installed module.

@@ -75,7 +75,8 @@ def check_model_inputs(file: FederationFile, site: Site) -> None:
             nor approved, E509 if the disk is full
     """
     _check_files_are_named(file)
-    unknown, commands = [], set()
+    unknown = []
+    commands = set()
     for one in list_model_inputs(file) if site.config.twins else ():
         if one.sha256 in site.config.limits.code or _find_publisher(one, site):
             continue
@@ -117,7 +118,8 @@ def _read_model(file: FederationFile) -> tuple[str, dict[str, Any]]:
     if not isinstance(section, dict):
         return str(section), {}
     name_key = "use" if "use" in section else "backbone"
-    name, own_keys = str(section.get(name_key)), (name_key, *list_form_keys(CustomModelSpec))
+    name = str(section.get(name_key))
+    own_keys = (name_key, *list_form_keys(CustomModelSpec))
     arguments = {key: value for key, value in section.items() if key not in own_keys}
     return name, arguments if ":" in name else {}
 
@@ -163,7 +165,8 @@ def _locate_record(one: ModelInput, site: Site) -> Path:
 
 
 def _refuse_inputs(unknown: list[ModelInput], commands: set[str], site: Site) -> UsageError:
-    keys, hashes = [one.key for one in unknown], [one.sha256 for one in unknown]
+    keys = [one.key for one in unknown]
+    hashes = [one.sha256 for one in unknown]
     problem = (
         f"this site cannot verify {' and '.join(keys)} as published, and a network can be made to"
         " copy images"

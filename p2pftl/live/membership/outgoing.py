@@ -75,7 +75,8 @@ def list_outgoing_values(
     outline: Outline, config: SiteConfig, *, has_privacy: bool
 ) -> Iterator[str]:
     """Yield what the messages and the status of a site with twins tell others."""
-    kinds, is_private = {*outline.messages}, outline.has_private_statistics
+    kinds = {*outline.messages}
+    is_private = outline.has_private_statistics
     if outline.secure_sum:  # these hold no values then
         kinds -= {"update", "upload"}
 

@@ -16,7 +16,9 @@ from p2pftl.live.membership.site import SITE_FILE, Site, SiteLimits, SiteTwin
 
 def check_privacy_terms(scenario: Mapping[str, Any], site: Site) -> None:
     """Raise E644 if the site has a budget, and this federation alone would exceed it."""
-    limits, privacy, data = site.config.limits, scenario.get("privacy"), scenario["data"]
+    limits = site.config.limits
+    privacy = scenario.get("privacy")
+    data = scenario["data"]
     if math.isinf(limits.epsilon_budget):
         return
     privacy = privacy if isinstance(privacy, dict) else {}
@@ -46,7 +48,8 @@ def check_privacy_terms(scenario: Mapping[str, Any], site: Site) -> None:
 
 def has_meaningful_privacy(scenario: Mapping[str, Any]) -> bool:
     """Return whether the terms have an epsilon and a delta within the default budget."""
-    privacy, default = scenario.get("privacy"), SiteLimits()
+    privacy = scenario.get("privacy")
+    default = SiteLimits()
     return (
         isinstance(privacy, dict)
         and _is_at_most(privacy.get("epsilon"), default.epsilon_budget)
@@ -70,7 +73,8 @@ def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
 
 def _name_unit(data: Mapping[str, Any], twin: SiteTwin) -> str:
     """Return what stands for a patient in a twin's data, as far as is known without reading it."""
-    use, block = data.get("use"), data.get("block")
+    use = data.get("use")
+    block = data.get("block")
     if block and not (use == "images" and twin.files_per_patient):
         return f"block of {block} neighbouring images"
     if twin.files_per_patient or use not in ("images", "npz", "coco_boxes"):

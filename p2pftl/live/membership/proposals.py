@@ -71,7 +71,8 @@ class ProposalStore:
             P2pftlError: E645 if it is too large, E509 if the disk is full
         """
         if len(content) > MAX_FILE_BYTES:
-            problem, fix = "a proposal can have at most 2 GB", "send the sites the file instead"
+            problem = "a proposal can have at most 2 GB"
+            fix = "send the sites the file instead"
             raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix=fix)
         digest = hashlib.sha256(content).digest()
         proposal = Proposal(number=number, size=len(content), sha256=digest)
@@ -108,11 +109,13 @@ class ProposalStore:
         """
         try:
             with self.file.open("rb") as file:
-                proposal, content = self._open(file.readline(MAX_HEAD_BYTES)), file.read()
+                proposal = self._open(file.readline(MAX_HEAD_BYTES))
+                content = file.read()
             if hashlib.sha256(content).digest() != proposal.sha256:
                 raise ValueError("another hash")
         except (OSError, ValueError):
-            problem, fix = "is damaged", "remove it; the node fetches it again"
+            problem = "is damaged"
+            fix = "remove it; the node fetches it again"
             where = str(self.file)
             raise UsageError(codes.INVALID_FEDERATION, problem, where=where, fix=fix) from None
         # Not by the consortium: any organiser can claim that, and so replace an approved file.
@@ -124,7 +127,9 @@ class ProposalStore:
 
     async def _write_part(self, part: Path, pieces: AsyncIterator[bytes]) -> Proposal:
         head, first = await _split_head(pieces)
-        proposal, digest, size = self._open(head), hashlib.sha256(first), len(first)
+        proposal = self._open(head)
+        digest = hashlib.sha256(first)
+        size = len(first)
         self._check_newer(proposal)
         make_private_folder(part.parent)
         with part.open("wb") as file:

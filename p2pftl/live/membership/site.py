@@ -173,7 +173,8 @@ class SiteConfig:
         names = (self.name, *self.via, *self.twins)
         odd = [name for name in names if not NAME_PATTERN.fullmatch(name)]
         has_url = re.fullmatch(URL_PATTERN, self.url or "") and split_address(self.url, 443)
-        proxy, rules = self.proxy or "", [*self.scanners.values()]
+        proxy = self.proxy or ""
+        rules = [*self.scanners.values()]
         mixed = [
             n for n, t in self.twins.items() if t.learns_from_scanner and (t.path or t.manifest)
         ]
@@ -302,7 +303,8 @@ class Site:
                 kind = fcntl.LOCK_EX if is_exclusive else fcntl.LOCK_SH
                 fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
             except BlockingIOError:
-                problem, fix = "are in use", "stop this site's node, or let the renewal end"
+                problem = "are in use"
+                fix = "stop this site's node, or let the renewal end"
                 where = str(self.keys_folder)
                 raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
             yield
@@ -324,7 +326,9 @@ class Site:
         Raises:
             UsageError: E608 if a key file is missing, damaged or open to others
         """
-        config, file, seats = self.config, self.identity_file, {}
+        config = self.config
+        file = self.identity_file
+        seats = {}
         for name in config.seats:
             keys = read_private_keys(self.keys_folder, name).derive_public_keys()
             most = config.twins[name].max_samples if name != CLOUD else 0
@@ -334,7 +338,8 @@ class Site:
             certificate = read_certificate(file)
             make_tls_context(file, certificate, is_server=True)
         except (OSError, ValueError):
-            problem, fix = "is missing or damaged", "restore it, or run p2pftl site renew"
+            problem = "is missing or damaged"
+            fix = "restore it, or run p2pftl site renew"
             raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
         key = self.keys.derive_public_keys().signing
         return Card(

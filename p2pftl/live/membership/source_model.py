@@ -42,7 +42,8 @@ def list_omitted_tensors(plan: Plan) -> list[str] | None:
 
     A site decides this itself: an organiser who chose the tensors could test guesses of its head.
     """
-    scenario, layout = plan.scenario, strip_extra_layout(plan.layout)
+    scenario = plan.scenario
+    layout = strip_extra_layout(plan.layout)
     head = layout.names_in_groups(layout.depth - 1)
     rounds = [plan.transfer.plan(number, layout) for number in range(scenario.rounds)]
     trained = {name for one in rounds for phase in one.phases for name in phase.trained} - {*head}
@@ -86,7 +87,8 @@ def read_source_weights(site: Site, source: SourceModel) -> bytes:
         P2pftlError: E644 if the site has neither such a model nor an approved copy, E502 if its
             model is damaged, E509 if the disk is full
     """
-    file, is_own = _locate_weights(site, source), _locate_proof(site, source).exists()
+    file = _locate_weights(site, source)
+    is_own = _locate_proof(site, source).exists()
     is_trusted = is_own or source.sha256 in site.config.limits.code or not site.config.twins
     problem = f"this site has no model of {source.name}, from which the experiment starts"
     if file.is_file():

@@ -31,7 +31,8 @@ class Listener:
     """
 
     def __init__(self, server: web.Server, tls: ssl.SSLContext) -> None:
-        self._server, self._tls = server, tls
+        self._server = server
+        self._tls = tls
         self._ports: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._silent, self._shaking_hands = WaitingConnections(), WaitingConnections()
@@ -139,7 +140,8 @@ def get_certificate(transport: asyncio.BaseTransport | None) -> bytes:
 
 
 async def _wait_readable(source: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(source, readable.set)
     try:
         await readable.wait()

@@ -54,12 +54,10 @@ class PeerClient:
         proxy: str | None,
         tasks: asyncio.TaskGroup,
     ) -> None:
-        self.transport_state, self.outbox, self._proxy, self._tasks = (
-            transport_state,
-            outbox,
-            proxy,
-            tasks,
-        )
+        self.transport_state = transport_state
+        self.outbox = outbox
+        self._proxy = proxy
+        self._tasks = tasks
         self.problems: dict[str, str] = {}
         self.urgent = Signal()
         self._remotes: dict[str, Remote] = {}
@@ -154,7 +152,8 @@ class PeerClient:
 
     async def _swap(self, remote: Remote, known_version: int) -> int:
         """Swap statuses; take and return the version of the other site's member list."""
-        board, site = self.transport_state.board, remote.card.site
+        board = self.transport_state.board
+        site = remote.card.site
         request = board.make_swap(known_version).model_dump_json().encode()
         seconds = min(STALL_SECONDS, board.absent_after)
         try:
@@ -194,7 +193,8 @@ class PeerClient:
 
     async def _send(self, message: MessageId) -> bool:
         """Try the receiver's inboxes in order; return whether the message is dealt with."""
-        transport_state, path = self.transport_state, self.outbox.get_path(message)
+        transport_state = self.transport_state
+        path = self.outbox.get_path(message)
         card = transport_state.members.find_owner(message.receiver)
         if card is None:
             return True
@@ -215,21 +215,25 @@ class PeerClient:
 
     async def _upload(self, remote: Remote, message: MessageId, file: BinaryIO) -> None:
         """Send a message in pieces, and resume it as long as each attempt gets further."""
-        site, size = remote.card.site, file.seek(0, 2)
-        started, failed_at = time.monotonic(), None
+        site = remote.card.site
+        size = file.seek(0, 2)
+        started = time.monotonic()
+        failed_at = None
         offset = 0
         # An empty piece asks how much of an earlier attempt has arrived.
         asks = size > FIRST_PIECE_BYTES
         while offset < size:
             file.seek(offset)
-            piece, sent_at = file.read(0 if asks else self._piece_bytes[site]), time.monotonic()
+            piece = file.read(0 if asks else self._piece_bytes[site])
+            sent_at = time.monotonic()
             try:
                 held = await _put_piece(remote, message, size, offset, piece)
             except RequestFailed as error:
                 self._piece_bytes[site] = FIRST_PIECE_BYTES
                 if error.status or asks or offset == failed_at:
                     raise
-                asks, failed_at = True, offset
+                asks = True
+                failed_at = offset
                 continue
             if piece and held < offset + len(piece):
                 raise RequestFailed("it does not keep the message")
@@ -237,7 +241,8 @@ class PeerClient:
                 is_quick = time.monotonic() - sent_at < QUICK_PIECE_SECONDS
                 grown = 2 * len(piece) if is_quick else len(piece) // 2
                 self._piece_bytes[site] = max(FIRST_PIECE_BYTES, min(grown, MAX_PIECE_BYTES))
-            asks, offset = False, held
+            asks = False
+            offset = held
         if failed_at is None:
             key = (
                 *message.pair,
@@ -262,7 +267,8 @@ class PeerClient:
 
     async def _collect(self, remote: Remote, line: str) -> bool:
         """Fetch and delete the message in a line of a relay's list; return whether it is gone."""
-        transport_state, site = self.transport_state, remote.card.site
+        transport_state = self.transport_state
+        site = remote.card.site
         name, _, digits = line.partition(" ")
         message = MessageId.parse(name)
         if message is None or not (digits.isascii() and digits.isdigit() and len(digits) < 16):

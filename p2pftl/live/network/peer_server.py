@@ -169,9 +169,11 @@ class PeerServer:
             yield piece
 
     async def _put_piece(self, request: web.Request) -> web.Response:
-        transport_state, caller = self.transport_state, self._get_caller(request)
+        transport_state = self.transport_state
+        caller = self._get_caller(request)
         message = _parse_id(request)
-        size, offset = _parse_count(request, "size"), _parse_count(request, "offset")
+        size = _parse_count(request, "size")
+        offset = _parse_count(request, "offset")
         receiver = transport_state.members.find_owner(message.receiver)
         if (
             message.sender not in caller.seats
@@ -199,10 +201,8 @@ class PeerServer:
         loop = asyncio.get_running_loop()
         until = loop.time() + POLL_SECONDS
         while True:
-            seats, held = (
-                self._get_caller(request).seats,
-                self.transport_state.inbox.list_messages(),
-            )
+            seats = self._get_caller(request).seats
+            held = self.transport_state.inbox.list_messages()
             lines = [f"{m} {size}\n" for m, size in held.items() if m.receiver in seats]
             if lines or loop.time() >= until:
                 return web.Response(text="".join(lines))
@@ -222,7 +222,8 @@ class PeerServer:
         return message
 
     async def _swap_statuses(self, request: web.Request) -> web.Response:
-        site, board = self._get_caller(request).site, self.transport_state.board
+        site = self._get_caller(request).site
+        board = self.transport_state.board
         if site in self._swapping:  # one body per site bounds the memory
             raise web.HTTPTooManyRequests
         self._swapping.add(site)
@@ -265,7 +266,8 @@ class PeerServer:
         return web.FileResponse(store.file)
 
     async def _put_proposal(self, request: web.Request) -> web.Response:
-        sender, store = self._get_caller(request).site, self._get_proposals()
+        sender = self._get_caller(request).site
+        store = self._get_proposals()
         try:
             async with aclosing(self._read_body(request, MAX_HEAD_BYTES + MAX_FILE_BYTES)) as body:
                 await store.receive(sender, body)

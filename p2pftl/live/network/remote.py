@@ -44,7 +44,8 @@ class RequestFailed(Exception):
 
     def __init__(self, reason: str, status: int = 0, body: bytes = b"") -> None:
         super().__init__(reason)
-        self.status, self.body = status, body
+        self.status = status
+        self.body = body
 
 
 class Remote:
@@ -56,7 +57,8 @@ class Remote:
     """
 
     def __init__(self, card: Card, identity: Path, fingerprint: bytes, proxy: str | None) -> None:
-        self.card, self._fingerprint = card, fingerprint
+        self.card = card
+        self._fingerprint = fingerprint
         self._has_proxy = bool(proxy)
         tls = make_tls_context(identity, card.certificate, is_server=False)
         # aiohttp forgets a connection that it begins to close, as after a cancelled request. TLS

@@ -70,7 +70,8 @@ class Spool:
     """
 
     def __init__(self, folder: Path, message_bytes: int) -> None:
-        self.folder, self.message_bytes = folder, message_bytes
+        self.folder = folder
+        self.message_bytes = message_bytes
         self._parts = folder / "parts"
         # so that a sender whose last reply was lost does not send everything again
         self._completed: deque[tuple[str, MessageId]] = deque(maxlen=REMEMBERED_MESSAGES)

@@ -149,9 +149,14 @@ class StatusBoard:
         absent_after: float,
         describe: Callable[[], dict[str, TwinStatus]],
     ) -> None:
-        self.site, self.members, self.absent_after = site, members, absent_after
-        self._key, self._describe = key, describe
-        self._process, self._start, self._counter = os.urandom(8), 1, 0
+        self.site = site
+        self.members = members
+        self.absent_after = absent_after
+        self._key = key
+        self._describe = describe
+        self._process = os.urandom(8)
+        self._start = 1
+        self._counter = 0
         self._entries: dict[str, _Entry] = {}
         self._predecessors: tuple[bytes, ...] = ()
         self._copies: tuple[bytes, ...] = ()
@@ -204,7 +209,9 @@ class StatusBoard:
     def make_swap(self, known_members_version: int) -> Swap:
         """Return all statuses, with a new one of this site, for a site with that member list."""
         self._counter += 1
-        own, members, now = self.get_status(self.site), self.members, time.monotonic()
+        own = self.get_status(self.site)
+        members = self.members
+        now = time.monotonic()
         assert own is not None
         statuses = {
             site: RelayedStatus(status=entry.signed, age=min(now - entry.heard_at, 1e9))
@@ -258,7 +265,8 @@ class StatusBoard:
 
         Only a status that knows of this process counts, so no replay of old ones stops a node.
         """
-        own, other = self._process, status.process
+        own = self._process
+        other = status.process
         if other == own:  # a machine can be cloned with its memory
             self.is_copy |= status.version > (self._start, self._counter)
         elif own in status.copies:  # if each has named the other, one must still go on

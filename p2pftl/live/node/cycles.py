@@ -84,7 +84,9 @@ class CyclePlanner:
     """
 
     def __init__(self, name: str, presence: Presence, patience: int) -> None:
-        self._name, self._presence, self._patience = name, presence, patience
+        self._name = name
+        self._presence = presence
+        self._patience = patience
         self._credits: dict[str, _Credit] = {}
         self._messages: Counter[str] = Counter()  # by site
 
@@ -125,7 +127,8 @@ class CyclePlanner:
             # Not on a new claim: its first message may have overtaken it, and be its only one.
             credit = self._credits[site] = _Credit(evidence)
         if asks and not credit.until:
-            credit.until, credit.round = completed + cycle, claimed
+            credit.until = completed + cycle
+            credit.round = claimed
         return not 0 < credit.until <= completed
 
     def _count_ignored(

@@ -131,7 +131,8 @@ class Driver:
             rates=self.node.client.measure_rates(self.name),
         )
         # The other sites keep only the newest status, and a restored site depends on these.
-        earlier, keys = self._recall_earlier(), ("incarnation", "steps", "epsilon")
+        earlier = self._recall_earlier()
+        keys = ("incarnation", "steps", "epsilon")
         highest = {key: max(getattr(status, key), getattr(earlier, key)) for key in keys}
         return status.model_copy(update=highest)
 
@@ -206,7 +207,8 @@ class Driver:
 
     async def _prepare_round(self) -> bool:
         """Return whether the next round may start; the twin then has its newest studies."""
-        presence, completed = self.node.presence, self._completed
+        presence = self.node.presence
+        completed = self._completed
         if completed >= presence.outline.max_rounds:
             return True
         if self._between_rounds:
@@ -268,7 +270,8 @@ class Driver:
             raise _Superseded
 
     async def _handle(self, at: float, event: io.Input | Arrival) -> Step:
-        presence, began = self.node.presence, time.monotonic()
+        presence = self.node.presence
+        began = time.monotonic()
         self._now = max(self._now, at)
         # A twin that is done is waited for no longer, but its last update is still merged.
         senders = {message.sender for message in self._held}
@@ -335,7 +338,8 @@ class Driver:
         try:
             saved = int(file.read_text(encoding="ascii")) if file.exists() else 0
         except (OSError, ValueError):
-            problem, fix = "cannot be read", "remove it; the other sites know its number"
+            problem = "cannot be read"
+            fix = "remove it; the other sites know its number"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
         incarnation = 1 + max(saved, self._recall_earlier().incarnation)
         with translate_disk_errors(f"the state of {self.name}"):

@@ -203,8 +203,11 @@ class Host:
             except FileNotFoundError:  # a newer message has displaced it
                 return Step(held=self._step.held, completed=self.peer.completed)
         elif isinstance(first, io.TrainingEnded):
-            first, self._outcome = io.TrainingEnded(self._outcome), None
-        peer, step, completed = self.peer, Step(), self.peer.completed
+            first = io.TrainingEnded(self._outcome)
+            self._outcome = None
+        peer = self.peer
+        step = Step()
+        completed = self.peer.completed
         if isinstance(first, io.Start) and isinstance(peer, Twin) and peer.incarnation > 1:
             step.events += _describe_again(peer, now)
         if isinstance(first, io.Start):
@@ -250,7 +253,8 @@ class Host:
 
     def _update_ledger(self, ledger: TwinLedger, step: Step, now: float) -> None:
         """Book what DP-SGD has spent in a step, and add the ledger's notes to its events."""
-        kinds, budget = {type(event) for event in step.events}, self._budget
+        kinds = {type(event) for event in step.events}
+        budget = self._budget
         if budget and events.PrivacySpent in kinds:
             ledger.write_steps(budget.steps)
         if budget and events.TwinDone in kinds:
@@ -318,7 +322,9 @@ class Host:
 
     def _queue_message(self, send: io.Send, step: Step, reachable: Set[str]) -> io.Receipt:
         """Queue a message, also for an absent receiver, which needs it to catch up."""
-        header, head, payload = send.header, send.message.head, send.message.payload.data
+        header = send.header
+        head = send.message.head
+        payload = send.message.payload.data
         message = MessageId(
             header.receiver, self.name, send.number, max(header.round, self.peer.completed)
         )
@@ -374,7 +380,9 @@ class ThreadHost:
     """
 
     def __init__(self, name: str, pool: Executor, training_pool: Executor | None = None) -> None:
-        self._host, self._pool, self._training_pool = Host(name), pool, training_pool or pool
+        self._host = Host(name)
+        self._pool = pool
+        self._training_pool = training_pool or pool
 
     async def call(self, method: str, *arguments: Any) -> Any:
         pool = self._training_pool if method == "train" else self._pool

@@ -16,7 +16,8 @@ def view_network(
     node: Node, waiting: str, links: dict[str, str], own_profiles: Profiles | None = None
 ) -> NetworkView:
     """Return all members as a node sees them now; for the arguments see `NetworkView`."""
-    names, process = {node.site.config.name: None, **node.members.cards}, psutil.Process()
+    names = {node.site.config.name: None, **node.members.cards}
+    process = psutil.Process()
     return NetworkView(
         taken_at=datetime.now(UTC),
         process=(process.pid, process.create_time()),
@@ -29,7 +30,8 @@ def view_network(
 
 
 def _view_site(node: Node, name: str) -> SiteView:
-    status, is_present = node.board.get_status(name), node.board.is_present(name)
+    status = node.board.get_status(name)
+    is_present = node.board.is_present(name)
     problem = RAN_TWICE if node.board.has_run_twice(name) else node.client.problems.get(name, "")
     age = node.board.measure_age(name)
     return SiteView(

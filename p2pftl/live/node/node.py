@@ -55,8 +55,10 @@ class Node:
     started: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
     def __post_init__(self) -> None:
-        name, size = self.site.config.name, self.outline.message_bytes
-        key, absent_after = self.site.keys.signing, self.outline.absent_after
+        name = self.site.config.name
+        size = self.outline.message_bytes
+        key = self.site.keys.signing
+        absent_after = self.outline.absent_after
         self.board = StatusBoard(name, key, self.members, absent_after, self._describe_twins)
         self.presence = Presence(self.board, self.outline)
         inbox, self._outbox = (Spool(self.folder / f, size) for f in (INBOX_FOLDER, OUTBOX_FOLDER))
@@ -132,7 +134,8 @@ class Node:
             await self.transport_state.news.wait(TICK_SECONDS)
 
     def _apply_members(self) -> None:
-        members, name = self.members, self.site.config.name
+        members = self.members
+        name = self.site.config.name
         if name not in members.cards:
             problem = f"{name} was removed from the federation, or its card was replaced"
             raise UsageError(codes.NOT_A_MEMBER, problem, fix="ask the organiser")

@@ -43,7 +43,8 @@ class Presence:
         """Return the statuses of the other twins that are running, by site."""
         by_site: dict[str, list[TwinStatus]] = {}
         for other in sorted(self.find_running() - {name, CLOUD}):
-            card, status = self.board.members.find_owner(other), self.board.get_twin(other)
+            card = self.board.members.find_owner(other)
+            status = self.board.get_twin(other)
             if card and status:
                 by_site.setdefault(card.site, []).append(status)
         return by_site
@@ -68,14 +69,16 @@ class Presence:
 
     def list_awaited(self) -> list[str]:
         """Return the participants that the first round waits for; none if it may start."""
-        seats, running = self.board.members.seats, self.find_running()
+        seats = self.board.members.seats
+        running = self.find_running()
         if self._is_enough(running) or self._has_begun():
             return []
         return sorted(seats.keys() - running)
 
     def _is_enough(self, names: set[str]) -> bool:
         """Return whether the first round may start with these participants."""
-        seats, least = self.board.members.seats, self.outline.start_with
+        seats = self.board.members.seats
+        least = self.outline.start_with
         return names >= seats.keys() or len(names - {CLOUD}) >= (least or math.inf)
 
     def _has_begun(self) -> bool:

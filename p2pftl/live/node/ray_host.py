@@ -30,7 +30,8 @@ class RayHost:
     """Handle of a `TwinActor`, which the dashboard shows under the twin's name."""
 
     def __init__(self, name: str) -> None:
-        self._name, self._starts = name, 0
+        self._name = name
+        self._starts = 0
         self._start_actor()
 
     async def call(self, method: str, *arguments: Any) -> Any:

@@ -72,7 +72,8 @@ class RemoteEventFeed:
         node = self.node
         yield from self._list_member_changes(t)
         for name in node.outline.receivers:
-            card, status = node.members.find_owner(name), node.board.get_twin(name)
+            card = node.members.find_owner(name)
+            status = node.board.get_twin(name)
             if card is None:
                 last = self._reported.get(name) or events.TwinReported(
                     t=t, twin=name, site="", state=""
@@ -90,10 +91,8 @@ class RemoteEventFeed:
 
     def _is_due(self, name: str, status: TwinStatus) -> bool:
         """Limit how often a status is recorded, so that no member can fill this site's disk."""
-        now, has_finished = (
-            time.monotonic(),
-            status.state == "done" and name not in (*self._done, CLOUD),
-        )
+        now = time.monotonic()
+        has_finished = status.state == "done" and name not in (*self._done, CLOUD)
         is_urgent = name in self.node.drivers or has_finished
         if not is_urgent and now < self._mirrored_at.get(name, -math.inf) + MIRROR_SECONDS:
             return False
@@ -138,8 +137,10 @@ class RemoteEventFeed:
     def _mirror_twin(
         self, t: float, name: str, site: str, status: TwinStatus
     ) -> Iterator[events.Event]:
-        rounds, last = self.node.outline.max_rounds, self._reported.get(name)
-        is_own, completed = name in self.node.drivers, min(status.round, rounds)
+        rounds = self.node.outline.max_rounds
+        last = self._reported.get(name)
+        is_own = name in self.node.drivers
+        completed = min(status.round, rounds)
         partners = tuple(sorted(self.node.outline.receivers.keys() & {*status.partners}))
         for scores in () if is_own or name == CLOUD else status.scores:
             if self._scored.get(name, -1) < scores.round < rounds:
@@ -187,7 +188,8 @@ class RemoteEventFeed:
         self._told -= self._failing_since.keys() - failing.keys()
         self._failing_since = {site: self._failing_since.get(site, t) for site in failing}
         for site, since in self._failing_since.items():
-            card, status = node.members.cards.get(site), node.board.get_status(site)
+            card = node.members.cards.get(site)
+            status = node.board.get_status(site)
             if site in self._told or t - since <= 2 * node.board.absent_after or card is None:
                 continue
             self._told.add(site)
@@ -197,7 +199,8 @@ class RemoteEventFeed:
 
 def explain_absence(node: Node, site: str) -> str:
     """Say why a site is not heard, as far as a node can tell."""
-    problems, cards = node.client.problems, node.members.cards
+    problems = node.client.problems
+    cards = node.members.cards
     if problems.get(site):
         return problems[site]
     if problems and all(problems.values()):

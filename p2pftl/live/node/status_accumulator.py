@@ -22,7 +22,8 @@ class StatusAccumulator:
     """
 
     def __init__(self, scored_keys: tuple[str, ...] = (), *, is_private: bool = False) -> None:
-        self.scored_keys, self.is_private = scored_keys, is_private
+        self.scored_keys = scored_keys
+        self.is_private = is_private
         self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
         self._test_images = 0
         self._head = ""  # stands for the model, which may hold what a site has not released

@@ -86,10 +86,8 @@ def read_view(folder: Path) -> NetworkView:
     try:
         return NetworkView.model_validate_json((folder / VIEW_FILE).read_bytes())
     except (OSError, ValueError):
-        problem, fix = (
-            "the node has not written a status yet",
-            "it does so once p2pftl run has read the data and started its twins",
-        )
+        problem = "the node has not written a status yet"
+        fix = "it does so once p2pftl run has read the data and started its twins"
         raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
 
 
@@ -98,7 +96,8 @@ class _Collector:
         self._get_view = get_view
 
     def collect(self) -> Iterator[Metric]:
-        view, labels = self._get_view(), ["site", "twin"]
+        view = self._get_view()
+        labels = ["site", "twin"]
         present = GaugeMetricFamily("p2pftl_site_present", "1 if heard lately", labels=["site"])
         age = GaugeMetricFamily(
             "p2pftl_site_status_age_seconds", "Age of its status", labels=["site"]
@@ -163,7 +162,8 @@ def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iter
     try:
         server = _MetricsServer(port, registry)
     except OSError:
-        problem, fix = f"cannot listen on 127.0.0.1:{port}", "change metrics_port in site.yaml"
+        problem = f"cannot listen on 127.0.0.1:{port}"
+        fix = "change metrics_port in site.yaml"
         raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()

@@ -72,7 +72,8 @@ def copy_model(file: Path, copy: Path) -> None:
     """
     from p2pftl.experiments.inference.trained_model import find_code_files
 
-    card, federation = require_card(file), file.absolute().parent.parent
+    card = require_card(file)
+    federation = file.absolute().parent.parent
     try:
         if digest := card.get("backbone"):
             backbone = copy.parent.parent / BACKBONE_FOLDER / name_backbone_file(digest)

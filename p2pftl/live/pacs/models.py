@@ -103,7 +103,8 @@ def offer_model(
             hash = hash_model(require_card(file))
             if store.query(_MEASURED, twin, hash, patients):
                 return False
-            copy, present = locate_model(store.models, twin, hash), get_serving(store, twin)[0]
+            copy = locate_model(store.models, twin, hash)
+            present = get_serving(store, twin)[0]
             if not copy.exists():
                 copy_model(file, copy)
             if hash_model(require_card(copy)) != hash:

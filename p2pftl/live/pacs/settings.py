@@ -36,7 +36,8 @@ class ScannerRule:
 
     def __post_init__(self) -> None:
         if not (self.station or self.serial or self.caller):
-            problem, fix = "scanner matches every study", "give station, serial or caller"
+            problem = "scanner matches every study"
+            fix = "give station, serial or caller"
             raise UsageError(codes.INVALID_SITE, problem, fix=fix)
 
     def matches(self, station: str, serial: str, caller: str) -> bool:
@@ -93,7 +94,8 @@ class AnswerSettings:
 
     def __post_init__(self) -> None:
         if not split_peer(self.to):
-            problem, fix = "answers.to is not AE@HOST:PORT", "for example PACS@pacs.example:104"
+            problem = "answers.to is not AE@HOST:PORT"
+            fix = "for example PACS@pacs.example:104"
             raise UsageError(codes.INVALID_SITE, problem, fix=fix)
 
 

@@ -79,12 +79,12 @@ class SiteLink:
         by_mask: bool,
         batch_patients: int = 0,
     ) -> None:
-        self.name, self._store, self._read = name, store, read
-        self._new_studies, self._by_mask, self._batch_patients = (
-            new_studies,
-            by_mask,
-            batch_patients,
-        )
+        self.name = name
+        self._store = store
+        self._read = read
+        self._new_studies = new_studies
+        self._by_mask = by_mask
+        self._batch_patients = batch_patients
         self.scanner, self.studies = ScannerStatus(), read(())
         self._version: int | None = None
         self._available: list[LabelledSeries] = []
@@ -104,7 +104,8 @@ class SiteLink:
         if (version := self._store.version) == self._version:
             return self._has_news
         self._available = self._select_batches()
-        self.scanner, self._version = self._store.get_scanner(self.name), version
+        self.scanner = self._store.get_scanner(self.name)
+        self._version = version
         new = {one.study for one in self._available if one.digest not in self._shared}
         has_more = self._has_withheld or len(new) >= self._new_studies
         self._has_news = self._has_lost_series() or (has_more and not self.withholding_reason)
@@ -114,7 +115,8 @@ class SiteLink:
         """Read the studies of the last look, and return whether they have changed."""
         if frozenset(self._available) == self._loaded:
             return False
-        studies, version = self._read(self._available), self._data.version + 1
+        studies = self._read(self._available)
+        version = self._data.version + 1
         self._notes += [note for note in studies.notes if note not in self.studies.notes]
         self.studies, self._loaded, self._has_changed = studies, frozenset(self._available), True
         self._data = CurrentData(version, studies.cohorts, retracts=self._data.retracts)
@@ -135,7 +137,8 @@ class SiteLink:
         if begins_cycle:
             self._used &= digests
             self._shared = self._shared & digests if is_withheld else digests
-            self._has_withheld, self._version = is_withheld, None
+            self._has_withheld = is_withheld
+            self._version = None
 
     def _select_batches(self) -> list[LabelledSeries]:
         """Return the labelled series; without the new ones, if those are too few for a batch."""
@@ -153,7 +156,8 @@ class SiteLink:
     def device_status(self) -> DeviceStatus:
         scanner = self.scanner
         # Peers take a header with a number of another type for a forgery.
-        fingerprint, quality = tuple(map(float, scanner.fingerprint)), float(scanner.quality)
+        fingerprint = tuple(map(float, scanner.fingerprint))
+        quality = float(scanner.quality)
         return DeviceStatus(fingerprint, quality, scanner.lifecycle, scanner.kernel_group)
 
     @property
@@ -169,7 +173,8 @@ class SiteLink:
         if self._has_changed:  # its revivals are counted by other events
             facts = self.studies.description
             found.append(events.TwinReady(t=t, twin=self.name, incarnation=1, **facts))
-        self._notes, self._has_changed = [], False
+        self._notes = []
+        self._has_changed = False
         return found
 
     def current_data(self) -> CurrentData:
@@ -182,7 +187,8 @@ class SiteLink:
     def restore_state(self, saved_state: SiteLinkState) -> None:
         self._shared = _unpack_digests(saved_state["shared"])
         self._used = self._shared | _unpack_digests(saved_state["later"])
-        self._has_withheld, self._version = saved_state["withheld"], None
+        self._has_withheld = saved_state["withheld"]
+        self._version = None
 
 
 def _pack_digests(digests: frozenset[bytes]) -> str:

@@ -219,7 +219,8 @@ class StudyStore:
     """
 
     def __init__(self, site: Path, secret: bytes) -> None:
-        self.site, self.folder = site, site / PACS_FOLDER
+        self.site = site
+        self.folder = site / PACS_FOLDER
         self.identified = self.folder / "identified"
         self.incoming, self.originals = self.identified / "incoming", self.identified / "series"
         self.outgoing = self.identified / "answers"
@@ -252,7 +253,8 @@ class StudyStore:
 
     def pseudonymize_patient(self, patient_id: str, issuer: str = "") -> str:
         """Return the key of a patient at this site; see `patient_keys`."""
-        key, issuer = self._sign("patient", patient_id).hex()[:ID_LENGTH], simplify_issuer(issuer)
+        key = self._sign("patient", patient_id).hex()[:ID_LENGTH]
+        issuer = simplify_issuer(issuer)
         return f"{key}-{self._sign('issuer', f'{key} {issuer}')[:6].hex()}" if issuer else key
 
     def pseudonymize_accession(self, number: str) -> str:
@@ -330,7 +332,8 @@ class StudyStore:
                 codes.DISK_FULL, problem, where=str(self.folder), fix=fix
             ) from None
         except sqlite3.DatabaseError:
-            problem, fix = "the index of the received studies is damaged", "restore it"
+            problem = "the index of the received studies is damaged"
+            fix = "restore it"
             raise CheckpointError(
                 codes.DAMAGED_STATE, problem, where=str(self.folder), fix=fix
             ) from None

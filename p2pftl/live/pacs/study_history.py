@@ -72,7 +72,8 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
     """Yield lines on each series of a study."""
     for series in store.query(_SERIES, study):
         way = "pulled" if series["progress"] else "arrived"
-        images, when = format_count(series["images"], "image"), _format_time(series["arrived"])
+        images = format_count(series["images"], "image")
+        when = _format_time(series["arrived"])
         yield f"{_name_series(store, series)}: {images} for {series['twin']}, {way} {when}"
         yield f"  state: {_describe_state(series)}"
         yield f"  label: {_describe_label(series)}"
@@ -96,8 +97,10 @@ def resend_answers(store: StudyStore, study: str) -> list[str]:
 
 
 def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
-    answer, later = records.get_answer(store, series), "a running node sends it within seconds"
-    state, model = answer["state"] if answer else "", get_serving(store, series["twin"])[0]
+    answer = records.get_answer(store, series)
+    later = "a running node sends it within seconds"
+    state = answer["state"] if answer else ""
+    model = get_serving(store, series["twin"])[0]
     has_originals = records.has_originals(store, series)
     if answer and state in ("queued", "refused", "sent"):
         if (store.outgoing / f"{answer['uid']}.dcm").exists():

@@ -148,7 +148,8 @@ def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: 
 
 def _name_by_series(catalogue: Catalogue, series: Sequence[LabelledSeries]) -> tuple[Identity, ...]:
     """Add its series to each sample's names: a corrected one takes along its part and charges."""
-    keys, identities = {one.key for one in series}, []
+    keys = {one.key for one in series}
+    identities = []
     for sample, own in zip(catalogue.samples, catalogue.identities, strict=True):
         names = make_identity(keys.intersection(Path(sample.file).parts[-2:]), ()).patient
         identities.append(replace(own, patient=(*own.patient, *names)))

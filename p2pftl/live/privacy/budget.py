@@ -21,7 +21,8 @@ from p2pftl.scenario.plan import Plan
 
 def plan_release(plan: Plan, twin: str, fingerprint: bytes) -> Release:
     """Return what a federation takes from each training patient of a twin."""
-    scenario, privacy = plan.scenario, plan.scenario.privacy
+    scenario = plan.scenario
+    privacy = plan.scenario.privacy
     release = Release(format_fingerprint(fingerprint), plan.catalogue.classes)
     if privacy is None:
         is_summed = scenario.secure_aggregation is not None
@@ -85,7 +86,8 @@ def describe_budget(site: Site) -> str:
         sql = "SELECT sum(epsilon) FROM charges JOIN releases ON release = name GROUP BY patient"
         with open_transaction(site, verify=True) as ledger:
             spent = [epsilon for (epsilon,) in ledger.query(sql)]
-    budget, private = site.config.limits.epsilon_budget, [*filter(math.isfinite, spent)]
+    budget = site.config.limits.epsilon_budget
+    private = [*filter(math.isfinite, spent)]
     parts = [f"epsilon {budget:g} for each patient" if math.isfinite(budget) else "no limit"]
     if private:
         parts.append(f"{format_count(len(private), 'patient')} spent up to {max(private):g}")
@@ -98,7 +100,8 @@ def describe_budget(site: Site) -> str:
 
 def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:
     """Raise E644 if a limit on patients applies, and the twin's data name none."""
-    limits, knowledge = site.config.limits, plan.scenario.knowledge
+    limits = site.config.limits
+    knowledge = plan.scenario.knowledge
     if plan.catalogue.group == "patient":
         return
     if math.isfinite(limits.epsilon_budget):

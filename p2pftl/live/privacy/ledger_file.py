@@ -27,7 +27,9 @@ from p2pftl.live.membership.site import Site
 
 logger = logging.getLogger(__name__)
 
-LEDGER_FOLDER, LEDGER_FILE, MARKER_FILE = "privacy", "ledger.sqlite", "has-ledger"
+LEDGER_FOLDER = "privacy"
+LEDGER_FILE = "ledger.sqlite"
+MARKER_FILE = "has-ledger"
 STATE_VARIABLE = "XDG_STATE_HOME"
 
 _SCHEMA = """
@@ -58,7 +60,8 @@ class Transaction:
     """Statements on the ledger, which are lost unless `commit` is called."""
 
     def __init__(self, ledger: sqlite3.Connection, copy: sqlite3.Connection) -> None:
-        self._ledger, self._copy = ledger, copy
+        self._ledger = ledger
+        self._copy = copy
         self._writes: list[tuple[str, list[Sequence[object]]]] = []
 
     def query(self, sql: str, *values: object) -> list[Any]:
@@ -126,7 +129,8 @@ def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transactio
         P2pftlError: E511 if the ledger or its copy is missing, damaged or replaced, E510 if they
             cannot be written, and those of `make_copy_folder`
     """
-    ledger, copy = _find_ledger(site), make_copy_folder(site) / LEDGER_FILE
+    ledger = _find_ledger(site)
+    copy = make_copy_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
         # The second lock is for a copied site folder, which shares only the ledger's copy.
         for path in (site.secret_file, copy.parent):

@@ -45,7 +45,8 @@ def _read_account(file: Path) -> dict[str, float]:
         saved = json.loads(file.read_bytes())
         return {key: math.inf if value is None else float(value) for key, value in saved.items()}
     except (OSError, ValueError, TypeError, AttributeError):
-        problem, fix = "the privacy spent cannot be read", "restore the file"
+        problem = "the privacy spent cannot be read"
+        fix = "restore the file"
         raise CheckpointError(
             codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix
         ) from None

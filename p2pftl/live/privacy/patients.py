@@ -26,7 +26,8 @@ def recognise_patients(
         patients: key of each sample's patient among these samples
     """
     known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
-    owners, marks = [], []
+    owners = []
+    marks = []
     for patient, identity in zip(patients, identities, strict=True):
         own = _list_marks(key, identity)
         owners += [str(patient)] * len(own)
@@ -35,7 +36,8 @@ def recognise_patients(
     linked: dict[str, set[bytes]] = defaultdict(set)
     for root, mark in zip(roots, marks, strict=True):
         linked[root].add(mark)
-    numbers, highest = {}, max(known.values(), default=0)
+    numbers = {}
+    highest = max(known.values(), default=0)
     for root, group in linked.items():
         earlier = sorted({known[mark] for mark in group if mark in known})
         highest += not earlier

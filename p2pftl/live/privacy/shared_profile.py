@@ -48,7 +48,8 @@ def release_profile(
     """Return a twin's last profile; a new one if half of its patients have never been in any."""
     if catalogue.group != "patient":
         return None
-    least, keys = site.config.limits.profile_patients, [s.patient for s in catalogue.samples]
+    least = site.config.limits.profile_patients
+    keys = [s.patient for s in catalogue.samples]
     with open_transaction(site) as ledger:
         rows = ledger.query("SELECT state FROM states WHERE twin = ?", _STATE)
         state = json.loads(rows[0][0]) if rows else {"patients": [], "twins": {}}

@@ -81,7 +81,9 @@ class TwinLedger(ReleaseLedger):
     """
 
     def __init__(self, site: Site, release: Release, training: TrainingPatients, twin: str) -> None:
-        self._site, self._release, self._twin = site, release, twin
+        self._site = site
+        self._release = release
+        self._twin = twin
         self.unbooked: TrainingPatients | None = training
         self.notes: deque[str] = deque()
         self._last_notes: dict[str, str] = {}  # by subject
@@ -149,7 +151,8 @@ class TwinLedger(ReleaseLedger):
     # ------------------------------------------------------------------ statistics without noise
 
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
-        rows, key = np.flatnonzero(allowed), self._site.secret
+        rows = np.flatnonzero(allowed)
+        key = self._site.secret
         classes = [simplify_spelling(name) for name in self._release.classes]
         is_key = cohort.find_key_slices()
         with open_transaction(self._site) as ledger:
@@ -216,7 +219,8 @@ class TwinLedger(ReleaseLedger):
 
     def refuse_exhausted(self, count: int) -> UsageError:
         """Return the error for so many patients who lack the budget."""
-        limits, release = self._site.config.limits, self._release
+        limits = self._site.config.limits
+        release = self._release
         problem = (
             f"with epsilon {release.epsilon:g} and delta {release.delta:g} more,"
             f" {format_count(count, 'patient')} of {self._twin} would exceed the site's budget,"

@@ -55,7 +55,10 @@ class Attacker(AttackHooks):
     def __init__(
         self, twin: Twin, attacks: Sequence[ScriptedAttack], train: Any, classes: int
     ) -> None:
-        self.twin, self.attacks, self.train, self.classes = twin, attacks, train, classes
+        self.twin = twin
+        self.attacks = attacks
+        self.train = train
+        self.classes = classes
         self.attackers = list_attackers(attacks)
         self.round_started_at = self.training_ended_at = -math.inf
         self.start = EMPTY_VECTOR
@@ -107,7 +110,8 @@ class Attacker(AttackHooks):
             ScenarioError: E160 if an attack returns something else than a vector of that length
         """
         own = vector
-        ranges, number = self.twin.shared_ranges, self.twin.get_round().number
+        ranges = self.twin.shared_ranges
+        number = self.twin.get_round().number
         honest = {
             name: align_update(update, ranges, self.twin.vector)
             for name, update in sorted(self.overheard.items())

@@ -73,7 +73,8 @@ class Backdoor(TriggerAttack):
         return self._add_trigger(cohort, np.arange(len(cohort)))
 
     def _add_trigger(self, cohort: Cohort, rows: npt.NDArray[np.int64]) -> Cohort:
-        pixels, labels = cohort.pixels.copy(), cohort.labels.copy()
+        pixels = cohort.pixels.copy()
+        labels = cohort.labels.copy()
         side = max(1, round(self.side * pixels.shape[-1]))
         centre, width = cohort.window
         pixels[rows, ..., :side, :side] = centre + width / 2 if cohort.unit == "HU" else 255

@@ -63,7 +63,8 @@ if TYPE_CHECKING:
     import networkx as nx
 
 KINDS = ("inventory", "request", "record")
-STATISTICS, CALIBRATION = 0, 1
+STATISTICS = 0
+CALIBRATION = 1
 BASIS_VALUES = 8  # a calibration begins with so many bytes of the hash of the records that it used
 MANY_TWINS = 100
 EQUIVOCATION = "it signed two records of one version"
@@ -148,7 +149,8 @@ class Records(ExchangePolicy):
     def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
         import networkx as nx
 
-        twins, edges = len(graph), 2 * graph.to_undirected().number_of_edges()
+        twins = len(graph)
+        edges = 2 * graph.to_undirected().number_of_edges()
         parts = [graph.subgraph(part) for part in nx.connected_components(graph.to_undirected())]
         records = sum(len(part) * (len(part) - 1) for part in parts)
         hops = max(nx.approximation.diameter(part.to_undirected(), seed=0) for part in parts)
@@ -190,7 +192,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.twin, self.task = twin, cast(LdaTask, twin.task)
         self._round_trip, self._drops_suspects = round_trip, policy.suspects == "drop"
         self._head = policy.head
-        layout, self._classes = self.task.layout, self.task.task.classes
+        layout = self.task.layout
+        self._classes = self.task.task.classes
         size = count_elements(layout.ranges(layout.extra_names))
         sizes = size, BASIS_VALUES + self._classes * (1 + len(INVERSE_TEMPERATURES))
         self.store = RecordStore(twin.keys, twin.settings.everyone, sizes, layout.digest)
@@ -234,7 +237,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.twin.send_update(now, receivers, NO_PAYLOAD, 0.0, 0.0)
 
     def check(self, update: ReceivedUpdate) -> None:
-        kind, payload = update.header.kind, update.payload.raw
+        kind = update.header.kind
+        payload = update.payload.raw
         if kind == "record":
             self._verified = self.store.read(payload)
         elif kind in KINDS:
@@ -243,7 +247,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
             raise MessageError(codes.INVALID_PAYLOAD, "values in a message that has none")
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        header, payload = update.header, update.payload.raw
+        header = update.header
+        payload = update.payload.raw
         if header.kind == "inventory":
             self._compare(now, header.sender, self.store.read_inventory(payload))
             turn = header.incarnation, header.round
@@ -264,7 +269,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
     def _announce(self, now: float) -> None:
         current = self.twin.current_round
         number = current.number if current else max(0, self.twin.completed - 1)
-        inventory, self.has_news = self.store.pack_inventory(), False
+        inventory = self.store.pack_inventory()
+        self.has_news = False
         for receiver in self.twin.find_partners(number)[0]:
             self.twin.send_message(now, receiver, "inventory", inventory)
 
@@ -320,7 +326,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
     # ------------------------------------------------------------------ own records
 
     def _publish_statistics(self, now: float) -> None:
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         self.store.drop_former_members()
         if current.withheld:  # an earlier version stays valid
             if (twin.name, STATISTICS) not in self.store.records or twin.get_data().retracts:
@@ -333,7 +340,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     def _publish_calibration(self, now: float) -> bool:
         """Calibrate on the records held, unless that is done; return whether it was not."""
-        twin, basis = self.twin, self._hash_statistics()
+        twin = self.twin
+        basis = self._hash_statistics()
         if self._is_calibrated(twin.name, basis):
             return False
         values = self._measure_losses()
@@ -343,11 +351,13 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return True
 
     def _measure_losses(self) -> Vector | None:
-        twin, (verdict, total) = self.twin, self._pool_statistics()
+        twin = self.twin
+        (verdict, total) = self._pool_statistics()
         # While it withholds new studies, its record is not that of its present images.
         if not (weight := verdict.weights.get(twin.name)) or twin.get_round().withheld:
             return None
-        number, data = twin.get_round().number, twin.get_data()
+        number = twin.get_round().number
+        data = twin.get_data()
         return self.task.measure_losses(twin.vector, number, data, total, weight).ravel()
 
     def _publish(self, now: float, part: int, values: Vector) -> None:
@@ -384,7 +394,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
         """Merge once the records of all members are here, or at the deadline."""
         if not self.is_waiting or self.twin.retired:
             return
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         self.store.drop_former_members()
         self._drop_answered()
         is_due = not current.degree or (now >= current.closes and not has_arrived)
@@ -398,9 +409,11 @@ class RecordExchange(Exchange[RecordExchangeState]):
             if is_due and is_new and not self.is_extended and current.degree:
                 # The others calibrate only now too, so it takes a second deadline.
                 current.closes = twin.settings.pace.closing_time(now, all_received=False)
-                self.is_extended, is_due = True, False
+                self.is_extended = True
+                is_due = False
                 twin.emit(io.SetTimer(current.closes, io.Deadline(current.number)))
-            basis, origins = self._hash_statistics(), self.store.select(STATISTICS)
+            basis = self._hash_statistics()
+            origins = self.store.select(STATISTICS)
             if not is_due and not all(self._is_calibrated(name, basis) for name in origins):
                 return
         self._merge(now)
@@ -412,7 +425,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     def _pool_statistics(self) -> tuple[StatisticsCheckResult, Vector]:
         """Return the verdict on the records, and their sum in the order of their origins."""
-        settings, records = self.twin.settings, self.store.select(STATISTICS)
+        settings = self.twin.settings
+        records = self.store.select(STATISTICS)
         tests = self._drops_suspects or self._is_last_round() or not self._list_missing()
         key = tests, [(n, r.stamp, settings.max_samples.get(n)) for n, r in records.items()]
         if self._pooled is None or self._pooled[0] != key:
@@ -453,19 +467,23 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return hashlib.sha256(merged.tobytes()).hexdigest()[:16], temperature
 
     def _find_contribution(self) -> Contribution | None:
-        twin, task, (verdict, total) = self.twin, self.task, self._pool_statistics()
+        twin = self.twin
+        task = self.task
+        (verdict, total) = self._pool_statistics()
         if twin.get_round().withheld:  # its record is not that of its present images
             return None
         cohort = task.task.cohort("train", twin.get_data())
         weight = 1.0 if twin.name in verdict.suspects else verdict.weights.get(twin.name)
         if not weight:
             return Contribution(total, np.zeros(len(cohort), np.bool_))
-        model, number = task.split_vector(twin.vector)[0], twin.get_round().number
+        model = task.split_vector(twin.vector)[0]
+        number = twin.get_round().number
         rows = task.select_rows(task.mark_key_slices(model, cohort, number))
         return Contribution(total, rows, weight)
 
     def _merge(self, now: float) -> None:
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         verdict, total = self._pool_statistics()
         head, temperature = self._adopt(verdict, total)
         conflicts = dict.fromkeys(self.store.select(self.store.conflict), EQUIVOCATION)

@@ -94,7 +94,8 @@ def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contrib
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
     """Return the release of the images `rows`; see `LdaTask.compute_batch`."""
-    task, number = cast(LdaTask, twin.task), twin.get_round().number
+    task = cast(LdaTask, twin.task)
+    number = twin.get_round().number
     values = task.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
     return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
 
@@ -116,7 +117,8 @@ def book_batch(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
 
 def adopt_total(twin: Twin, total: Vector | None) -> tuple[str, float]:
     """Give a twin its head for the sum of all releases; return its hash and the temperature."""
-    task, number = cast(LdaTask, twin.task), twin.get_round().number
+    task = cast(LdaTask, twin.task)
+    number = twin.get_round().number
     vector, temperature = task.apply_total(twin.vector, number, twin.get_data(), total)
     twin.set_vector(vector)
     content = b"" if total is None else total.tobytes()

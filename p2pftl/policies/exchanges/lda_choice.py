@@ -24,21 +24,27 @@ def adopt_best_head(
         find_contribution: returns the twin's part of the merged statistics. None if that is not
             known; then validation patients decide, because the shared head has seen the others
     """
-    task, number, data = cast(LdaTask, twin.task), twin.get_round().number, twin.get_data()
+    task = cast(LdaTask, twin.task)
+    number = twin.get_round().number
+    data = twin.get_data()
     if not twin.settings.ends_cycle(number) or twin.settings.partners.chooses_none:
         return
     train = task.embed_cohort(twin.vector, "train", number, data)
     if (shared := task.solve(task.split_vector(twin.vector)[1], train)) is None:
         return
     default = BLEND if task.epsilon is not None and rule == "best" else SHARED
-    judged, aurocs, basis = train, dict[str, Estimate](), "fixed" if rule == "shared" else "too few"
+    judged = train
+    aurocs = dict[str, Estimate]()
+    basis = "fixed" if rule == "shared" else "too few"
     if rule == "best" and train.can_choose:
         if contribution := find_contribution():
             fit = partial(task.solve_without, contribution, train)
-            (aurocs, logits), basis = cross_validate_heads(train, fit), "cross-validation"
+            (aurocs, logits) = cross_validate_heads(train, fit)
+            basis = "cross-validation"
         elif (judged := task.embed_cohort(twin.vector, "validation", number, data)).can_choose:
             logits = {name: judged.compute_logits(h) for name, h in train.fit_heads(shared).items()}
-            aurocs, basis = judged.estimate_aurocs(logits), "validation"
+            aurocs = judged.estimate_aurocs(logits)
+            basis = "validation"
     chosen = choose_head(aurocs, default)
     if chosen != SHARED or task.epsilon is not None:
         heads = train.fit_heads(shared)

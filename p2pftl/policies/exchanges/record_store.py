@@ -69,15 +69,19 @@ class RecordStore:
     def __init__(
         self, keys: ParticipantKeys, origins: Sequence[str], sizes: Sequence[int], context: str
     ) -> None:
-        self._keys, self._origins, self._sizes = keys, origins, sizes
+        self._keys = keys
+        self._origins = origins
+        self._sizes = sizes
         self._context = b"p2pftl record" + context.encode()
         self.conflict = len(sizes)
         self.records: dict[Key, StatisticsRecord] = {}
 
     def publish(self, part: int, values: Vector, least_version: int) -> bool:
         """Sign a new version of an own record unless it has these values; return whether it did."""
-        body, name = values.astype("<f4", copy=False).tobytes(), self._keys.name
-        digest, (version, known) = hashlib.sha256(body).digest(), self.get_stamp((name, part))
+        body = values.astype("<f4", copy=False).tobytes()
+        name = self._keys.name
+        digest = hashlib.sha256(body).digest()
+        (version, known) = self.get_stamp((name, part))
         if version and digest.startswith(known):
             return False
         version = max(version + 1, least_version)
@@ -92,7 +96,8 @@ class RecordStore:
             MessageError: E405 if its origin is no member, E414 if it is malformed or forged
         """
         key, version, digest = self._read_head(packed)
-        body, signer = packed[HEAD_BYTES:], self._keys.ring.public[key[0]].signing
+        body = packed[HEAD_BYTES:]
+        signer = self._keys.ring.public[key[0]].signing
         if hashlib.sha256(body.data).digest() == digest:
             if body.nbytes not in (0, 4 * self._sizes[key[1]]):
                 raise MessageError(codes.INVALID_PAYLOAD, "a record of another size")
@@ -109,7 +114,8 @@ class RecordStore:
         index, part, version, digest = _SIGNED.unpack_from(head)
         if index >= len(self._origins) or part >= self.conflict or not 0 < version < 2**63:
             raise MessageError(codes.INVALID_PAYLOAD, "a record with an impossible head")
-        origin, signed = self._origins[index], self._context + head[: _SIGNED.size]
+        origin = self._origins[index]
+        signed = self._context + head[: _SIGNED.size]
         if not self._keys.knows(origin):  # not yet, or no longer, in live mode
             raise MessageError(codes.UNKNOWN_SENDER, "a record of a twin that is not a member")
         if not self._keys.is_signed_by(origin, signed, head[_SIGNED.size :]):

@@ -24,7 +24,10 @@ WAVE, SUM, MEAN, OVER = KINDS = ("wave", "sum", "mean", "over")
 """Kinds of message: a twin's state, the mean of its subtree, the result, and "I have left"."""
 LAST_ATTEMPT = 3
 NO_ROOT = -1
-IS_CHILD, ASKS, IS_LATE, HAS_SENT = 1, 2, 4, 8
+IS_CHILD = 1
+ASKS = 2
+IS_LATE = 4
+HAS_SENT = 8
 """Flags: the sender is a child of the receiver, wants its mean, has an old model, sent its sum."""
 
 Wave = tuple[int, int]
@@ -88,7 +91,8 @@ def combine_parts(parts: Sequence[Part], is_sum: npt.NDArray[np.bool_]) -> Part:
     parts = [part for part in parts if part.members]
     if len(parts) < 2:
         return parts[0] if parts else Part()
-    mask, samples = sum(part.mask for part in parts), sum(part.samples for part in parts)
+    mask = sum(part.mask for part in parts)
+    samples = sum(part.samples for part in parts)
     total = np.zeros(len(is_sum), np.float64)
     for part in parts:
         equal_share = part.mask.bit_count() / mask.bit_count()
@@ -159,12 +163,15 @@ def read_message(update: ReceivedUpdate, settings: ProtocolSettings) -> tuple[No
         MessageError: E414 if it is malformed, E417 if its twins cannot have so many samples, E421
             if it is of another kind
     """
-    header, raw, twins = update.header, update.payload.raw.tobytes(), len(settings.everyone)
+    header = update.header
+    raw = update.payload.raw.tobytes()
+    twins = len(settings.everyone)
     if header.kind not in KINDS or header.withheld:
         raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "it is no message of a tree")
     attempt, root, flags, _ = _PREFIX.unpack_from(raw)
     part = Part(raw[_PREFIX.size :], header.samples, update.payload.values)
-    mask, has_mean = part.mask, header.kind in (SUM, MEAN)
+    mask = part.mask
+    has_mean = header.kind in (SUM, MEAN)
     if (
         attempt > LAST_ATTEMPT
         or not (0 <= root < twins or ((attempt, root) == NO_WAVE and header.kind != SUM))

@@ -128,7 +128,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._offered = vector
 
     def aggregate(self, now: float) -> None:
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         self._now, vector, self._offered = now, self._offered, None
         if vector is None or not self._find_ranges(current.number):
             self._end_round({})
@@ -219,7 +220,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
     # ------------------------------------------------------------------ neighbours
 
     def _take_state(self, name: str, note: Note, subtree: Part | None) -> None:
-        sweep, before = self.sweep, self.notes.get(name)
+        sweep = self.sweep
+        before = self.notes.get(name)
         if sweep and before and before.order[0] < note.order[0]:  # its place in the tree is void
             self._drop(name)
         if before is None or before.order < note.order:
@@ -256,7 +258,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return note if note and note.round == self._round else None
 
     def _has_left(self, name: str) -> bool:
-        end, note = self.ends.get(name), self.notes.get(name)
+        end = self.ends.get(name)
+        note = self.notes.get(name)
         is_void = end and note and end.order[0] < note.order[0]  # it may repeat the round
         return bool(end and end.round >= self._round and not is_void) and (
             name != self._get_sweep().source
@@ -282,14 +285,16 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _drop(self, name: str) -> None:
         """Go on without a neighbour; start anew if twins behind it may be cut off."""
-        sweep, note = self._get_sweep(), self._get_state(name)
+        sweep = self._get_sweep()
+        note = self._get_state(name)
         if sweep.heard_at.pop(name, None) is None:
             return
         if name == sweep.source:
             sweep.source = None
             del self.ends[name]
         elif name == sweep.parent:
-            sweep.parent, sweep.has_sent = None, False
+            sweep.parent = None
+            sweep.has_sent = False
             self._try_again()
         elif note and note.wave != NO_WAVE and note.wave[0] == sweep.wave[0] and not sweep.has_sent:
             self._try_again()
@@ -305,7 +310,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _begin(self, own: Part, ranges: Ranges, *, is_late: bool) -> None:
         """Start the sweep of the current round; `own` holds the elements `ranges`."""
-        now, twin = self._now, self.twin
+        now = self._now
+        twin = self.twin
         self.sweep = Sweep(
             own if ranges == self._find_ranges(self._round) else Part(),
             dict.fromkeys(filter(twin.keys.knows, self._neighbours), now),
@@ -317,7 +323,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _catch_up(self) -> None:
         """Join the latest round of a neighbour, unless a mean of this round may be on its way."""
-        sweep, number = self._get_sweep(), self._round
+        sweep = self._get_sweep()
+        number = self._round
         if sweep.has_sent or sweep.source or all(n.round <= number for n in self.notes.values()):
             return
         limit = self.twin.find_round_limit(number, in_step=True)
@@ -330,7 +337,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
             return
         behind = {name: note for name in sweep.heard_at if (note := self._get_state(name))}
         current = self.twin.get_round()
-        current.number, current.late = max(note.round for note in ahead), True
+        current.number = max(note.round for note in ahead)
+        current.late = True
         # Only the twins at the border give way, so two parts that meet again are both in the mean.
         keeps_model = all(note.flags & tree.IS_LATE for note in ahead)
         self._begin(sweep.own if keeps_model else Part(), self._find_ranges(number), is_late=True)
@@ -340,7 +348,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _choose_wave(self) -> None:
         """Join the best wave of a neighbour, or start one if no more central twin is there."""
-        sweep, ranks, names = self._get_sweep(), self._ranks, self.twin.settings.everyone
+        sweep = self._get_sweep()
+        ranks = self._ranks
+        names = self.twin.settings.everyone
 
         def rank_wave(wave: Wave) -> tuple[float, ...]:
             return (math.inf,) if wave == NO_WAVE else (-wave[0], ranks[names[wave[1]]])
@@ -357,7 +367,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _join(self, wave: Wave, parent: str | None) -> None:
         sweep = self._get_sweep()
-        sweep.wave, sweep.parent, sweep.has_sent = wave, parent, False
+        sweep.wave = wave
+        sweep.parent = parent
+        sweep.has_sent = False
         sweep.joined.add(wave)
 
     def _try_again(self) -> None:
@@ -368,7 +380,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _list_subtrees(self) -> dict[str, Part]:
         """Return the sums of this wave by child; a revived twin must not be in two of them."""
-        sweep, subtrees = self._get_sweep(), {}
+        sweep = self._get_sweep()
+        subtrees = {}
         counted = sweep.own.mask
         for name, (wave, part) in sorted(sweep.sums.items()):
             if wave == sweep.wave and not part.mask & counted:
@@ -415,7 +428,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     def _finish(self, number: int, wave: Wave, mean: Part, sender: str | None) -> None:
         """Adopt and pass on the mean of round `number`; `sender` is None for the root."""
-        twin, sweep, current = self.twin, self._get_sweep(), self.twin.get_round()
+        twin = self.twin
+        sweep = self._get_sweep()
+        current = self.twin.get_round()
         states = {name: self._get_state(name) for name in self._neighbours if name != sender}
         weights = self._share_out(mean, sender) if number == current.number else {sender or "": 1.0}
         current.late |= number > current.number
@@ -447,7 +462,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return {name: size / total for name, size in inside.items() if name != self.twin.name}
 
     def _end_round(self, weights: dict[str, float]) -> None:
-        twin, now = self.twin, self._now
+        twin = self.twin
+        now = self._now
         merged = events.Merged(
             t=now, twin=twin.name, round=self._round, weights=weights, staleness=0.0
         )
@@ -475,9 +491,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return kind, self._round, sweep.wave, flags, subtree or Part()
 
     def _send(self, name: str, letter: Letter, tries: int = 1) -> None:
-        twin, (kind, number, wave, flags, part) = self.twin, letter
+        twin = self.twin
+        (kind, number, wave, flags, part) = letter
         about = RoundState(number, 0, False, closes=self._now, training_samples=part.samples)
-        ranges, payload = self._find_ranges(number), tree.pack_payload(wave, flags, part)
+        ranges = self._find_ranges(number)
+        payload = tree.pack_payload(wave, flags, part)
         draft = draft_message_header(
             kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, payload, 0, 1
         )

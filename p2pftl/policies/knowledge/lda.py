@@ -160,10 +160,8 @@ class LdaHead(ParameterExtension):
         if self.privacy:
             shapes = get_release_shapes(classes, count_axes(width))
         parts = ("sum", "product", "count", "noise")[: len(shapes)]
-        names, groups = (
-            tuple(self.prefix + part for part in parts),
-            (layout.depth - 1,) * len(parts),
-        )
+        names = tuple(self.prefix + part for part in parts)
+        groups = (layout.depth - 1,) * len(parts)
         return ParameterLayout(
             names, shapes, tuple("sum" for _ in parts), groups, layout.channels_last
         )
@@ -239,7 +237,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
         """Return the twin's training bags, with the offsets that its head needs."""
-        images, model = self.task.cohort("train", data), self._attach_head(vector)
+        images = self.task.cohort("train", data)
+        model = self._attach_head(vector)
 
         def measure(bags: Bags) -> Bags:
             logits = self.task.compute_image_logits(model, images, round).double().numpy()
@@ -253,10 +252,12 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
         The merged head does so only if it knows the negative class and all classes of the twin.
         """
-        images, (model, merged) = self.task.cohort("train", data), self.split_vector(vector)
+        images = self.task.cohort("train", data)
+        (model, merged) = self.split_vector(vector)
         if not images.bags or images.bags.pooling.negative is None:
             return vector
-        policy, classes = self.policy, self.task.classes
+        policy = self.policy
+        classes = self.task.classes
         needed = [images.bags.pooling.negative, *np.unique(images.labels)]
         if (get_class_counts(merged, classes)[needed] > 0).all():
             return np.concatenate((self._attach_head(vector), merged))
@@ -324,7 +325,9 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             own = self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
         vector = self._restore_shared_head(vector, data)
-        earlier, state, chooses = optimizer_state or {}, dict[str, int](), False
+        earlier = optimizer_state or {}
+        state = dict[str, int]()
+        chooses = False
         if bags := self.task.cohort("train", data).bags:
             passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
             chooses = passes <= PASSES and bags.pooling.negative is not None
@@ -340,13 +343,15 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return the statistics of the twin's present images, computed once for each choice."""
-        cohort, model = self.task.cohort("train", data), self.split_vector(vector)[0]
+        cohort = self.task.cohort("train", data)
+        model = self.split_vector(vector)[0]
         compute = partial(self._compute_statistics, model, round, data)
         return self._remember("statistics", cohort, model if cohort.bags else model[:0], compute)
 
     def _remember(self, name: str, images: Cohort, model: Vector, compute: Callable[[], T]) -> T:
         """Return the last result of this name if it is of these images and this model."""
-        known, checksum = self._known.get(name), zlib.crc32(model.data)
+        known = self._known.get(name)
+        checksum = zlib.crc32(model.data)
         if not (known and known[0] is images and known[1] == checksum):
             known = self._known[name] = images, checksum, compute()
         return cast(T, known[2])
@@ -360,14 +365,16 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             total: statistics of all twins, from which each fold is subtracted in turn
             weight: factor on the twin's own statistics in `total`
         """
-        cohort, classes = self.task.cohort("train", data), self.task.classes
+        cohort = self.task.cohort("train", data)
+        classes = self.task.classes
         model = self.split_vector(vector)[0]
         rows = is_sent = self.select_rows(self.mark_key_slices(model, cohort, round))
         # A bag is judged by all of its slices, unless these may change for a single patient.
         if cohort.bags and self.policy.min_patients == 1:
             rows = np.isin(cohort.bags.keys, cohort.bags.keys[is_sent])
         embeddings = self.task.embed_images(model, cohort, round)
-        labels, patients = cohort.labels, cohort.get_patients()[rows]
+        labels = cohort.labels
+        patients = cohort.get_patients()[rows]
         folds = np.full(len(cohort), -1)
         folds[rows] = assign_folds(patients, labels[rows], CALIBRATION_FOLDS)
         logits = np.full((len(labels), classes), ABSENT_CLASS_BIAS)
@@ -380,10 +387,12 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
                     rest, classes, policy.effective_shrink, policy.towards
                 )
                 logits[fold] = np.where(counts > 0, embeddings @ head.T + bias, logits)[fold]
-        logits, labels = logits[rows], labels[rows]
+        logits = logits[rows]
+        labels = labels[rows]
         if cohort.bags:
             bags = cohort.bags.select(np.flatnonzero(rows))
-            logits, labels = self._pool_held_out(logits, labels, bags), labels[bags.first_rows]
+            logits = self._pool_held_out(logits, labels, bags)
+            labels = labels[bags.first_rows]
         return (weight * sum_log_losses(logits, labels)).astype(np.float32)
 
     def _subtract(self, total: Vector, part: Vector, weight: float) -> Vector:
@@ -432,7 +441,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         The twin's own validation images choose the temperature, since no other site can check or
         be sent a loss. Without a `total` the head is that of its own images.
         """
-        model, classes = self.split_vector(vector)[0], self.task.classes
+        model = self.split_vector(vector)[0]
+        classes = self.task.classes
         if total is None:
             images = self.mark_key_slices(model, self.task.cohort("train", data), round)
             embeddings, labels = self.embed_split(vector, "train", round, data)
@@ -447,7 +457,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         logits, labels = self.compute_logits(vector, "validation", data, round)
         values = logits.double().cpu().numpy()
         if held_out:
-            values, labels = np.vstack((values, held_out[0])), np.append(labels, held_out[1])
+            values = np.vstack((values, held_out[0]))
+            labels = np.append(labels, held_out[1])
         losses = sum_log_losses(values, labels, smooth=True)
         return choose_temperature([losses.astype(np.float32)])
 
@@ -455,7 +466,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> tuple[Floats, npt.NDArray[np.int64]]:
         """Return embeddings [images, width] and labels [images] of a split, which may be empty."""
-        cohort, model = self.task.cohort(split, data), self.split_vector(vector)[0]
+        cohort = self.task.cohort(split, data)
+        model = self.split_vector(vector)[0]
         if not len(cohort):
             return np.empty((0, get_last_weight_shape(self.task.layout)[1])), cohort.labels
         return self.task.embed_images(model, cohort, round), cohort.labels
@@ -471,7 +483,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
         """Return the shared head of merged statistics, or None if they give none."""
-        policy, total = self.policy, -total if self._is_set_aside(total) else total
+        policy = self.policy
+        total = -total if self._is_set_aside(total) else total
         head = solve_statistics(total, self.task.classes, policy.effective_shrink, policy.towards)
         return None if head is None else (head[0].astype(np.float64), head[1].astype(np.float64))
 
@@ -492,7 +505,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         held_out: LabelledLogits | None = None,
     ) -> tuple[Vector, float]:
         """Return the vector that answers with `head`, calibrated, and its temperature."""
-        start, total = self.task.layout.spans[-2][0], self.split_vector(vector)[1]
+        start = self.task.layout.spans[-2][0]
+        total = self.split_vector(vector)[1]
         kept = total if self.policy.privacy else -total
 
         def assemble(temperature: float) -> Vector:
@@ -508,7 +522,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def _restore_shared_head(self, vector: Vector, data: CurrentData) -> Vector:
         """Undo `install_head`: the site's own head must not choose the key slices that it sends."""
-        total, start = self.split_vector(vector)[1], self.task.layout.spans[-2][0]
+        total = self.split_vector(vector)[1]
+        start = self.task.layout.spans[-2][0]
         if not self._is_set_aside(total):
             return vector
         vector = np.concatenate((vector[:start], self.task.initial_parameters()[start:], -total))
@@ -532,7 +547,8 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def make_checks(self, max_samples: Mapping[str, int]) -> Checks:
         """Return the checks of other twins' statistics, given the most images of each."""
-        shrink, towards = self.policy.shrink or SHRINK, self.policy.towards
+        shrink = self.policy.shrink or SHRINK
+        towards = self.policy.towards
         return Checks(self.task.classes, shrink, towards, self.is_normalised, max_samples)
 
     def _is_frozen(self, round: int) -> bool:
@@ -596,7 +612,8 @@ class PrivateLdaTask(LdaTask):
     def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
-        privacy, task = self.privacy, self.task
+        privacy = self.privacy
+        task = self.task
         clipped = self._sum_clipped(self.embed_cohort(vector, "train", round, data), rows)
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None

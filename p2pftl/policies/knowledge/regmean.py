@@ -30,7 +30,8 @@ from p2pftl.twin.security.update_filter import MAX_SIZE
 if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationTask
 
-GRAM, PRODUCT = "regmean.gram.", "regmean.product."
+GRAM = "regmean.gram."
+PRODUCT = "regmean.product."
 RIDGE = 0.1  # of the mean of a Gram matrix's diagonal
 UNUSABLE_SUMS = "the sums of regmean give no plausible weights, so the plain mean was kept"
 
@@ -96,10 +97,13 @@ class RegMean(ParameterExtension):
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
         """Return the upper triangle of G and the product, for each group of a layer's channels."""
-        channel_groups, shapes, depths = dict(layout.linear_maps), dict[str, tuple[int, ...]](), []
+        channel_groups = dict(layout.linear_maps)
+        shapes = dict[str, tuple[int, ...]]()
+        depths = []
         for name, shape, depth in zip(layout.names, layout.shapes, layout.groups, strict=True):
             if name in channel_groups and depth < layout.depth - 1:
-                groups, width = channel_groups[name], math.prod(shape[1:])
+                groups = channel_groups[name]
+                width = math.prod(shape[1:])
                 shapes[GRAM + name] = groups, width * (width + 1) // 2
                 shapes[PRODUCT + name] = groups, shape[0] // groups, width
                 depths += [depth, depth]
@@ -158,10 +162,13 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
 
     def merge_layers(self, vector: Vector, round: int) -> FinishedModel:
         """Return the model, without sums, that follows from the mean of the twins' vectors."""
-        layout, tensors = self.task.layout, self.layout.unflatten(vector)
+        layout = self.task.layout
+        tensors = self.layout.unflatten(vector)
         start = layout.unflatten(self.task.start)
         for name in self._list_layers(round):
-            gram, product, mean = tensors[GRAM + name], tensors[PRODUCT + name], tensors[name]
+            gram = tensors[GRAM + name]
+            product = tensors[PRODUCT + name]
+            mean = tensors[name]
             if not (gram.any() or product.any()):  # no twin has sent sums
                 continue
             with np.errstate(all="ignore"):
@@ -197,7 +204,8 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
         """Return X^T X [groups, d, d] of each layer, over the images that may be sent, if any."""
         from p2pftl.learning.networks.layer_inputs import GramRecorder  # imports torch
 
-        task, cohort = self.task, self.task.cohort("train", data)
+        task = self.task
+        cohort = self.task.cohort("train", data)
         everyone = np.ones(len(cohort), np.bool_)
         rows = np.flatnonzero(task.ledger.select_exact(cohort, everyone, self.policy.min_patients))
         if not len(rows):
@@ -212,8 +220,10 @@ def _solve(triangles: Vector, products: Vector) -> Vector:
     """Return B G^-1 [groups, outputs, d]; NaN unless every G is positive definite."""
     from scipy.linalg import cho_factor, cho_solve  # slow to import
 
-    width, solved = products.shape[-1], np.empty_like(products)
-    gram, upper = np.zeros((width, width)), _mask_upper(width)
+    width = products.shape[-1]
+    solved = np.empty_like(products)
+    gram = np.zeros((width, width))
+    upper = _mask_upper(width)
     for group, triangle in enumerate(triangles):
         gram[upper] = triangle
         try:

@@ -42,7 +42,8 @@ if TYPE_CHECKING:
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.tasks.classification.task import ClassificationTask
 
-OWN_PREFIX, MEAN_PREFIX = "control.own.", "control.mean."
+OWN_PREFIX = "control.own."
+MEAN_PREFIX = "control.mean."
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,8 @@ from p2pftl.policies.server.similarity import (
 from p2pftl.policies.server.tree import ClusterTree
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
-EPS1, EPS2 = 0.2, 0.4
+EPS1 = 0.2
+EPS2 = 0.4
 """Default thresholds, relative to the longest update so far.
 
 The paper's rule of thumb, 0.1 of the longest mean, is lower than twins with few studies can reach.
@@ -123,7 +124,8 @@ class _ClusterUpdates:
         samples: Sequence[int],
         trainable: npt.NDArray[np.bool_],
     ) -> None:
-        self.names, self.samples = names, samples
+        self.names = names
+        self.samples = samples
         self.common_elements = trainable & np.isfinite(sum(updates))
         self.vectors = [update[self.common_elements] for update in updates]
 

@@ -45,7 +45,8 @@ def average_uploads(
     weights = np.zeros(layout.size, np.float64)
     is_sum = mask_kinds(layout, "sum")
     for name in sorted(uploads):  # so that rounding does not depend on the order of arrival
-        upload, offset = uploads[name], 0
+        upload = uploads[name]
+        offset = 0
         shares = np.where(is_sum, 1.0, upload.samples)
         for start, stop in upload.ranges:
             values = upload.values[offset : offset + stop - start].astype(np.float64)

@@ -70,7 +70,8 @@ def bisect_by_similarity(
             exactly the two groups with the smallest largest similarity between them (Sattler 2020,
             eq. 26); "complete": as their least similar members, as in the authors' code
     """
-    remaining, removed = similarity.copy(), -np.inf
+    remaining = similarity.copy()
+    removed = -np.inf
     np.fill_diagonal(remaining, removed)
     groups: dict[int, tuple[int, ...]] = {member: (member,) for member in range(len(remaining))}
     combine = np.maximum if linkage == "single" else np.minimum
@@ -78,8 +79,10 @@ def bisect_by_similarity(
         a, b = sorted(divmod(int(remaining.argmax()), len(remaining)))
         groups[a] += groups.pop(b)
         joined = combine(remaining[a], remaining[b])
-        remaining[a], remaining[:, a] = joined, joined
-        remaining[b], remaining[:, b] = removed, removed
+        remaining[a] = joined
+        remaining[:, a] = joined
+        remaining[b] = removed
+        remaining[:, b] = removed
         remaining[a, a] = removed
     first, second = sorted(tuple(sorted(group)) for group in groups.values())
     return first, second

@@ -28,7 +28,9 @@ def describe_setup(history: RunHistory) -> str:
     state = history.last_state
     if state.plan is None:
         return "The plan of this run was not recorded."
-    facts, count, model = state.facts, len(history.list_working_twins()), state.facts.model
+    facts = state.facts
+    count = len(history.list_working_twins())
+    model = state.facts.model
     kind = "synthetic " * state.plan.synthetic + _DATA_PHRASES.get(
         facts.data.get("use", ""), "images"
     )
@@ -46,7 +48,8 @@ def describe_setup(history: RunHistory) -> str:
 
 def describe_attacks(state: RunState) -> str:
     """Describe the scripted attacks, and which attackers were noticed."""
-    attackers, suspects = set(state.attackers), state.suspicion.suspects | state.records.suspects
+    attackers = set(state.attackers)
+    suspects = state.suspicion.suspects | state.records.suspects
     noticed, unnoticed = (
         join_names(sorted(s)) for s in (attackers & suspects, attackers - suspects)
     )
@@ -114,7 +117,9 @@ def describe_detections(detector: SummaryDict) -> str:
 
 def describe_site_scores(document: SummaryDict) -> list[str]:
     """Describe the leading metric of each twin of this site, and of the sum with other sites."""
-    lead, sites, lines = read_metrics(document).leading, document["sites"], []
+    lead = read_metrics(document).leading
+    sites = document["sites"]
+    lines = []
     unit = document.get("evaluation", {}).get("unit", "image")
     for name in document["twins"]:
         twin = sites["twins"][name]
@@ -138,7 +143,8 @@ def describe_site_scores(document: SummaryDict) -> list[str]:
 
 def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) -> str:
     """Describe the score of the cloud's own model, and the failures that explain it; "" if none."""
-    cloud, lead = document.get("cloud"), read_metrics(document).leading
+    cloud = document.get("cloud")
+    lead = read_metrics(document).leading
     if not cloud:
         return ""
     if "sites" in document:  # it sees only the merges or misses that happen there
@@ -193,11 +199,9 @@ def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
 def describe_traffic(history: RunHistory) -> str:
     """Describe how many messages were sent, lost and refused."""
     run_state = history.last_state
-    sent, lost, refused = (
-        run_state.messages_sent,
-        run_state.messages_lost,
-        run_state.messages_refused,
-    )
+    sent = run_state.messages_sent
+    lost = run_state.messages_lost
+    refused = run_state.messages_refused
     if not sent:
         return "This site sent no message." if run_state.site else "No message was sent."
     words = f"{format_count(sent, 'message')} ({format_bytes(run_state.bytes)})"
@@ -231,7 +235,8 @@ def format_incident_time(span: IncidentSpan) -> str:
 
 def describe_run_status(document: SummaryDict) -> str:
     """Describe how the run ended, "" if it ended normally."""
-    status, reasons = document["status"], document.get("reasons") or ()
+    status = document["status"]
+    reasons = document.get("reasons") or ()
     why = f" {format_sentence('; '.join(reasons))}" if reasons else ""
     if status == "interrupted" and "sites" in document:  # its node may still be running
         return f"This is the state of a federation that may still go on.{why}"
@@ -257,7 +262,8 @@ def format_metric_value(metric: Metric, value: float) -> str:
 
 
 def _describe_exchange(state: RunState) -> str:
-    facts, rounds = state.facts, format_count(state.rounds, "round")
+    facts = state.facts
+    rounds = format_count(state.rounds, "round")
     if not facts.exchange:
         return f"Nothing was exchanged: every twin trained only locally for {rounds}."
     topology = str(facts.topology.get("kind") or "given").replace("_", " ")
@@ -268,10 +274,8 @@ def _describe_exchange(state: RunState) -> str:
     how = _EXCHANGE_PHRASES.get(exchange, f"training and merging with {partners}")
     if exchange == "records" and facts.secure_aggregation:
         how = "adding up the twins' class statistics in a secure sum"
-    article, server = (
-        "an" if topology[:1] in "aeiou" else "a",
-        ", without a server," * (not facts.cloud),
-    )
+    article = "an" if topology[:1] in "aeiou" else "a"
+    server = ", without a server," * (not facts.cloud)
     words = (
         f"They learnt from each other{server} over {article} {topology} topology: {rounds} of {how}"
     )
@@ -313,7 +317,8 @@ def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> s
 
 def _describe_twin_outage(history: RunHistory, span: IncidentSpan, until: float) -> str:
     """Describe how often the neighbours merged without the twins that were switched off."""
-    facts, absent = history.last_state.facts, set(span.twins)
+    facts = history.last_state.facts
+    absent = set(span.twins)
     neighbours = {peer for name in absent for peer in facts.get_twin(name).neighbours}
     receivers = (neighbours or set(history.last_state.rows)) - absent
     count = sum(

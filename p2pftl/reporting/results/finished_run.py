@@ -100,7 +100,9 @@ class RunRecord:
     @cached_property
     def listed_twins(self) -> list[str]:
         """All twins of the summary, or the weakest and the strongest if there are too many."""
-        twins, lead, half = self.summary["twins"], self.metrics.leading, MAX_LISTED_TWINS // 2
+        twins = self.summary["twins"]
+        lead = self.metrics.leading
+        half = MAX_LISTED_TWINS // 2
         scores = {name: twin["test"].get(lead.key) or 0.0 for name, twin in twins.items()}
         order = sorted(twins, key=lambda name: (lead.improvement(0.0, scores[name]), name))
         chosen = {*order[:half], *order[-half:]}

@@ -115,8 +115,10 @@ def format_test_sets(data: DataFacts) -> str:
     """Describe who the models are tested on; "" if every twin has a domain of its own."""
     if "tests" not in data:
         return ""
-    own, left_out = data["tests"]["own"].values(), data["tests"]["left_out"]
-    fewest, most = min(own), max(own)
+    own = data["tests"]["own"].values()
+    left_out = data["tests"]["left_out"]
+    fewest = min(own)
+    most = max(own)
     each = f"{fewest}" if fewest == most else f"{fewest} to {most}"
     text = f"{format_count(sum(own), get_group(data))} of all sites, {each} of each"
     if fewest < MIN_SITE_TEST_PATIENTS:

@@ -379,7 +379,8 @@ def aggregate_by_time(curves: Curves, steps: int = 160) -> list[CurveBand]:
     }
     moments = sorted({point.t for points in sorted_curves.values() for point in points})
     if len(moments) > steps:
-        first, last = moments[0], moments[-1]
+        first = moments[0]
+        last = moments[-1]
         moments = [first + (last - first) * i / (steps - 1) for i in range(steps)]
     times = {twin: [point.t for point in points] for twin, points in sorted_curves.items()}
     bands = []

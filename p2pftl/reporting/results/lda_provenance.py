@@ -36,7 +36,8 @@ class RecordTracker:
     def describe(self) -> str:
         """Say in one line whether all twins have one head, and what it lacks."""
         events = self.last.values()
-        heads, used = len({event.head for event in events}), sorted({e.used for e in events})
+        heads = len({event.head for event in events})
+        used = sorted({e.used for e in events})
         who = format_count(len(events), "twin")
         records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
         # The hash lets the sites of a live run compare their heads.

@@ -40,7 +40,8 @@ def _score(
     frequent: Sequence[int],
     losses: Sequence[float | None],
 ) -> Scores:
-    hits, images = [int(c.trace()) for c in confusions], [int(c.sum()) for c in confusions]
+    hits = [int(c.trace()) for c in confusions]
+    images = [int(c.sum()) for c in confusions]
     pairs = list(zip(confusions, frequent, strict=True))
     rare_hits = sum(hits) - sum(int(c[k, k]) for c, k in pairs)
     rare_images = sum(images) - sum(int(c[k].sum()) for c, k in pairs)

@@ -87,7 +87,8 @@ def describe_guarantee(state: RunState) -> dict[str, object]:
 
 def describe_planned_privacy(facts: PrivacyFacts) -> str:
     """Describe the fact `privacy` of a plan, in a few lines."""
-    twins, unit = facts["twins"].values(), facts["unit"]
+    twins = facts["twins"].values()
+    unit = facts["unit"]
     if "release" in facts:
         return _describe_planned_release(facts)
     per_step = _format_range(round(twin["units"] * twin["sampling_rate"], 1) for twin in twins)
@@ -104,7 +105,8 @@ def describe_planned_privacy(facts: PrivacyFacts) -> str:
 
 
 def _describe_planned_release(facts: PrivacyFacts) -> str:
-    release, twin = facts["release"], next(iter(facts["twins"].values()), None)
+    release = facts["release"]
+    twin = next(iter(facts["twins"].values()), None)
     images = "public images" if release["has_public_images"] else "synthetic CT"
     epsilon = twin["epsilon"] if twin else facts["budget"]
     return "\n".join((
@@ -130,7 +132,8 @@ def count_needed_patients(facts: PrivacyFacts) -> int:
 
 
 def _list_release_warnings(facts: PrivacyFacts) -> list[str]:
-    release, units = facts["release"], sum(twin["units"] for twin in facts["twins"].values())
+    release = facts["release"]
+    units = sum(twin["units"] for twin in facts["twins"].values())
     needed = count_needed_patients(facts)
     if units >= needed:
         return []
@@ -155,7 +158,8 @@ def list_noise_warnings(facts: PlanFacts) -> list[str]:
 
 def _list_epsilon_warnings(facts: PrivacyFacts) -> list[str]:
     twin = max(facts["twins"].values(), key=lambda twin: twin["epsilon"])
-    epsilon, budget = twin["epsilon"], facts["budget"]
+    epsilon = twin["epsilon"]
+    budget = facts["budget"]
     if epsilon <= MAX_PROTECTIVE_EPSILON:
         return []
     unspent = ""
@@ -175,7 +179,8 @@ def _list_training_warnings(facts: PrivacyFacts, shared: int) -> list[str]:
     It is compared with the length of the noise in the shared parameters, in the best weighted mean
     of all steps of all twins.
     """
-    twins, unit = facts["twins"].values(), facts["unit"]
+    twins = facts["twins"].values()
+    unit = facts["unit"]
     precision = sum(t["steps"] * (t["units"] * t["sampling_rate"] / t["noise"]) ** 2 for t in twins)
     ratio = math.sqrt(shared / precision)
     if ratio <= 1:
@@ -231,5 +236,6 @@ def describe_promise(privacy: PrivacySummary, at_site: bool = False) -> str:
 
 def _format_range(values: Iterable[float]) -> str:
     ordered = sorted(values)
-    low, high = f"{ordered[0]:.4g}", f"{ordered[-1]:.4g}"
+    low = f"{ordered[0]:.4g}"
+    high = f"{ordered[-1]:.4g}"
     return low if low == high else f"{low} to {high}"

@@ -131,7 +131,8 @@ class ParticipantStatus:
 
     def update_best_score(self, event: events.Scored, metric: Metric) -> None:
         """Update `best_scores` with a new value of `metric`."""
-        best, value = self.best_score, event.metrics.get(metric.key)
+        best = self.best_score
+        value = event.metrics.get(metric.key)
         if event.split == "validation":
             peak = best.peak if best else None
             images = count_scored_images(event.metrics, self.validation_images)
@@ -397,7 +398,8 @@ class RunState:
         for name, twin in facts.twins.items():
             self.get_participant(name).scanner = format_scanner(twin.scanner)
         if (live := facts.live) is not None:
-            self.is_live, self.first_round = True, 0
+            self.is_live = True
+            self.first_round = 0
             self.site, self.fingerprint = live.get("site", ""), live.get("fingerprint", "")
             for row in self.rows.values() if self.site else ():
                 row.is_remote = row.name not in live["twins"]
@@ -421,7 +423,8 @@ class RunState:
 
     def _on_training_started(self, event: events.TrainingStarted) -> None:
         row = self.get_participant(event.twin)
-        row.activity, row.not_joined = "training", False
+        row.activity = "training"
+        row.not_joined = False
         self.first_round = min(self.first_round, event.round)
 
     def _on_training_finished(self, event: events.TrainingFinished) -> None:
@@ -429,7 +432,8 @@ class RunState:
         row.activity, row.loss = "waiting", event.loss
 
     def _on_privacy_spent(self, event: events.PrivacySpent) -> None:
-        last, self.privacy_spent[event.twin] = self.privacy_spent.get(event.twin), event
+        last = self.privacy_spent.get(event.twin)
+        self.privacy_spent[event.twin] = event
         if event.exhausted and not (last and last.exhausted):
             text = f"{event.twin} has spent its privacy (epsilon {event.epsilon:g}): it only merges"
             self._add_note(event.t, "warn", text)
@@ -544,7 +548,8 @@ class RunState:
             )
         self.cloud_groups = event.groups
         row = self.get_participant(CLOUD)
-        row.round, row.activity = event.round, "merged"
+        row.round = event.round
+        row.activity = "merged"
 
     def _on_cloud_missed(self, event: events.CloudMissed) -> None:
         self.get_participant(event.twin).cloud_misses += 1
@@ -577,7 +582,8 @@ class RunState:
 
     def _on_crashed(self, event: events.Crashed) -> None:
         row = self.get_participant(event.twin)
-        row.crashed, row.activity = True, "waiting"
+        row.crashed = True
+        row.activity = "waiting"
         self.unscripted_losses += not event.scripted
         if event.scripted and self.notes and self.notes[-1].kind == f"crash {event.twin}":
             return
@@ -617,7 +623,10 @@ class RunState:
         if not row.is_remote:  # its own events tell the rest
             return
         if event.state == VACANT:  # its next twin does not inherit scores or a finished run
-            row.metrics, row.headline_scores, row.tested_after, row.done = {}, {}, None, False
+            row.metrics = {}
+            row.headline_scores = {}
+            row.tested_after = None
+            row.done = False
             event = events.TwinReported(t=event.t, site="", state=VACANT)
         row.round, row.partners, row.sent = event.round, event.partners, event.bytes_sent
         row.train_images, row.test_images = event.train, event.test

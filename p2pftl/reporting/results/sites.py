@@ -63,7 +63,8 @@ def count_labels(profiles: Mapping[str, DataProfile]) -> dict[str, list[float]]:
 
 def name_total(total: Mapping[str, Any]) -> str:
     """Say what a sum covers: "all sites", or "2 of 3 twins"."""
-    count, missing = len(total["twins"]), len(total["missing"])
+    count = len(total["twins"])
+    missing = len(total["missing"])
     return f"{count} of {count + missing} twins" if missing else "all sites"
 
 

@@ -14,13 +14,17 @@ from p2pftl.core.metrics import Metric
 MIN_ROUNDS = 10  # a shorter run may be a trial that was not meant to learn
 MIN_SAMPLES = 10  # validation samples that a score without an error estimate needs
 # Skill is balanced accuracy on a scale from 0 (a constant answer) to 1 (no mistake).
-CHANCE_SKILL, USEFUL_SKILL = 0.1, 0.5
+CHANCE_SKILL = 0.1
+USEFUL_SKILL = 0.5
 CHANCE_MARGIN = 0.01
-COLLAPSED_SHARE, MIN_FALL = 2 / 3, 0.2
+COLLAPSED_SHARE = 2 / 3
+MIN_FALL = 0.2
 COLLAPSED_ERROR_FACTOR = 3.0
 CONVERGED_LOSS = 0.05  # leaves nothing to gain
 # A late gain counts from 2 % of the score; in a slow run from 0.2 %, if it is a tenth of all gain.
-CLEAR_GAIN, LEAST_GAIN, LATE_SHARE = 0.02, 0.002, 0.1
+CLEAR_GAIN = 0.02
+LEAST_GAIN = 0.002
+LATE_SHARE = 0.1
 
 Scores = Mapping[str, Mapping[str, Any]]
 """The validation metrics of one round, by twin."""
@@ -148,11 +152,13 @@ def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bo
 
 def _ranks_above_chance(twins: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the mean AUROC is clearly above 0.5, by Mann and Whitney's variance."""
-    aurocs, weights = [], []
+    aurocs = []
+    weights = []
     for twin in twins:
         counts = [sum(row) for row in twin["confusion"] if any(row)]
         if len(counts) > 1 and twin.get("auroc") is not None:
-            rarest, total = min(counts), sum(counts)
+            rarest = min(counts)
+            total = sum(counts)
             aurocs.append(twin["auroc"])
             weights.append(12 * rarest * (total - rarest) / (total + 1))
     if not aurocs:
@@ -170,7 +176,9 @@ def _judge_metric(
     means = [fmean(values) for values in defined if values]
     if not defined[-1]:  # a score that overflows is None
         return bool(means), False
-    best, last, chance = metric.best(means), means[-1], metric.chance or 0.0
+    best = metric.best(means)
+    last = means[-1]
+    chance = metric.chance or 0.0
     if not metric.higher_is_better:
         return last > COLLAPSED_ERROR_FACTOR * best > 0, False
     collapsed = last - chance < COLLAPSED_SHARE * (best - chance) and best - last >= MIN_FALL

@@ -46,7 +46,8 @@ class AlarmDispatcher:
     ) -> None:
         self._announce = announce or (lambda alarm, known: say(alarm.format_line(known=known)))
         self.alarms: list[Alarm] = []
-        self._file, self._say = out / ALARMS_FILE, say
+        self._file = out / ALARMS_FILE
+        self._say = say
         self._heads: list[str] | None = None
         self._delivered: dict[str, str] = {}  # "channel scanner topic" -> identity of the alarm
         self._changed = threading.Condition()
@@ -74,7 +75,8 @@ class AlarmDispatcher:
         heads = [log.head_hash for log in logs.values()]
         if heads == self._heads:
             return False
-        is_first, self._heads = self._heads is None, heads
+        is_first = self._heads is None
+        self._heads = heads
         with self._changed:
             if is_first:  # not before: only now the folder is locked for this process
                 self._load_delivered()
@@ -107,7 +109,8 @@ class AlarmDispatcher:
 
     def _send_alarms(self, channel: AlarmChannel, name: str, alarms: list[Alarm]) -> list[Alarm]:
         """Send alarms and return those that failed; a channel that hangs is waited for once."""
-        failed, hangs = [], False
+        failed = []
+        hangs = False
         for alarm in alarms:
             problem = "timed out"
             try:

@@ -65,7 +65,8 @@ def find_alarms(log: DeviceLog, calendar: LogCalendar | None = None) -> list[Ala
     Args:
         calendar: calendar for the times, that of the log by default
     """
-    state, calendar = log.state, calendar or LogCalendar.from_log(log)
+    state = log.state
+    calendar = calendar or LogCalendar.from_log(log)
     if state.lifecycle == "retired":
         return []
     quarantine = _find_quarantine_alarms(state, calendar)
@@ -106,10 +107,12 @@ def _find_further_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]
                 first_failures.pop(label, None)
         elif fact.kind == "quarantine" and fact.data["until"] is None and label in first_failures:
             first_failures[label] = None
-    alarms, detail = [], "the scanner is in quarantine already"
+    alarms = []
+    detail = "the scanner is in quarantine already"
     for label, first in first_failures.items():
         if first and label in log.state.failed_protocols:
-            reason, since = first.data["values"]["reason"], calendar.format_time(first.t)
+            reason = first.data["values"]["reason"]
+            since = calendar.format_time(first.t)
             alarms.append(
                 Alarm(log.state.name, f"phantom {label}", "failed", reason, since, detail)
             )
@@ -124,16 +127,19 @@ def _find_late_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]:
     alarms: dict[str, Alarm] = {}
     for fact in (entry.fact for entry in log.entries):
         if fact.kind == "happened" and fact.data["kind"] == LATE_FAILURE:
-            label, reason = fact.data["params"]["protocol"], fact.data["params"]["reason"]
+            label = fact.data["params"]["protocol"]
+            reason = fact.data["params"]["reason"]
             since = calendar.format_time(fact.t)
             detail = f"this phantom ({label}) came after a newer one; that day is in doubt"
             topic = f"late phantom {label}"
             alarms[label] = Alarm(log.state.name, topic, "failed", reason, since, detail)
             continue
         if fact.kind == "maintained":
-            over, reason = list(alarms), "serviced after the late phantom"
+            over = list(alarms)
+            reason = "serviced after the late phantom"
         elif fact.kind == "qa" and fact.data["values"].get("status") == "pass":
-            over, reason = [fact.data.get("protocol", "")], "a phantom after the late one passes"
+            over = [fact.data.get("protocol", "")]
+            reason = "a phantom after the late one passes"
         else:
             continue
         for label in over:
@@ -149,8 +155,10 @@ def _find_warnings(state: DeviceState, calendar: LogCalendar) -> list[Alarm]:
     newest = max(chart.get("qa.last.t", 0.0) for chart in charts.values())
     alarms = []
     for label, chart in charts.items():
-        t, reason = chart.get("qa.last.t", 0.0), chart.get("qa.reason", "")
-        topic, since = f"phantom {label}".rstrip(), calendar.format_time(t)
+        t = chart.get("qa.last.t", 0.0)
+        reason = chart.get("qa.reason", "")
+        topic = f"phantom {label}".rstrip()
+        since = calendar.format_time(t)
         # the scanner's own reason forgets its warnings when the next phantom is overdue
         is_recent = newest - t <= QaLimits().stale_days * calendar.day_s
         if chart.get("qa.status") == "pass":

@@ -32,7 +32,8 @@ def record_changed_exams(store: IngestStore, device: DeviceRecord, state: Device
     withdrawn: Counter[Load] = Counter()
     for study, old, new in sorted(changes, key=lambda change: _rank_exam(change[2])):
         _record_exam(store, device, study, old, new)
-        before, after = Counter(_list_loads([old])), Counter(_list_loads([new]))
+        before = Counter(_list_loads([old]))
+        after = Counter(_list_loads([new]))
         added += after - before
         withdrawn += before - after
     _record_tube_loads(store, device, state, sorted(added.elements()), bool(withdrawn))
@@ -110,7 +111,8 @@ def _record_tube_loads(
     for t, _, kvp, ma, seconds, source in added:
         load = {"kvp": kvp, "ma": ma, "s": seconds, "quality": _QUALITY[source]}
         store.queue_fact(device, "exposed", t, source, load)
-    installed, last = state.get("tube.installed"), device.last_exposure
+    installed = state.get("tube.installed")
+    last = device.last_exposure
     in_order = not added or all(t is None or t < added[0][0] for t in (installed, last))
     if added:
         device.last_exposure = added[-1][0] if last is None else max(last, added[-1][0])

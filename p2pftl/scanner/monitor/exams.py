@@ -55,7 +55,8 @@ def assess_exam(
     dlp, complete, notes = _total_dlp(reports, events)
     times = [event.t for event in events] + [report.t for report in reports]
     t = min((time for time in times if time is not None), default=arrived)
-    main, from_images = _select_main_scan(events), _select_main_scan(estimates)
+    main = _select_main_scan(events)
+    from_images = _select_main_scan(estimates)
     protocol = label_protocol(
         [*(report.protocol for report in reversed(reports)), main.protocol, from_images.protocol],
         main.region or from_images.region,

@@ -102,7 +102,8 @@ def check_phantom_files(
     images, refused = _measure_files(places, site)
     policy = policy or QaPolicy()
     checks: dict[str, list[PhantomCheck]] = {}
-    left_out, rules = Counter[str](), []
+    left_out = Counter[str]()
+    rules = []
     for title, group in _group_by_scanner(images).items():
         device = group[0].acquisition.device
         names = (scanner, device.model, device.vendor)
@@ -206,11 +207,13 @@ def _judge_scans(
         if scan.t is not None:
             day = (scan.t - first.setdefault(label, scan.t)) / SECONDS_PER_DAY
         if data:
-            status, reason = data["values"]["status"], data["values"]["reason"]
+            status = data["values"]["status"]
+            reason = data["values"]["reason"]
             ranges = data.get("ranges")
         else:
             cause = "no time in the header" if day is None else "same time as the one before"
-            status, reason = "", f"{cause}: not judged"
+            status = ""
+            reason = f"{cause}: not judged"
             ranges = None if scan.protocol.diameter_cm else {}
         reasons = tuple(filter(None, reason.split("; ")))
         check = PhantomCheck(day, scan.image_count, scan.values, status, reasons, ranges)

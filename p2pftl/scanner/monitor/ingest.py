@@ -52,7 +52,8 @@ from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import DeviceLog, append_log_entries, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 
-SERIES_QUIET_S, DOSE_REPORT_WAIT_S = 5.0, 600.0
+SERIES_QUIET_S = 5.0
+DOSE_REPORT_WAIT_S = 600.0
 # the state shows these of the newest exam, not of the newest series
 _EXAM_PATHS = ("config.ctdi_mGy", "config.ctdi_phantom")
 # fields of `DeviceRecord` that the state shows below sync
@@ -91,7 +92,8 @@ class DicomIngest:
     """
 
     def __init__(self, out: Path, site: SitePhantomRule = NO_SITE_RULE) -> None:
-        self.out, self._site = out, site
+        self.out = out
+        self._site = site
         self.store = IngestStore(out)
         self.logs: dict[str, DeviceLog] = {}
         try:
@@ -122,7 +124,8 @@ class DicomIngest:
                 counted twice
             twin: name of the twin that it belongs to; "" to find or add one by its header
         """
-        new_phantom, readings = False, []
+        new_phantom = False
+        readings = []
         try:
             with open_readable(path, where) as file:
                 content = self._read(file, where)
@@ -219,7 +222,8 @@ class DicomIngest:
         self, file: BinaryIO, where: str
     ) -> list[AcquisitionParameters] | rdsr.DoseReport | str:
         """Return the frames of an image, a dose report, or why the file is set aside."""
-        header, salt = read_dicom_header(file, where), self.store.salt
+        header = read_dicom_header(file, where)
+        salt = self.store.salt
         match kind := header.kind:
             case "image":
                 return headers.parse_frames(header, where, salt, self._site)
@@ -304,7 +308,8 @@ class DicomIngest:
         name = self.store.find_device(file.key)
         at_station = self.store.find_device(file.station_key or "") if name is None else None
         if at_station and devices[at_station].serial is None:
-            name, devices[at_station].serial = at_station, file.serial
+            name = at_station
+            devices[at_station].serial = file.serial
             values = {"attributes.serial_hmac": file.serial}
             self.store.queue_fact(devices[name], "observed", t, "header", {"values": values})
         if name is None and (known := self.store.find_study(study)):
@@ -348,8 +353,10 @@ class DicomIngest:
         if not candidates:
             return
         series = max(candidates, key=lambda series: _rank_series(series, now))
-        summary, configuration = series.series_summary, _rank_series(series, now)
-        t, last = configuration[0], device.last_configuration
+        summary = series.series_summary
+        configuration = _rank_series(series, now)
+        t = configuration[0]
+        last = device.last_configuration
         if configuration == last or (
             last and configuration < last and study != device.configured_by
         ):
@@ -363,7 +370,8 @@ class DicomIngest:
         self.store.queue_fact(
             device, "observed", t, "header", {"values": derived, "quality": "derived"}
         )
-        device.last_configuration, device.configured_by = configuration, study
+        device.last_configuration = configuration
+        device.configured_by = study
         device.missing = sorted(
             path
             for path, value in {**measured, **derived}.items()

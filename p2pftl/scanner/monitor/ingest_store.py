@@ -25,7 +25,9 @@ from p2pftl.scanner.readers.rdsr import DoseReport
 STORE_FILE = "sync.sqlite"
 STORE_FORMAT = b"4"
 # stage of a series: images arriving, configuration recorded, exposure recorded
-SERIES_OPEN, SERIES_DESCRIBED, SERIES_DONE = 0, 1, 2
+SERIES_OPEN = 0
+SERIES_DESCRIBED = 1
+SERIES_DONE = 2
 
 _TABLES = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL);
@@ -204,7 +206,8 @@ class IngestStore:
         self._changed: set[str] = set()
 
     def _open(self, folder: Path) -> sqlite3.Connection:
-        path, where = folder / STORE_FILE, self._where
+        path = folder / STORE_FILE
+        where = self._where
         move = "choose another --out"
         restart = "choose another --out; all files are then read again"
         try:

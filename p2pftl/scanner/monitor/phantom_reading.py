@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 UNJUDGED_PHANTOM = "unjudged"
-UNIFORM, OTHER = "uniform", "other"
+UNIFORM = "uniform"
+OTHER = "other"
 SOLID_HU = 60.0  # a piece without a wall that is this far from water is a plastic
 UNIFORM_MODULE_HU = 30.0  # the other modules of CatPhan and ACR phantom are further from water
 MIN_CLEAR_MM = 45.0  # radius in which five regions fit side by side

@@ -77,7 +77,9 @@ def _judge_studies(
     names: Sequence[str | None],
 ) -> int:
     """Judge the studies of one scanner in order of time; return the number of images left out."""
-    scans, late, left_out = [], [], Counter[tuple[float, str]]()
+    scans = []
+    late = []
+    left_out = Counter[tuple[float, str]]()
     for readings in studies:
         found, reasons = combine_phantom_slices([reading.body for reading in readings])
         scans += found
@@ -86,7 +88,8 @@ def _judge_studies(
     for scan in sorted(scans, key=lambda scan: (scan.t, scan.protocol.label, repr(scan.values))):
         if record_phantom_scan(log, scan, policy, names) is None:
             reason = "not newer than the last of its protocol"
-            label, t = find_chart_label(log, scan), scan.t or 0.0
+            label = find_chart_label(log, scan)
+            t = scan.t or 0.0
             is_older = t < log.state.protocols[label].get("qa.last.t")
             if is_older and (failure := find_failure(log, scan, policy, names)):
                 late.append((t, {"protocol": label, "reason": failure}))
@@ -102,7 +105,8 @@ def _judge_studies(
 
 def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> dict[str, object]:
     """Return the health values, with the tube output estimated from the noise of the last days."""
-    state, main = log.state, log.state.get("qa.protocol")
+    state = log.state
+    main = log.state.get("qa.protocol")
     noise: list[float] = []  # of the main protocol since the last service that needs a new baseline
     judged = {}  # water protocol -> its last scan
     for fact in (entry.fact for entry in log.entries):

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
     from p2pftl.scanner.monitor.association_server import GuardedServer
 
-DEFAULT_PORT, DEFAULT_AE_TITLE = 11112, "P2PFTL"
+DEFAULT_PORT = 11112
+DEFAULT_AE_TITLE = "P2PFTL"
 MAX_OBJECT_BYTES = 2**30  # enhanced CT of 2,000 slices of 512 x 512 pixels
 LARGE_OBJECT_BYTES = 64 * 2**20  # only one association at a time may hold more
 MAX_ASSOCIATIONS = 8  # each may hold one object in memory
@@ -173,7 +174,8 @@ class DicomReceiver:
 
     def close(self) -> None:
         """Stop listening and abort transfers in progress, which leave no file."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is None:
             return
         with self._turn:
@@ -207,7 +209,8 @@ class DicomReceiver:
 
     def on_echo(self, event: Event) -> int:
         peer = self._get_peer(event)
-        peer.requests, peer.pending = peer.requests + 1, 0
+        peer.requests = peer.requests + 1
+        peer.pending = 0
         return SUCCESS
 
     def on_data(self, event: Any) -> None:
@@ -225,7 +228,8 @@ class DicomReceiver:
             fits = held <= self.limit and not peer.is_discarding
             if is_wanted and fits and self._await_turn(peer):
                 return
-            peer.pending, peer.is_discarding = peer.pending - held, True
+            peer.pending = peer.pending - held
+            peer.is_discarding = True
             message.data_set.seek(0)
             message.data_set.truncate()
             self._end_turn(peer)
@@ -312,7 +316,8 @@ class DicomReceiver:
             return "unneeded"
         if self._get_peer(event).is_discarding or request.DataSet.seek(0, SEEK_END) > self.limit:
             return "too_large"
-        uids, syntax = ("", ""), FileMeta(str(event.context.transfer_syntax))
+        uids = ("", "")
+        syntax = FileMeta(str(event.context.transfer_syntax))
         request.DataSet.seek(0)
         with suppress(DataError):
             found = read_data_set(request.DataSet, syntax, "", _UIDS).elements
@@ -382,7 +387,8 @@ def _make_server(entity: AE, host: str, port: int, **options: Any) -> GuardedSer
 def _mute_pynetdicom() -> Iterator[None]:
     """Keep pynetdicom's log lines from other loggers, since they quote received data."""
     logger = logging.getLogger("pynetdicom")
-    propagate, logger.propagate = logger.propagate, False
+    propagate = logger.propagate
+    logger.propagate = False
     try:
         yield
     finally:

@@ -40,7 +40,8 @@ def assign_to_storage(event: Any) -> dict[str, Any]:
     items = {}
     for sop_class in _list_storage_classes(event.assoc):
         items[sop_class] = item = SOPClassCommonExtendedNegotiation()
-        item.sop_class_uid, item.service_class_uid = sop_class, STORAGE_SERVICE
+        item.sop_class_uid = sop_class
+        item.service_class_uid = STORAGE_SERVICE
     return items
 
 

@@ -181,7 +181,8 @@ class FolderWatcher:
     """
 
     def __init__(self, folder: Path, ingest: DicomIngest) -> None:
-        self.root, self.ingest = str(folder), ingest
+        self.root = str(folder)
+        self.ingest = ingest
         self._pending: dict[str, tuple[str, tuple[int, int, int]]] = {}
         self._folders: dict[str, _Folder] = {}
         self._unreadable_folders: set[str] = set()
@@ -232,7 +233,8 @@ class FolderWatcher:
         list_all = tick - self._last_full_listing >= FULL_LISTING_INTERVAL_S
         if list_all:
             self._last_full_listing = tick
-        remaining, visited = [self.root], set()
+        remaining = [self.root]
+        visited = set()
         while remaining:
             path = remaining.pop()
             visited.add(path)
@@ -303,7 +305,8 @@ class FolderWatcher:
         if known is None:
             return _File(entry.path, inode, place, marks), False
         row, known_place, size, mtime, ctime, outcome = known
-        same_content, readable = (size, mtime) == marks[:2], not outcome.startswith("E")
+        same_content = (size, mtime) == marks[:2]
+        readable = not outcome.startswith("E")
         if known_place != place:
             if not same_content:  # a new file that got the inode of a deleted one
                 return _File(entry.path, inode, place, marks), False
@@ -349,7 +352,8 @@ def watch_folder(
     _check_folder_readable(folder)
     with DicomIngest(out, site) as ingest, _stop_on_signals(stop or threading.Event()) as stopped:
         watcher = FolderWatcher(folder, ingest)
-        last_text, last_time = "", float("-inf")
+        last_text = ""
+        last_time = float("-inf")
         while True:
             count = watcher.poll(time.time(), time.monotonic(), stopped.is_set)
             final = once and not count and not watcher.waiting
@@ -364,7 +368,8 @@ def watch_folder(
             text = "; ".join(totals.format_lines())
             changed = totals != SyncTotals(0, 0, 0, 0, {}, {}) and text != last_text
             if not once and changed and time.monotonic() - last_time >= PROGRESS_INTERVAL_S:
-                last_text, last_time = text, time.monotonic()
+                last_text = text
+                last_time = time.monotonic()
                 say(text)
             stopped.wait(every)
             if stopped.is_set() and not once:

@@ -66,7 +66,8 @@ def estimate_aged_tube(state: DeviceState, now: float) -> Tube:
 
     The log of a real scanner counts exposures only; that of a simulated one includes the age.
     """
-    tube, since = state.tube, state.get("tube.installed")
+    tube = state.tube
+    since = state.get("tube.installed")
     if since is None or state.get("tube.source") == "sim":
         return tube
     by_age = (now - since) / SECONDS_PER_DAY * tube.wear.ageing_per_day
@@ -113,7 +114,8 @@ def compute_device_fingerprint(state: DeviceState) -> list[float] | None:
     protocol.
     """
     sd, nps, mtf, unif = (state.get(f"qa.last.{name}") for name in ("sd", "nps_f", "mtf50", "unif"))
-    slice_mm, kvp = state.get("config.slice_mm"), state.get("config.kvp")
+    slice_mm = state.get("config.slice_mm")
+    kvp = state.get("config.kvp")
     if None in (sd, nps, mtf, unif, slice_mm, kvp) or not sd > 0 or not slice_mm > 0:
         return None
     return [math.log(sd), nps, mtf, math.log(slice_mm), kvp / 20, unif]

@@ -63,7 +63,8 @@ def decide_transition(
     Args:
         state: device state that already includes this phantom
     """
-    current, reason = state.lifecycle, "; ".join(reasons)
+    current = state.lifecycle
+    reason = "; ".join(reasons)
     has_baseline = state.get("qa.baseline.n", 0) >= policy.charts.days
     if status == "fail" and current in TRUSTED_STATES | {"commissioning", "verifying"}:
         return LifecycleTransition("quarantined", reason)
@@ -158,7 +159,8 @@ def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
     1 if the device is trusted, 0 if its updates must not be merged. 0.5 after a warning, with a
     `stale` phantom, and after a quarantine until the first phantom passed.
     """
-    lifecycle, status = state.lifecycle, state.get("qa.status")
+    lifecycle = state.lifecycle
+    status = state.get("qa.status")
     if lifecycle not in TRUSTED_STATES or status == "fail":
         return 0.0
     rejoined = bool(state.quarantine) and count_passed_phantoms(state) == 0

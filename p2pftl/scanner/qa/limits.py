@@ -96,9 +96,11 @@ def find_rules(
 
 def apply_rules(policy: QaPolicy, rules: Collection[LimitRule]) -> QaPolicy:
     """Return `policy` with the limits and chart parameters of `rules`."""
-    limits, charts = policy.limits, policy.charts
+    limits = policy.limits
+    charts = policy.charts
     for rule in rules:
-        limits, charts = replace(limits, **rule.limits), replace(charts, **rule.charts)
+        limits = replace(limits, **rule.limits)
+        charts = replace(charts, **rule.charts)
     return QaPolicy(limits, charts, policy.repeats)
 
 

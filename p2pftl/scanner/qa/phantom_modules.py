@@ -44,7 +44,8 @@ def inspect_interior(view: PhantomView) -> PhantomInterior:
 
     Rings, cupping and streaks must not count as inserts: a faulty scanner would escape its verdict.
     """
-    radius, distance = view.position.radius_mm, view.distance
+    radius = view.position.radius_mm
+    distance = view.distance
     core = float(np.nanmedian(view.hu[distance < radius / 2]))
     at, profile = _compute_radial_profile(view, max(1.0, view.pixel_mm))
     smooth = ndimage.uniform_filter(np.nan_to_num(view.hu, nan=-1000), _count_pixels(view, 3))
@@ -97,7 +98,8 @@ def measure_acr_module(view: PhantomView) -> dict[str, float] | None:
     values = _measure_ring(view, ring_mm=63.0, insert_mm=12.5, roi_mm=8.0, step=45)  # 200 mm2
     if values is None:
         return None
-    rods, between = values[::2], values[1::2]
+    rods = values[::2]
+    between = values[1::2]
     order = np.argsort(rods)
     air, polyethylene, acrylic, bone = rods[order]
     background = np.median(between)
@@ -134,7 +136,8 @@ def _measure_ring(
     reach = max(min(roi_mm, insert_mm - 2 * view.pixel_mm) / view.pixel_mm, 1)  # clear of the blur
     values = []
     for angle in first + np.radians(np.arange(0, 360, step)):
-        down, right = y - row - radius * math.sin(angle), x - column - radius * math.cos(angle)
+        down = y - row - radius * math.sin(angle)
+        right = x - column - radius * math.cos(angle)
         region = view.hu[down**2 + right**2 < reach**2]
         values.append(region.mean() if len(region) else math.nan)
     return np.array(values) if np.isfinite(values).all() and values[0] < -800 else None

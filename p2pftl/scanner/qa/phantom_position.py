@@ -70,7 +70,8 @@ def find_phantom(hu: npt.ArrayLike, pixel_mm: float) -> PhantomView:
     image[padding] = smooth[padding] = np.nan
     circle, free = _refine_rim(smooth, circle, pixel_mm)
     y, x = np.ogrid[: image.shape[0], : image.shape[1]]
-    down, right = y - circle[0], x - circle[1]
+    down = y - circle[0]
+    right = x - circle[1]
     ray = np.rint(np.arctan2(down, right) * RAYS / (2 * math.pi)).astype(np.int64) % RAYS
     position = PhantomPosition(float(circle[0]), float(circle[1]), float(circle[2] * pixel_mm))
     return PhantomView(image, pixel_mm, position, np.hypot(down, right) * pixel_mm, free[ray])

@@ -7,8 +7,10 @@ Not all were checked against the originals: see docs/how-to/monitor-scanner.md.
 
 from __future__ import annotations
 
-CATPHAN, ACR = "CatPhan", "ACR"
-CTP404, ACR_MODULE_1 = "CatPhan CTP404", "ACR module 1"
+CATPHAN = "CatPhan"
+ACR = "ACR"
+CTP404 = "CatPhan CTP404"
+ACR_MODULE_1 = "ACR module 1"
 UNIFORM_MODULES = {CATPHAN: "CatPhan CTP486", ACR: "ACR module 3"}
 
 PUBLISHED_RANGES: dict[str, dict[str, tuple[float, float]]] = {

@@ -67,7 +67,8 @@ def record_phantom_scan(
     """
     protocol = _match_known_diameter(scan.protocol, log.state.protocols)
     chart = log.state.protocols.get(protocol.label, DeviceState())
-    t, last = scan.t, chart.get("qa.last.t", -math.inf)
+    t = scan.t
+    last = chart.get("qa.last.t", -math.inf)
     if t is None or t < last:
         return None
     if t == last and (
@@ -131,7 +132,8 @@ def _judge_water(
     log: DeviceLog, scan: PhantomScan, t: float, policy: QaPolicy, rules: Sequence[LimitRule]
 ) -> dict[str, Any]:
     """Judge water; after an alarm, the next scan of the same day and protocol is its repeat."""
-    label, reading = scan.protocol.label, PhantomReading(**scan.values)
+    label = scan.protocol.label
+    reading = PhantomReading(**scan.values)
     chart = log.state.protocols.get(label, DeviceState())
     ring_hu = max(policy.limits.ring_hu, RING_PER_NOISE * chart.get("qa.baseline.sd", reading.sd))
     policy = apply_rules(policy, [LimitRule(limits={"ring_hu": ring_hu}), *rules])

@@ -60,7 +60,8 @@ def record_overdue_phantom(
         t: present time, s
         day_s: length of a device day, s
     """
-    state, reason = log.state, "no phantom for too long"
+    state = log.state
+    reason = "no phantom for too long"
     overdue = qa.is_phantom_overdue(state.get("sync.last_qa"), t, day_s, policy.limits)
     if not overdue or state.lifecycle not in lifecycle.TRUSTED_STATES:
         return False

@@ -113,7 +113,8 @@ def judge_phantom(
         confirmed = tuple(f"{name}, confirmed" for name in alarms if name in repeat_alarms)
         if confirmed:
             return QaVerdict("fail", (*violations, *confirmed), updated, baseline, alarms)
-        updated, alarms = updated.reset_alarms(alarms), ()
+        updated = updated.reset_alarms(alarms)
+        alarms = ()
     if violations:
         return QaVerdict("fail", violations, updated, baseline, alarms)
     reasons = (*alarms, *warnings)

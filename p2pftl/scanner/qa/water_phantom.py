@@ -45,8 +45,10 @@ def render_water_phantom(size: int, pixel_mm: float, diameter_mm: float) -> torc
     frequencies of the pixel grid. Its edge is therefore exact at any pixel size, with ripples that
     disappear when the image is blurred.
     """
-    down, right = np.fft.fftfreq(size, pixel_mm)[:, None], np.fft.rfftfreq(size, pixel_mm)[None]
-    f, radius = np.hypot(down, right), diameter_mm / 2
+    down = np.fft.fftfreq(size, pixel_mm)[:, None]
+    right = np.fft.rfftfreq(size, pixel_mm)[None]
+    f = np.hypot(down, right)
+    radius = diameter_mm / 2
     with np.errstate(divide="ignore", invalid="ignore"):
         wave = np.where(
             f > 0, radius * special.j1(2 * math.pi * radius * f) / f, math.pi * radius**2
@@ -114,7 +116,8 @@ def measure_phantom_view(view: PhantomView, clear_mm: float) -> PhantomReading:
     Args:
         clear_mm: radius that is free of wall, air bubble and padding, mm
     """
-    position, pixel_mm = view.position, view.pixel_mm
+    position = view.position
+    pixel_mm = view.pixel_mm
     # The couch is below. The median ignores a holder, and noise that is clipped at -1024 HU.
     above = np.arange(len(view.hu))[:, None] < position.row
     around = view.hu[above & (np.abs(view.distance - position.radius_mm - 35) < 25)]
@@ -134,7 +137,8 @@ def _measure_water(
     edge_mm: float = 70.0,
 ) -> PhantomReading:
     """Measure the water within `position`, and return it with the given `air` and `mtf50`."""
-    far, radius = min(edge_mm, 0.7 * position.radius_mm), math.sqrt(roi_mm2 / math.pi)
+    far = min(edge_mm, 0.7 * position.radius_mm)
+    radius = math.sqrt(roi_mm2 / math.pi)
     centre = _extract_region(image, position, pixel_mm, 0, 0, radius)
     edges = [
         _extract_region(image, position, pixel_mm, far * y, far * x, radius)
@@ -165,7 +169,9 @@ def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
         raise make_phantom_error("nothing denser than air")
     sizes = np.bincount(labels.ravel())[1:]
     rows, columns = np.nonzero(labels == sizes.argmax() + 1)
-    area, height, width = len(rows), np.ptp(rows) + 1, np.ptp(columns) + 1
+    area = len(rows)
+    height = np.ptp(rows) + 1
+    width = np.ptp(columns) + 1
     position = PhantomPosition(
         float(rows.mean()), float(columns.mean()), math.sqrt(area / math.pi) * pixel_mm
     )
@@ -189,9 +195,11 @@ def _extract_region(
     radius: float,
 ) -> Pixels:
     """Return the pixels within `radius` mm of a point `down` and `right` mm from the centre."""
-    row, column = position.row + down / pixel_mm, position.column + right / pixel_mm
+    row = position.row + down / pixel_mm
+    column = position.column + right / pixel_mm
     reach = radius / pixel_mm
-    top, left = max(0, math.floor(row - reach)), max(0, math.floor(column - reach))
+    top = max(0, math.floor(row - reach))
+    left = max(0, math.floor(column - reach))
     part = image[top : math.ceil(row + reach) + 1, left : math.ceil(column + reach) + 1]
     y, x = np.ogrid[: part.shape[0], : part.shape[1]]
     return part[(y + top - row) ** 2 + (x + left - column) ** 2 < reach**2]
@@ -278,7 +286,8 @@ def _measure_noise_frequency(image: Pixels, position: PhantomPosition, pixel_mm:
             power += np.abs(np.fft.fft2(patch - patch.mean() - y_trend - x_trend)) ** 2
     line = np.fft.fftfreq(side)
     ring = np.rint(np.hypot(line[:, None], line[None]) * side).astype(np.int64).ravel()
-    total, count = np.bincount(ring, power.ravel()), np.bincount(ring)
+    total = np.bincount(ring, power.ravel())
+    count = np.bincount(ring)
     radial = (total / count)[: side // 2 + 1]
     if not radial.any():
         return math.nan

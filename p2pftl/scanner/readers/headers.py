@@ -217,7 +217,8 @@ def parse_frames(
     Raises:
         DataError: E311 if the image has no UIDs; E312, E314 if the file is not complete
     """
-    elements, pixels = header.elements, header.bulk
+    elements = header.elements
+    pixels = header.bulk
     if pixels is None:
         raise DataError(codes.NO_PIXEL_DATA, "no pixels", where=where, fix=_FIX)
     if pixels.remaining < pixels.length != UNDEFINED_LENGTH:
@@ -309,10 +310,12 @@ def identify_device(
 
 def _derive_parameters(maker: Vendor, values: Mapping[str, Any]) -> dict[str, Any]:
     """Compute values by the conventions of the vendor, else None."""
-    rotation, exposure_ms = values["config.rotation_s"], values["config.exposure_ms"]
+    rotation = values["config.rotation_s"]
+    exposure_ms = values["config.exposure_ms"]
     if rotation is None and exposure_ms and maker in _ROTATION_VENDORS and exposure_ms <= 3000:
         rotation = exposure_ms / 1000
-    current, feed = values["config.ma"], values["config.table_feed"]
+    current = values["config.ma"]
+    feed = values["config.table_feed"]
     effective = values["config.exposure_header"] if maker in _EFFECTIVE_VENDORS else None
     derived = {
         "config.mas": current * rotation if current and rotation else None,
@@ -359,9 +362,11 @@ class HeaderValues:
         """
         tag = attribute.tag
         if not attribute.private_tag and dictionary_VR(tag) == "FD":
-            given, value = bool(self.elements.raw(tag)), self.elements.unpack(tag, "d")
+            given = bool(self.elements.raw(tag))
+            value = self.elements.unpack(tag, "d")
         else:
-            given, value = bool(self.text(tag)), parse_decimal(self.text(tag).split("\\")[0])
+            given = bool(self.text(tag))
+            value = parse_decimal(self.text(tag).split("\\")[0])
         if not given or value == 0:
             return None
         value = abs(value) if value and attribute.signed else value
@@ -385,7 +390,8 @@ class HeaderValues:
 
     def content_time(self) -> float | None:
         """Return the time when the content of the file was made, POSIX seconds, None if missing."""
-        date, time = self.text("ContentDate"), self.text("ContentTime")
+        date = self.text("ContentDate")
+        time = self.text("ContentTime")
         return _combine_date_and_time(date, time, self.utc_offset())
 
     def acquisition_time(self) -> float | None:
@@ -409,7 +415,8 @@ class HeaderValues:
         Args:
             time: keyword of the attribute with their times, "" for none; midnight without a time
         """
-        dates, times = self.text(date).split("\\"), self.text(time).split("\\") if time else []
+        dates = self.text(date).split("\\")
+        times = self.text(time).split("\\") if time else []
         zone = self.utc_offset()
         moments = [
             _combine_date_and_time(day, hour or "000000", zone)

@@ -36,7 +36,8 @@ def measure_frames(
             square, of unknown size or too few
     """
     headers, data = parse_headers(file, where)
-    results, problems = [], []
+    results = []
+    problems = []
     for header, frame in zip(headers, frames, strict=False):
         if (
             header.spacing is None

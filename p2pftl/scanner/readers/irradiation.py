@@ -211,7 +211,8 @@ class SeriesSummary:
         times their duration for an axial scan. Without these values it is the time between the
         slices.
         """
-        length, seconds = self.length_mm, None
+        length = self.length_mm
+        seconds = None
         if length is not None and self.helical is not False and self.speed:
             seconds = length / self.speed
         elif (
@@ -272,7 +273,8 @@ def is_same_irradiation(a: SeriesSummary, b: SeriesSummary) -> bool:
 
 def _merge_series(group: Sequence[SeriesSummary]) -> IrradiationEvent:
     longest = max(group, key=lambda s: (s.length_mm or 0.0, s.seconds or 0.0, s.images))
-    ctdi, length = longest.mean("ctdi"), longest.length_mm
+    ctdi = longest.mean("ctdi")
+    length = longest.length_mm
     return IrradiationEvent(
         key=longest.series,
         study=longest.study,

@@ -32,12 +32,21 @@ from p2pftl.scanner.readers.headers import (
 from p2pftl.scanner.readers.irradiation import IrradiationEvent, ScanMode, TubeLoad
 from p2pftl.scanner.readers.protocol_names import clean_body_region, clean_protocol_name
 
-MAX_TREE_DEPTH, MAX_TREE_ITEMS = 24, 50_000
+MAX_TREE_DEPTH = 24
+MAX_TREE_ITEMS = 50_000
 
 # concept names, by their codes
-_ROOT, _EVENT, _ACCUMULATED, _SOURCE = "113701", "113819", "113811", "113831"
-_EVENT_UID, _STARTED, _FIRST, _TYPE = "113769", "111526", "113809", "113820"
-_PROTOCOL, _REGION, _CTDI_PHANTOM = "125203", "123014", "113835"
+_ROOT = "113701"
+_EVENT = "113819"
+_ACCUMULATED = "113811"
+_SOURCE = "113831"
+_EVENT_UID = "113769"
+_STARTED = "111526"
+_FIRST = "113809"
+_TYPE = "113820"
+_PROTOCOL = "125203"
+_REGION = "123014"
+_CTDI_PHANTOM = "113835"
 _OBSERVER = ("121014", "121015", "121016", "121013")  # manufacturer, model, serial number, name
 
 _MODES: dict[str, ScanMode] = {
@@ -157,7 +166,8 @@ def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomR
         _parse_irradiation_event(item, salt.hash_text("event", name), study, t)
         for item, name in zip(event_items, event_names, strict=True)
     )
-    expected, total = root.find_number(EVENT_COUNT), root.find_number(TOTAL_DLP)
+    expected = root.find_number(EVENT_COUNT)
+    total = root.find_number(TOTAL_DLP)
     names = [item.find_text(_PROTOCOL) for item in event_items]
     return DoseReport(
         device=_identify_scanner(header, root, salt),
@@ -240,7 +250,8 @@ class ContentItem:
     """One content item of a structured report."""
 
     def __init__(self, data: Elements, context: _ReportContext) -> None:
-        self._data, self._context = data, context
+        self._data = data
+        self._context = context
         scheme = _read_code(data, "ConceptNameCodeSequence", "CodingSchemeDesignator")
         self.code = _read_code(data, "ConceptNameCodeSequence") if scheme in ("DCM", "") else ""
 
@@ -251,7 +262,8 @@ class ContentItem:
 
     def iterate_descendants(self, skip: tuple[str, ...] = ()) -> Iterator[ContentItem]:
         """Yield all items below this one, outermost first, without those inside `skip` items."""
-        level, count = [self], 0
+        level = [self]
+        count = 0
         for _ in range(MAX_TREE_DEPTH):
             children = [
                 ContentItem(data, self._context) for item in level for data in item._read_children()

@@ -56,7 +56,8 @@ from p2pftl.scanner.state.tube import (
 )
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 
-FIRST_PATIENT_S, PATIENT_INTERVAL_S = 8 * 3600.0, 600.0
+FIRST_PATIENT_S = 8 * 3600.0
+PATIENT_INTERVAL_S = 600.0
 
 
 class SimulatedScanner:
@@ -86,7 +87,9 @@ class SimulatedScanner:
         log: DeviceLog,
         scheduled_faults: Sequence[ScheduledFault],
     ) -> None:
-        self.name, self.seed, self.config = name, seed, config
+        self.name = name
+        self.seed = seed
+        self.config = config
         self.truth, self.log, self.original_scanner = truth, log, truth.scanner
         self.day = 0
         self.scheduled_faults = tuple(scheduled_faults)
@@ -95,7 +98,8 @@ class SimulatedScanner:
         self.unrepaired_kinds: frozenset[str] = frozenset()
         self.protocol = config.protocol
         self.policy = adapt_qa_policy(config.policy, config.protocol)
-        self.lifecycle_state, self.state_since = "commissioning", 0.0
+        self.lifecycle_state = "commissioning"
+        self.state_since = 0.0
         self.tube_count = 1
         self.peak_heat_share = 0.0
         self.return_day = 0.0
@@ -113,7 +117,8 @@ class SimulatedScanner:
         scheduled_faults: Sequence[ScheduledFault] = (),
     ) -> SimulatedScanner:
         """Install a scanner on device day 0."""
-        config, scanner = config or SimulationConfig(), scanner or AcquisitionSettings()
+        config = config or SimulationConfig()
+        scanner = scanner or AcquisitionSettings()
         defaults = asdict(TubeConstants())
         wear = {key: value for key, value in asdict(config.wear).items() if value != defaults[key]}
         installed = -config.history * config.day_s + 0.0  # + 0.0: no negative zero
@@ -227,7 +232,8 @@ class SimulatedScanner:
 
     def _update_lifecycle_state(self, day: float) -> None:
         if self.lifecycle_state != self.log.state.lifecycle:
-            self.lifecycle_state, self.state_since = self.log.state.lifecycle, day
+            self.lifecycle_state = self.log.state.lifecycle
+            self.state_since = day
 
     def _apply_operational_effects(self, day: float, fault: ScheduledFault) -> None:
         """Apply what a fault means for the use of the scanner, not for its hardware."""
@@ -262,7 +268,8 @@ class SimulatedScanner:
 
     def _service_scanner(self, day: int) -> None:
         """Call service for a scanner in quarantine; return a repaired one to use."""
-        state, ageing = self.log.state.lifecycle, self.config.ageing
+        state = self.log.state.lifecycle
+        ageing = self.config.ageing
         if state == "quarantined" and day >= self.state_since + ageing.service_days:
             repairs = choose_repairs(self.log.state, self.policy)
             shortest, longest = ageing.tube_h if "tube_replace" in repairs else ageing.repair_h
@@ -309,7 +316,8 @@ class SimulatedScanner:
 
     def _scan_patients(self, day: int) -> None:
         """Simulate the exposures of the day; a tube at the end of its life stops the scanner."""
-        workload, generator = self.config.workload, self._make_generator("patients", day)
+        workload = self.config.workload
+        generator = self._make_generator("patients", day)
         count = int(generator.poisson(workload.exams))
         starts = day * SECONDS_PER_DAY + FIRST_PATIENT_S + PATIENT_INTERVAL_S * np.arange(count)
         kvp = generator.choice(workload.kvp, count)
@@ -331,8 +339,10 @@ class SimulatedScanner:
         for index in sorted(self.ongoing_faults):
             fault = self.scheduled_faults[index]
             self.truth = advance_fault(self.truth, fault, min(1.0, fault.until - day))
-        ageing, generator = self.config.ageing, self._make_generator("age", day)
-        tube, by_use = self.truth.tube, self.config.workload.mean_daily_damage(self.config.wear)
+        ageing = self.config.ageing
+        generator = self._make_generator("age", day)
+        tube = self.truth.tube
+        by_use = self.config.workload.mean_daily_damage(self.config.wear)
         self.truth = replace(
             self.truth,
             tube=replace(tube, damage=tube.damage + max(0.0, tube.wear.ageing_per_day - by_use)),
@@ -370,7 +380,8 @@ class SimulatedScanner:
     def _measure_phantom(self, day: int, number: int) -> PhantomReading:
         offset = self._draw_daily_offset(day, number) + self.truth.scanner.hu_offset
         condition = self.truth.condition(offset)
-        protocol, generator = self.protocol, self._make_generator("phantom", day, number)
+        protocol = self.protocol
+        generator = self._make_generator("phantom", day, number)
         if self.config.measure == "sampled":
             return sample_phantom_reading(protocol, generator, condition)
         image = water_phantom.scan_water_phantom(protocol, generator, condition)[0]
@@ -421,7 +432,8 @@ class SimulatedScanner:
     ) -> None:
         if to not in lifecycle.LIFECYCLE_TRANSITIONS[self.log.state.lifecycle]:
             return  # it is already stopped
-        self.return_day, self.pending_repairs = day + hours / 24, repairs
+        self.return_day = day + hours / 24
+        self.pending_repairs = repairs
         self._record_transition(day, to, reason)
 
     def _repair(self, day: float, kind: str, hours: float, *, by: str) -> None:

@@ -181,7 +181,8 @@ def apply_fault(truth: ScannerGroundTruth, fault: ScheduledFault) -> ScannerGrou
 
     Drifts act in `advance_fault`; services and faults of the quality assurance in the simulator.
     """
-    scanner, tube = truth.scanner, truth.tube
+    scanner = truth.scanner
+    tube = truth.tube
     match fault.kind:
         case "hu_step":
             return replace(truth, offset=truth.offset + fault["hu"])
@@ -296,7 +297,8 @@ def validate_faults(
     Raises:
         ScenarioError: E118 for such a fault
     """
-    truth, phantom_protocol = ScannerGroundTruth(Tube(), math.inf, scanner), protocol
+    truth = ScannerGroundTruth(Tube(), math.inf, scanner)
+    phantom_protocol = protocol
     changes = []  # (day, index of the fault, whether it ends)
     for index, fault in enumerate(scheduled_faults):
         changes.append((fault.day, index, False))
@@ -378,7 +380,8 @@ def choose_repairs(state: DeviceState, policy: QaPolicy) -> tuple[str, ...]:
     Always calibrate; replace a tube with low output; accept a new baseline if noise is the only
     alarm.
     """
-    measured, expected = state.get("qa.last.sd"), state.get("qa.baseline.sd")
+    measured = state.get("qa.last.sd")
+    expected = state.get("qa.baseline.sd")
     if state.get("qa.last.ring", 0.0) > policy.limits.ring_hu:
         return ("air_cal", "water_cal")  # rings also raise the noise
     if measured and expected and (expected / measured) ** 2 < MIN_TUBE_OUTPUT:

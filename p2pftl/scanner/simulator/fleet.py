@@ -173,7 +173,8 @@ def _split_incident_text(text: str) -> tuple[str, dict[str, str]]:
     try:
         kind, *rest = shlex.split(text)
     except ValueError:
-        kind, rest = "", []
+        kind = ""
+        rest = []
     pairs = [word.partition("=") for word in rest]
     if not kind or "=" in kind or not all(name and value for name, _, value in pairs):
         raise ScenarioError(

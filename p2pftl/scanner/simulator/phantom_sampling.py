@@ -31,7 +31,10 @@ MEAN_SCATTER = {"soft": 0.020, "standard": 0.020, "lung": 0.012, "bone": 0.012}
 SD_SCATTER = {"soft": 0.037, "standard": 0.030, "lung": 0.023, "bone": 0.023}
 # ring index of a scanner without rings, relative to the noise
 RING_FLOOR = {"soft": 0.047, "standard": 0.047, "lung": 0.047, "bone": 0.048}
-RING_FLOOR_SCATTER, AIR_SCATTER, MTF_SCATTER, NPS_SCATTER = 0.08, 0.005, 0.0006, 0.002
+RING_FLOOR_SCATTER = 0.08
+AIR_SCATTER = 0.005
+MTF_SCATTER = 0.0006
+NPS_SCATTER = 0.002
 RING_FILTER_GAIN = 0.76  # share of a ring's amplitude that remains after the 9-bin running mean
 # MTF50 measured at the edge, relative to that of the model
 EDGE_MTF = {"soft": 1.055, "standard": 1.014, "lung": 0.973, "bone": 0.973}
@@ -45,7 +48,8 @@ def sample_phantom_reading(
     condition: HardwareCondition = NO_FAULTS,
 ) -> PhantomReading:
     """Draw the values measured in one phantom."""
-    kernel, sigma = protocol.kernel, predict_phantom_noise(protocol, output=condition.output)
+    kernel = protocol.kernel
+    sigma = predict_phantom_noise(protocol, output=condition.output)
     unit_mean, unit_sd, unit_edges = (
         _measure_unit_rings(protocol, condition.pattern, condition.channels)
         if condition.ring
@@ -83,7 +87,8 @@ def _measure_unit_rings(
         protocol.size, protocol.pixel_mm, TYPICAL_GEOMETRY.sample_mm, pattern, channels
     ).numpy()
     line = (np.arange(protocol.size) - (protocol.size - 1) / 2) * protocol.pixel_mm
-    radius_squared, far = protocol.roi_mm2 / math.pi, protocol.edge_mm
+    radius_squared = protocol.roi_mm2 / math.pi
+    far = protocol.edge_mm
     positions = ((-far, 0.0), (far, 0.0), (0.0, far), (0.0, -far))
     means = [
         float(rings[(line[:, None] - y) ** 2 + (line[None] - x) ** 2 < radius_squared].mean())

@@ -61,7 +61,8 @@ def find_fault_conflicts(scenario: Any) -> Iterator[Conflict]:
     source = scenario.data.source
     for index, incident in enumerate(convert_to_seconds(scenario.incidents, scenario.day_s)):
         faults = [effect for effect in incident.effects() if isinstance(effect, DeviceFault)]
-        kind, path = incident.kind, ("incidents", index, "kind")
+        kind = incident.kind
+        path = ("incidents", index, "kind")
         changes_images = any(affects_images(fault.kind, fault.params) for fault in faults)
         if changes_images and source.is_grey:
             data = get_policy_name(source)

@@ -276,7 +276,8 @@ def _apply_quarantine(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
     A window with the same `since` is replaced.
     """
-    since, until = float(fact.data["since"]), fact.data["until"]
+    since = float(fact.data["since"])
+    until = fact.data["until"]
     window: QuarantineWindow = {
         "since": since,
         "until": None if until is None else float(until),

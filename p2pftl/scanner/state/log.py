@@ -160,7 +160,8 @@ class DeviceLog:
             raise _make_log_error(number, where, "cannot be read") from error
         if not valid:
             raise _make_log_error(number, where, "is invalid: it was changed or moved")
-        is_first, is_created = number == 0, fact.kind == "created"
+        is_first = number == 0
+        is_created = fact.kind == "created"
         if is_first != is_created or (is_first and fact.data.get("format") != LOG_FORMAT):
             raise CheckpointError(
                 codes.INCOMPATIBLE_VERSION,

@@ -148,7 +148,8 @@ def format_device_history(
         kinds: kinds of facts to include, all if empty
         last: largest number of entries, 0 for all
     """
-    selected, calendar = frozenset(kinds), calendar or LogCalendar.from_log(log)
+    selected = frozenset(kinds)
+    calendar = calendar or LogCalendar.from_log(log)
     entries = [entry for entry in log.entries if not selected or entry.fact.kind in selected]
     if not entries:
         return "no entries of this kind"

@@ -160,7 +160,8 @@ class Tube:
         return RemainingLife(*(self._remaining_damage(share) / rate for share in (0.1, 0.5, 0.9)))
 
     def _remaining_damage(self, share: float) -> float:
-        eta, beta = self.wear.eta_s, self.wear.beta
+        eta = self.wear.eta_s
+        beta = self.wear.beta
         return float(
             eta * (self.relative_damage**beta - math.log1p(-share)) ** (1 / beta) - self.damage
         )
@@ -222,14 +223,23 @@ def simulate_exposures(
         ma: tube currents, mA
         seconds: durations, s
     """
-    wear, k, ceiling = tube.wear, tube.wear.cooling, tube.wear.limit * tube.wear.heat_max
-    t, heat, damage, peak = tube.t, tube.heat_J, tube.damage, tube.heat_J
-    scan_s, load, energy, done = tube.scan_s, tube.mAs, tube.energy_J, 0
+    wear = tube.wear
+    k = tube.wear.cooling
+    ceiling = tube.wear.limit * tube.wear.heat_max
+    t = tube.t
+    heat = tube.heat_J
+    damage = tube.damage
+    peak = tube.heat_J
+    scan_s = tube.scan_s
+    load = tube.mAs
+    energy = tube.energy_J
+    done = 0
     for start, kv, current, length in zip(starts, kvp, ma, seconds, strict=True):
         if start > t:
             heat *= math.exp(-k * (start - t))
             t = start
-        power, fall = kv * current, math.exp(-k * length)
+        power = kv * current
+        fall = math.exp(-k * length)
         added = power / k * (1 - fall)
         if heat * fall + added > ceiling:
             allowed = (ceiling - added) / fall
@@ -237,8 +247,12 @@ def simulate_exposures(
                 continue
             heat, t = allowed, t + math.log(heat / allowed) / k
         heat = heat * fall + added
-        t, peak, done = t + length, max(peak, heat), done + 1
-        scan_s, load, energy = scan_s + length, load + current * length, energy + power * length
+        t = t + length
+        peak = max(peak, heat)
+        done = done + 1
+        scan_s = scan_s + length
+        load = load + current * length
+        energy = energy + power * length
         damage += compute_tube_damage(wear, power, length, heat)
     after = replace(
         tube,

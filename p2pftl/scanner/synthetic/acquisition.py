@@ -49,7 +49,8 @@ APODISATION = {
 SWANK_FACTOR = 1.32
 ELECTRONIC_KEV = 3500 / 17  # electronic noise: 3500 e at 17 e per keV
 MIN_PHOTONS = 30.0  # detected photons per ray below which the model is not valid
-RAY_ANGLES, RAY_GRID = 32, 48
+RAY_ANGLES = 32
+RAY_GRID = 48
 MIN_HU, MAX_HU = -1024, 3071  # range of 12 bits
 
 Spectrum = npt.NDArray[np.float64]
@@ -198,7 +199,8 @@ def noise_sigma(
     images = torch.as_tensor(hu)
     if not images.is_floating_point():
         images = images.float()
-    batch, side = images.shape[0], images.shape[-1]
+    batch = images.shape[0]
+    side = images.shape[-1]
     mu = water_mu(scanner.kvp)
     attenuation = mu * (images.clamp(min=-1000) / 1000 + 1)
     coarse = F.interpolate(attenuation[:, None], size=(RAY_GRID, RAY_GRID), mode="area")
@@ -348,7 +350,8 @@ def _modulate_current(hu: Tensor, scanner: AcquisitionSettings, pixel_mm: float)
     """Return the factor on the tube current for each image of `hu`, [B] float64."""
     if not scanner.modulation:
         return torch.ones(len(hu), dtype=torch.float64)
-    diameters, mu = measure_water_diameter(hu.cpu().numpy(), pixel_mm), water_mu(scanner.kvp)
+    diameters = measure_water_diameter(hu.cpu().numpy(), pixel_mm)
+    mu = water_mu(scanner.kvp)
     factors = [compute_current_factor(scanner, diameter, mu) for diameter in diameters]
     return torch.tensor(factors, dtype=torch.float64)
 
@@ -378,7 +381,8 @@ def _make_noise_filter(
 
     It covers the half plane of rfft2 and is scaled to unit variance.
     """
-    down, right = np.fft.fftfreq(side, pixel_mm), np.fft.rfftfreq(side, pixel_mm)
+    down = np.fft.fftfreq(side, pixel_mm)
+    right = np.fft.rfftfreq(side, pixel_mm)
     f = np.linspace(0, geometry.nyquist, 4097)
     radial = compute_nps(kernel, f, geometry)
     power = np.zeros((side, side // 2 + 1))
@@ -409,7 +413,8 @@ def _make_ray_grids(dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     """
     angle = torch.arange(RAY_ANGLES, dtype=dtype)[:, None, None] * (math.pi / RAY_ANGLES)
     line = (torch.arange(RAY_GRID, dtype=dtype) - (RAY_GRID - 1) / 2) / (RAY_GRID / 2)
-    s, t = line[None, None, :], line[None, :, None]
+    s = line[None, None, :]
+    t = line[None, :, None]
     along = torch.stack([s * angle.cos() - t * angle.sin(), s * angle.sin() + t * angle.cos()], -1)
     detector = s * angle.cos() + t * angle.sin()
     return along, torch.stack([detector, torch.zeros_like(detector)], -1)

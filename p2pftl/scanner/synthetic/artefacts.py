@@ -18,7 +18,9 @@ from p2pftl.scanner.synthetic.hardware_condition import MIN_RING_RADIUS_MM, Hard
 
 CALIBRATION_CHANNELS = 9  # an air calibration removes the mean error of so many neighbours
 # a pixel is in the body if more than BODY_SHARE of the window around it is above BODY_HU
-BODY_HU, BODY_SHARE, BODY_WINDOW = -700.0, 0.3, 31
+BODY_HU = -700.0
+BODY_SHARE = 0.3
+BODY_WINDOW = 31
 
 
 def apply_artefacts(

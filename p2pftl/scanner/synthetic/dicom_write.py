@@ -22,8 +22,10 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 
 NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "https://p2pftl.invalid/synthetic")
 DATE, TIME = "20200101", "120000"  # fixed, so that the same study gives the same file
-INTERCEPT, MAX_STORED_VALUE = -1024, 4095
-COLLIMATION_MM, ROTATION_S = 40.0, 0.5
+INTERCEPT = -1024
+MAX_STORED_VALUE = 4095
+COLLIMATION_MM = 40.0
+ROTATION_S = 0.5
 CTDI_PER_MAS = 0.07  # mGy per mA s at 120 kV in the body phantom
 
 
@@ -194,7 +196,8 @@ def _create_dataset(instance: UID) -> FileDataset:
     meta.ImplementationClassUID = make_uid("implementation")
     meta.ImplementationVersionName = "P2PFTL"
     data = FileDataset("", {}, file_meta=meta, preamble=b"\0" * 128)
-    data.SOPClassUID, data.SOPInstanceUID = CTImageStorage, instance
+    data.SOPClassUID = CTImageStorage
+    data.SOPInstanceUID = instance
     data.SpecificCharacterSet = "ISO_IR 100"
     data.ImageType = ["ORIGINAL", "PRIMARY", "AXIAL"]
     for event in ("InstanceCreation", "Study", "Series", "Acquisition", "Content"):
@@ -268,7 +271,9 @@ def _set_acquisition(data: Dataset, vendor: VendorProfile, scanner: AcquisitionS
 
 def _make_code(value: str, meaning: str) -> Sequence:
     code = Dataset()
-    code.CodeValue, code.CodingSchemeDesignator, code.CodeMeaning = value, "DCM", meaning
+    code.CodeValue = value
+    code.CodingSchemeDesignator = "DCM"
+    code.CodeMeaning = meaning
     return Sequence([code])
 
 
@@ -291,8 +296,13 @@ def _set_pixels(data: Dataset, image: npt.NDArray[np.number]) -> None:
     data.Rows, data.Columns = stored.shape
     data.SamplesPerPixel = 1
     data.PhotometricInterpretation = "MONOCHROME2"
-    data.BitsAllocated, data.BitsStored, data.HighBit, data.PixelRepresentation = 16, 12, 11, 0
-    data.RescaleIntercept, data.RescaleSlope, data.RescaleType = INTERCEPT, 1, "HU"
+    data.BitsAllocated = 16
+    data.BitsStored = 12
+    data.HighBit = 11
+    data.PixelRepresentation = 0
+    data.RescaleIntercept = INTERCEPT
+    data.RescaleSlope = 1
+    data.RescaleType = "HU"
     data.WindowCenter = [-550, 40]
     data.WindowWidth = [1500, 400]
     data.WindowCenterWidthExplanation = ["LUNG", "MEDIASTINUM"]

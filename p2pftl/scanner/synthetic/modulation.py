@@ -13,7 +13,8 @@ import numpy.typing as npt
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 
 # assumed range of the generator, relative to the protocol: 40 to 1000 mA around 200 mA
-MIN_FACTOR, MAX_FACTOR = 0.2, 5.0
+MIN_FACTOR = 0.2
+MAX_FACTOR = 5.0
 
 
 def measure_water_diameter(hu: npt.NDArray[np.number], pixel_mm: float) -> npt.NDArray[np.float64]:

@@ -67,7 +67,8 @@ def reacquire_patient(
     )
     from p2pftl.scanner.synthetic.artefacts import apply_artefacts
 
-    scanner, condition = study.scanner, study.condition
+    scanner = study.scanner
+    condition = study.condition
     anatomy = source.load_anatomy(samples, scanner.slice_mm, scanner.kvp)
     if anatomy is not None:
         hu = anatomy.hu.astype(np.float64)  # so rounding gives the same image on every machine

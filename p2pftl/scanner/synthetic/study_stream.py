@@ -193,7 +193,8 @@ class StudyArchive:
             scanner: current settings of the scanner, None for the usual ones
             scanner_works: if False, the patient is not scanned
         """
-        t, number = self.next_arrival, self._next_number
+        t = self.next_arrival
+        number = self._next_number
         self._next_number = number + 1
         self.next_arrival = self._draw_next_arrival(t)
         if not scanner_works:
@@ -225,7 +226,8 @@ class StudyArchive:
         quarantined_images = self._count_quarantined_images(selected)
         available = self._available_studies
         if selected != self._selected_studies:
-            previous, self._selected_studies = self._selected_studies, selected
+            previous = self._selected_studies
+            self._selected_studies = selected
             cohorts = dict(available.cohorts)
             for part in LEARNING_PARTS:
                 if selected[part] != previous[part]:
@@ -273,7 +275,8 @@ class StudyArchive:
 
     def _build_cohort(self, part: str) -> Cohort:
         """Return the cohort of the selected studies, and remember the pixels of the new ones."""
-        selected, initial = self._selected_studies[part], self.initial_cohorts[part]
+        selected = self._selected_studies[part]
+        initial = self.initial_cohorts[part]
         if selected == self._initial_studies[part]:
             return initial
         if not selected:
@@ -331,7 +334,9 @@ class _PatientQueue:
     def __init__(
         self, patients: Mapping[str, ArchivedPatient], initial: frozenset[str], seed: int, name: str
     ) -> None:
-        self._patients, self._seed, self._name = patients, seed, name
+        self._patients = patients
+        self._seed = seed
+        self._name = name
         self._shuffles = 0
         self._queue = self._shuffle([key for key in patients if key not in initial])
 

@@ -132,7 +132,8 @@ def format_value(value: object) -> str:
 
 def _explain_detail(detail: Mapping[str, Any], value: Any) -> tuple[str, str, str]:
     """Return code, requirement ("be > 0") and fix for one error of pydantic."""
-    kind, ctx = detail["type"], detail.get("ctx", {})
+    kind = detail["type"]
+    ctx = detail.get("ctx", {})
     if kind == "missing":
         return codes.OUT_OF_RANGE, "have more entries", ""
     if kind in _BOUNDS:

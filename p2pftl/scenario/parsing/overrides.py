@@ -166,7 +166,8 @@ def remove_value(document: Document, path: KeyPath) -> Document:
             return {**value, rest[0]: remove(value[rest[0]], rest[1:])}
         return {key: part for key, part in value.items() if key != rest[0]}
 
-    places, keys = _drop_places(document.places, path), _drop_places(document.keys, path)
+    places = _drop_places(document.places, path)
+    keys = _drop_places(document.keys, path)
     return Document(remove(document.value, path), places, keys)
 
 
@@ -174,7 +175,8 @@ def _set_nested(value: object, path: KeyPath, new: object, parents: KeyPath, pla
     """Return a copy of `value`, which is at path `parents`, with `new` at `path` below it."""
     if not path:
         return new
-    key, rest = path[0], path[1:]
+    key = path[0]
+    rest = path[1:]
     here = ".".join(map(str, parents))
     if isinstance(value, list):
         if not isinstance(key, int) or key >= len(value):

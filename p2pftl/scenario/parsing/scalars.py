@@ -25,7 +25,9 @@ class ScalarError(Exception):
 
     def __init__(self, code: str, problem: str, fix: str) -> None:
         super().__init__(code)
-        self.code, self.problem, self.fix = code, problem, fix
+        self.code = code
+        self.problem = problem
+        self.fix = fix
 
 
 def parse_scalar(text: str) -> Scalar:

@@ -500,7 +500,8 @@ def _wrap_hint(hint: Any) -> Any:
 
     Without `Section`, pydantic would read the dataclass itself, without our error messages.
     """
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     if origin is dict:
         return dict[args[0], _wrap_hint(args[1])]  # type: ignore[valid-type,misc]
     if origin is UnionType and args[1:] == (NoneType,):

@@ -16,7 +16,8 @@ _CLINICAL = re.compile(r"(^|_)(age|diameter|size|volume|weight|bmi|years)(_|$)")
 
 def suggest_columns(table: Table) -> tuple[str, str]:
     """Return commented lines for `model.covariates` and `evaluate.subgroups`, without any cell."""
-    ranges, subgroups = [], list[str]()
+    ranges = []
+    subgroups = list[str]()
     for name in table.columns:
         if is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
             continue
@@ -40,5 +41,6 @@ def suggest_columns(table: Table) -> tuple[str, str]:
 def _suggest_scale(low: float, high: float) -> str:
     """Return a range that is rounded outwards to one digit, since its ends are patients' values."""
     steps = [10 ** math.floor(math.log10(abs(end) or 1)) for end in (low, high)]
-    low, high = math.floor(low / steps[0]) * steps[0], math.ceil(high / steps[1]) * steps[1]
+    low = math.floor(low / steps[0]) * steps[0]
+    high = math.ceil(high / steps[1]) * steps[1]
     return f"{{range: [{low:.12g}, {high:.12g}]{', log: true' * (0 < 10 * low < high)}}}"

@@ -62,7 +62,8 @@ MIN_BOX_PATIENTS = 5  # a category of fewer cannot be both learnt and tested
 AMPLE_BOX_SIDE = 24  # pixels; images are not shrunk so far that the smaller boxes have less
 STRAY_SHARE = 0.1  # of the main format; up to this, pictures are previews or icons
 STRAY_FILES = 2  # of DICOM or NIfTI, beside another main format
-_PICTURE, _DICOM = "picture", "DICOM file"
+_PICTURE = "picture"
+_DICOM = "DICOM file"
 _SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
 _SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
 _MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|annotations?|gt)(tr|ts)?")
@@ -108,7 +109,9 @@ def recognise_data(folder: Path) -> RecognisedData:
     if root / NNUNET_FILE in files and (root / "imagesTr").is_dir():
         return _describe_masks(root, "in nnU-Net's layout")
     kinds, has_dicom_masks = _sort_by_format(files)
-    pictures, slices, niftis = kinds[_PICTURE], kinds[_DICOM], kinds[f"{NIFTI} file"]
+    pictures = kinds[_PICTURE]
+    slices = kinds[_DICOM]
+    niftis = kinds[f"{NIFTI} file"]
     tables = _list_tables(files)
     if slices or niftis:
         for table in tables:
@@ -118,14 +121,16 @@ def recognise_data(folder: Path) -> RecognisedData:
         return _describe_masks(base, "in a folder per patient")
     kind = _choose_format(kinds, str(folder))
     images = kinds[kind]
-    base, found = _skip_wrappers(root, images), format_count(len(images), kind)
+    base = _skip_wrappers(root, images)
+    found = format_count(len(images), kind)
     headers = _read_headers(images) if images is slices else []
     use = "images" if images is pictures else "dicom" if images is slices else "labelled_volumes"
     patients = _count_patients(headers) if images is slices else len(images)
     keys = _choose_picture_window(images) if images is pictures else {}
     data = RecognisedData(use, found, base, patients, keys)
     if images is slices and not headers:
-        problem, fix = f"holds {found}, but no readable CT slice", "give a folder of CT series"
+        problem = f"holds {found}, but no readable CT slice"
+        fix = "give a folder of CT series"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder), fix=fix)
     if images is pictures and (boxed := _find_coco_file(data, root, files)):
         return boxed
@@ -150,7 +155,9 @@ def recognise_data(folder: Path) -> RecognisedData:
 
 def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]:
     """Return format -> its files, and whether there are DICOM masks (RTSTRUCT or SEG)."""
-    pictures, niftis, others = [], [], []
+    pictures = []
+    niftis = []
+    others = []
     for file in files:
         if file.suffix.lower() in FORMATS:
             pictures.append(file)
@@ -397,7 +404,8 @@ def _find_coco_file(
     data: RecognisedData, root: Path, files: Sequence[Path]
 ) -> RecognisedData | None:
     """Return the source `coco_boxes` with the COCO file that names most of the pictures."""
-    present, found = {*files}, []
+    present = {*files}
+    found = []
     documents = [file for file in files if file.suffix.lower() == ".json"]
     for file in sorted(documents, key=lambda file: len(file.parts))[:MAX_TABLES]:
         with suppress(DataError):
@@ -508,7 +516,8 @@ def _describe_masks(
         cases = [Case(str(base), base / p["image"], base / p["mask"], p["image"]) for p in pairs]
     else:
         listing = list_cases(str(base), str(table) if table else None)
-        cases, labels = list(listing.cases), listing.labels
+        cases = list(listing.cases)
+        labels = listing.labels
     if labels:
         names = list(labels)
     else:

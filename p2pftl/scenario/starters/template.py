@@ -29,7 +29,8 @@ from p2pftl.scenario.starters.recognition import RecognisedData, recognise_data
 from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 
 PATIENTS_PER_TWIN = 8
-MIN_TWINS, MAX_TWINS = 2, 4
+MIN_TWINS = 2
+MAX_TWINS = 4
 MIN_PATIENTS = 6  # two for each twin, and two to test on
 MIN_CROPS = 400  # that a typical twin of a detector learns from in a round, if the data allow
 _COMMENT_COLUMN = 32
@@ -183,7 +184,8 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
             raise UsageError(codes.INVALID_OPTIONS, problem, where="--data", fix=fix)
         entries = value if isinstance(value, dict) else {}
         text = "" if entries else value if isinstance(value, str) else _quote(value)
-        line, comment = f"  {key}: {text}", _COMMENTS.get(key)
+        line = f"  {key}: {text}"
+        comment = _COMMENTS.get(key)
         lines.append(f"{line:{_COMMENT_COLUMN - 2}}  # {comment}" if comment else line)
         lines += _render_entries(entries, "    ")
     if data.use == "images" and not data.has_patients:
@@ -235,7 +237,8 @@ def _render_classifier(data: RecognisedData, covariates: str) -> str:
 
 
 def _render_detector(data: RecognisedData) -> str:
-    images, sizes = len(data.origins), Counter((one.site, one.scanner) for one in data.origins)
+    images = len(data.origins)
+    sizes = Counter((one.site, one.scanner) for one in data.origins)
     # The mean model advances about as far as a typical twin, not as far as all of them together.
     typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
     names_sides = re.search(r"(?i)left|right", str(data.keys["classes"]))

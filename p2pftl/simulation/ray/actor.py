@@ -231,7 +231,8 @@ class WorkerActor:
 
         def act() -> StepResult | ActorFailure:
             with self._change:
-                self._run, self._number = run, number
+                self._run = run
+                self._number = number
                 if self._worker is None:
                     self._store = _StagedStore(store.folder, store.every, store.privacy_folder)
                     self._worker = Worker(build_participant, self._store, SHORT_TRAINING_TIME)
@@ -282,7 +283,8 @@ class WorkerActor:
         """Save the states after the rounds that the driver knows of."""
         with self._saving:  # the caller may end the process as soon as this returns
             with self._change:
-                store, states = self._store, self._outbox.reported_states
+                store = self._store
+                states = self._outbox.reported_states
                 self._outbox.reported_states = {}
             self._report_failure(", ".join(states), lambda: store.write(states))
 
@@ -331,7 +333,8 @@ class WorkerActor:
 
         def act() -> dict[str, str]:
             with self._change:
-                incoming, self._outbox.incoming = self._outbox.incoming, []
+                incoming = self._outbox.incoming
+                self._outbox.incoming = []
             worker.post_all(incoming)
             self.save_reported_states()
             return worker.save_checkpoint(file)
@@ -394,7 +397,8 @@ class WorkerActor:
         def act() -> StepResult:
             with self._cpu_slots.acquire():
                 with self._change:
-                    incoming, self._outbox.incoming = self._outbox.incoming, []
+                    incoming = self._outbox.incoming
+                    self._outbox.incoming = []
                 worker.post_all(incoming)
                 step = worker.advance(name, until)
                 log_events(name, step.events)
@@ -457,8 +461,10 @@ class WorkerActor:
         while True:
             with self._change:
                 self._wait_for_batch(lambda: bool(self._outbox.outgoing))
-                outgoing, self._outbox.outgoing = self._outbox.outgoing, []
-                run, actors = self._run, dict(self._actors)
+                outgoing = self._outbox.outgoing
+                self._outbox.outgoing = []
+                run = self._run
+                actors = dict(self._actors)
             self._report_failure("sending messages", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
 
     def _wait_for_batch(self, is_ready: Callable[[], bool]) -> None:

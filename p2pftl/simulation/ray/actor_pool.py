@@ -126,7 +126,8 @@ class ActorRegistry:
         Returns:
             The number of the actor; None if no machine that is up has their data.
         """
-        machines, placement = self.cluster.machines(), dead.placement
+        machines = self.cluster.machines()
+        placement = dead.placement
         if placement.custom_resource:
             if not any(placement.custom_resource in one.custom_resources for one in machines):
                 return None

@@ -63,7 +63,8 @@ def check_address(address: str | None) -> None:
             f"the address {place!r} is no HOST:PORT",
             fix=f"for instance 10.0.0.5:6379, or auto; {hint}",
         )
-    host, port = found["six"] or found["host"], int(found["port"])
+    host = found["six"] or found["host"]
+    port = int(found["port"])
     _check_port(place, host, port, hint)
     if found["client"] or os.environ.get("RAY_USE_TLS", "0") not in ("", "0"):
         return

@@ -124,7 +124,8 @@ class RayCluster:
 
         If this was interrupted, a second call ends it by force.
         """
-        by_force, self._stopping = self._stopping, True
+        by_force = self._stopping
+        self._stopping = True
         try:
             if not by_force:
                 # the dashboard would restart processes that ray.shutdown ends

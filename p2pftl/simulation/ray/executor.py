@@ -145,7 +145,9 @@ class RayExecutor:
             UsageError: E610 if an actor does not start
         """
         self._run += 1
-        self._orders, self._reports, self._moved = {}, [], []
+        self._orders = {}
+        self._reports = []
+        self._moved = []
         self._in_flight, self._delivered_early, self._replacements = {}, set(), {}
         if checkpoint is not None:  # an actor works in the folder where Ray was started
             checkpoint = replace(checkpoint, folder=checkpoint.folder.absolute())
@@ -196,7 +198,9 @@ class RayExecutor:
 
         If this was interrupted, a second call ends them by force.
         """
-        records, self._actors.actors, self._actor_numbers = self._actors.actors, {}, {}
+        records = self._actors.actors
+        self._actors.actors = {}
+        self._actor_numbers = {}
         self._watchdog.stop()
         try:
             with contextlib.suppress(Exception):
@@ -229,7 +233,8 @@ class RayExecutor:
         Raises:
             UsageError: E610 if it dies again and again, or if it is alive and gave no answer
         """
-        names, record = self._list_names(number), self._actors[number]
+        names = self._list_names(number)
+        record = self._actors[number]
         again = isinstance(error, RayActorError) and record.deaths + 1 < MAX_START_ATTEMPTS
         replacement = self._actors.restart_actor(names, record) if again else None
         if replacement is None:
@@ -347,14 +352,16 @@ class RayExecutor:
                 idle_since = time.monotonic()
             if not self._reports:  # otherwise the next orders will follow from these reports
                 self._send_orders()
-        reports, self._reports = self._reports, []
+        reports = self._reports
+        self._reports = []
         return reports
 
     def _send_orders(self) -> None:
         """Send the collected orders, with a call for news to each actor that has none waiting."""
         awaited = set(self._awaited.values())
         for number in set(self._actor_numbers.values()):
-            orders, actor = self._orders.pop(number, None), self._actors[number].actor
+            orders = self._orders.pop(number, None)
+            actor = self._actors[number].actor
             if number not in awaited:
                 ref = actor.news.remote(orders or (), self._collect_moves(number))
                 self._awaited[ref] = number
@@ -363,7 +370,8 @@ class RayExecutor:
 
     def _collect_moves(self, number: int) -> RoutingUpdate | None:
         """Return the moves that an actor does not know yet, None if there are none."""
-        record, version = self._actors[number], len(self._moved)
+        record = self._actors[number]
+        version = len(self._moved)
         if record.known_version == version:
             return None
         numbers = dict(self._actor_numbers)
@@ -396,7 +404,8 @@ class RayExecutor:
             if result.step.done:
                 self._unfinished.discard(result.step.name)
             for envelope, actor in zip(result.step.envelopes, result.actors, strict=True):
-                receiver, envelope_id = envelope.receiver, envelope.envelope_id
+                receiver = envelope.receiver
+                envelope_id = envelope.envelope_id
                 if envelope_id in self._delivered_early:
                     self._delivered_early.remove(envelope_id)
                     self._reports.append(MessageDelivered(receiver, envelope_id))
@@ -543,7 +552,8 @@ class RayExecutor:
 
         If that one dies too, its participants are split into two actors, until each has its own.
         """
-        names, record = self._list_names(number), self._actors[number]
+        names = self._list_names(number)
+        record = self._actors[number]
         for name in names:
             del self._actor_numbers[name]
         self._forget_actor(number, names)

@@ -88,7 +88,8 @@ class ActorWatchdog:
         probe.checks += 1
         if record.location.machine != self._machine:
             return probe.checks >= MAX_SILENT_CHECKS
-        before, probe.cpu_time = probe.cpu_time, self._read_cpu_time(record)
+        before = probe.cpu_time
+        probe.cpu_time = self._read_cpu_time(record)
         probe.idle_checks = probe.idle_checks + 1 if probe.cpu_time == before else 0
         return probe.idle_checks >= MAX_IDLE_CHECKS or probe.checks >= MAX_BUSY_CHECKS
 

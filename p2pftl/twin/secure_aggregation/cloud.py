@@ -83,7 +83,8 @@ class CloudSum(Exchange[CloudSumState]):
         return False
 
     def check(self, update: ReceivedUpdate) -> None:
-        header, current = update.header, self.twin.current_round
+        header = update.header
+        current = self.twin.current_round
         if header.kind == "answer":
             return
         if header.sender != CLOUD or header.withheld:
@@ -96,7 +97,8 @@ class CloudSum(Exchange[CloudSumState]):
             raise MessageError(codes.LATE_MESSAGE, "its round is over")
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        kind, payload = update.header.kind, update.payload.raw
+        kind = update.header.kind
+        payload = update.payload.raw
         if kind == ROSTER:
             self._answer_roster(now, self._wire.read_roster(payload)[0])
         elif kind == ABORTED:
@@ -108,7 +110,8 @@ class CloudSum(Exchange[CloudSumState]):
             self.delivered = None
 
     def aggregate(self, now: float) -> None:
-        twin, contribution = self.twin, self.contributor.state.open
+        twin = self.twin
+        contribution = self.contributor.state.open
         current = twin.get_round()
         if current.cloud_answers and contribution:
             members = len(contribution.roster.members)
@@ -120,7 +123,8 @@ class CloudSum(Exchange[CloudSumState]):
         self._plain.aggregate(now)
 
     def _stop_waiting(self, now: float, outcome: Outcome) -> None:
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         if current.cloud_deadline == -math.inf:
             return
         current.cloud_deadline = -math.inf
@@ -174,7 +178,8 @@ class SecureCloud(Cloud):
         self.pending = saved.pending
 
     def check_message(self, update: ReceivedUpdate) -> None:
-        pending, payload = self.pending, update.payload.raw
+        pending = self.pending
+        payload = update.payload.raw
         if update.header.kind != MASKED:
             if len(payload):
                 raise MessageError(codes.INVALID_PAYLOAD, "values in a message that has none")
@@ -250,8 +255,10 @@ class SecureCloud(Cloud):
         super().merge_uploads(t, uploads)
 
     def _abort(self, t: float, outcome: Outcome) -> None:
-        payload, ranges = self._wire.pack_outcome(outcome), ((0, self.layout.size),)
+        payload = self._wire.pack_outcome(outcome)
+        ranges = ((0, self.layout.size),)
         for name in sorted(self.uploads):
             self.send_reply(t, name, ABORTED, ranges, payload)
-        self.pending, self.uploads = None, {}
+        self.pending = None
+        self.uploads = {}
         self.completed += 1

@@ -128,10 +128,12 @@ class Contributor:
 
     def answer(self, now: float, roster: Roster) -> Words | None:
         """Return the twin's masked value for a roster that names it; None if it may give none."""
-        twin, state = self.twin, self.state
+        twin = self.twin
+        state = self.state
         if state.open and state.open.roster == roster:
             return state.open.words
-        number, current = dict(roster.members)[twin.name], twin.get_round().number
+        number = dict(roster.members)[twin.name]
+        current = twin.get_round().number
         oldest = state.answered + 1 if self.summand.is_cumulative else current
         ring = twin.keys.ring
         if not (
@@ -172,7 +174,8 @@ class Contributor:
         """Give up a contribution whose sum will not be completed; its value stays used."""
         if self.state.open is None:
             return
-        roster, cycle = self.state.open.roster, self.twin.settings.cycle
+        roster = self.state.open.roster
+        cycle = self.twin.settings.cycle
         age = self.twin.get_round().number - self.state.answered
         is_old = 0 < OPEN_CYCLES * cycle <= age if self.summand.is_cumulative else age > 0
         if is_old or not all(map(self.twin.keys.knows, roster.names)):

@@ -33,7 +33,8 @@ class ModelSummand(Summand):
         return count_elements(self._find_ranges(round)) + TAIL
 
     def has_value(self) -> bool:
-        current, vector = self.twin.get_round(), self.twin.shared_model.vector
+        current = self.twin.get_round()
+        vector = self.twin.shared_model.vector
         # An untrained model may have been in an earlier sum, whose difference would show it.
         if current.sends_nothing or current.late or not current.has_trained:
             return False
@@ -46,7 +47,8 @@ class ModelSummand(Summand):
         return fits_fixed_point(extremes * current.training_samples, twins)
 
     def compute_value(self, noise_share: float) -> Values:
-        twin, samples = self.twin, self.twin.get_round().training_samples
+        twin = self.twin
+        samples = self.twin.get_round().training_samples
         vector = twin.attack_hooks.present_model(twin.shared_model.vector)
         values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
         values[:-TAIL] *= samples
@@ -62,10 +64,12 @@ class ModelSummand(Summand):
         return compute_mean(total, self.twin.task.layout, self._find_ranges(round))
 
     def adopt(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
-        twin, current = self.twin, self.twin.get_round()
+        twin = self.twin
+        current = self.twin.get_round()
         if not totals or totals[0].roster.round != current.number or current.withheld:
             return {}
-        names, values = totals[0].roster.names, totals[0].values
+        names = totals[0].roster.names
+        values = totals[0].values
         twin.change_shared_ranges(self._find_ranges(current.number))
         twin.set_shared_model(replace(twin.shared_model, vector=values[:-TAIL]))
         own = current.training_samples / max(float(values[-TAIL]), 1.0) * (twin.name in names)

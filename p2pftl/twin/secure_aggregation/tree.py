@@ -161,7 +161,8 @@ class TreeSum(Exchange[TreeSumState]):
         """Send nothing: a value leaves only for a roster."""
 
     def aggregate(self, now: float) -> None:
-        twin, self._now = self.twin, now
+        twin = self.twin
+        self._now = now
         if not twin.settings.has_exchange(self._number):
             twin.finish_round(now, 0)
             return
@@ -256,7 +257,8 @@ class TreeSum(Exchange[TreeSumState]):
     def _take_status(
         self, name: str, order: tuple[int, int], status: Status, subtotal: Words | None
     ) -> None:
-        state, before = self.round, self.statuses.get(name)
+        state = self.round
+        before = self.statuses.get(name)
         if state and before and before[0][0] < order[0] and before[1].round == self._number:
             self._drop(name)  # it was revived, so its place in the tree is void
         if before is None or before[0] < order:
@@ -272,7 +274,8 @@ class TreeSum(Exchange[TreeSumState]):
         if subtotal is not None and (status.wave, status.roster) == (attempt.wave, attempt.roster):
             attempt.subtotals[name] = subtotal
         if name == attempt.parent and attempt.is_lost and attempt.stage == SENT:
-            attempt.stage, attempt.is_lost = SUMMING, False
+            attempt.stage = SUMMING
+            attempt.is_lost = False
 
     def _take_total(self, name: str, total: Total) -> None:
         if self.round is None or not self._wants(total.roster.key):
@@ -283,7 +286,9 @@ class TreeSum(Exchange[TreeSumState]):
             self._drop(name)
 
     def _note_total(self, total: Total) -> None:
-        twin, state, current = self.twin, self._get_round(), self.twin.get_round()
+        twin = self.twin
+        state = self._get_round()
+        current = self.twin.get_round()
         if total.roster == state.attempt.roster or total.roster.round >= current.number:
             current.late |= total.roster.round > current.number
             current.number, state.outcome = max(current.number, total.roster.round), Outcome()
@@ -322,7 +327,8 @@ class TreeSum(Exchange[TreeSumState]):
         return is_calling and not self.summand.is_cumulative and not self._has_left(name)
 
     def _waits_for(self, name: str) -> bool:
-        state, status = self._get_round(), self._get_status(name)
+        state = self._get_round()
+        status = self._get_status(name)
         attempt = state.attempt
         if state.source or attempt.stage in (PRESENT, SENT):
             return name == (state.source or attempt.parent)
@@ -341,7 +347,8 @@ class TreeSum(Exchange[TreeSumState]):
 
     def _drop(self, name: str) -> None:
         """Go on without a neighbour; start anew if the twin's tree is broken."""
-        state, status = self._get_round(), self._get_status(name)
+        state = self._get_round()
+        status = self._get_status(name)
         attempt = state.attempt
         is_child = name in attempt.children and name not in attempt.subtotals
         is_inside = attempt.stage == CALLING and status and status.wave[1]
@@ -371,7 +378,8 @@ class TreeSum(Exchange[TreeSumState]):
     def _choose_source(self) -> str | None:
         """Return a neighbour with a total that this twin wants, unless its parent will send it."""
         state = self._get_round()
-        parent, roster = state.attempt.parent, state.attempt.roster
+        parent = state.attempt.parent
+        roster = state.attempt.roster
         is_due = roster and parent in state.heard_at and not self._has_left(parent)
         due = roster.key if roster and is_due else None
         holders = [
@@ -400,7 +408,8 @@ class TreeSum(Exchange[TreeSumState]):
     # ------------------------------------------------------------------ the tree
 
     def _begin(self) -> None:
-        now, twin = self._now, self.twin
+        now = self._now
+        twin = self.twin
         self.contributor.drop_expired()
         self.round = SumRound(
             dict.fromkeys(filter(twin.keys.knows, self._neighbours), now),
@@ -429,7 +438,8 @@ class TreeSum(Exchange[TreeSumState]):
 
     def _catch_up(self) -> None:
         """Join the latest round of a neighbour, unless this twin has answered a roll call."""
-        twin, number = self.twin, self._number
+        twin = self.twin
+        number = self._number
         if self._get_round().attempt.stage != CALLING:
             return
         limit = twin.find_round_limit(number, in_step=True)
@@ -440,12 +450,14 @@ class TreeSum(Exchange[TreeSumState]):
         ]
         if ahead:
             current = twin.get_round()
-            current.number, current.late = max(ahead), True
+            current.number = max(ahead)
+            current.late = True
             self._begin()
 
     def _choose_wave(self) -> None:
         """Join the best wave of a neighbour, or start one if no more central twin is there."""
-        state, ranks = self._get_round(), self._ranks
+        state = self._get_round()
+        ranks = self._ranks
         attempt = state.attempt
 
         def rank_wave(wave: Wave) -> tuple[float, ...]:
@@ -474,8 +486,11 @@ class TreeSum(Exchange[TreeSumState]):
         state.attempt = Attempt(wave, parent)
 
     def _answer_roll_call(self) -> None:
-        state, contributor, name = self._get_round(), self.contributor, self.twin.name
-        attempt, contribution = state.attempt, contributor.state.open
+        state = self._get_round()
+        contributor = self.contributor
+        name = self.twin.name
+        attempt = state.attempt
+        contribution = contributor.state.open
         calls = {
             child: self._filter_call(status.call)
             for child in state.heard_at
@@ -485,7 +500,8 @@ class TreeSum(Exchange[TreeSumState]):
         own = RollCall((name,) * contributor.offer(), present=1)
         if contribution:
             own = self._filter_call(RollCall((), contribution.roster, (name,), present=1))
-        attempt.call, attempt.stage = join_calls([own, *calls.values()]), PRESENT
+        attempt.call = join_calls([own, *calls.values()])
+        attempt.stage = PRESENT
         attempt.children = {
             child: frozenset((*call.offers, *call.bound))
             for child, call in calls.items()
@@ -499,7 +515,8 @@ class TreeSum(Exchange[TreeSumState]):
         skip rounds or suspect each other. It is no proof of an attack: its sender may have been
         restored to an earlier round, or not have heard yet of a member's removal.
         """
-        roster, summand = call.open, self.summand
+        roster = call.open
+        summand = self.summand
         if roster is None:
             return call
         oldest = 0 if summand.is_cumulative else self._number
@@ -510,8 +527,10 @@ class TreeSum(Exchange[TreeSumState]):
 
     def _answer_roster(self) -> None:
         """Choose the roster as the root, or take the parent's, and mask the twin's value."""
-        twin, state = self.twin, self._get_round()
-        attempt, status = state.attempt, self._get_status(state.attempt.parent)
+        twin = self.twin
+        state = self._get_round()
+        attempt = state.attempt
+        status = self._get_status(state.attempt.parent)
         if attempt.parent is None and self._is_too_early(attempt.call):
             state.outcome = Outcome()
             return
@@ -542,16 +561,15 @@ class TreeSum(Exchange[TreeSumState]):
         settings = self.twin.settings
         if not self.summand.is_cumulative or call.open:
             return False
-        length, members = (
-            settings.cycle or settings.rounds,
-            filter(self.twin.keys.knows, self._ranks),
-        )
+        length = settings.cycle or settings.rounds
+        members = filter(self.twin.keys.knows, self._ranks)
         has_time = self._number % length < 2 * length // 3
         return not call.offers or (has_time and call.present < len([*members]))
 
     def _pass_on_subtotal(self) -> None:
         state = self._get_round()
-        attempt, roster = state.attempt, state.attempt.roster
+        attempt = state.attempt
+        roster = state.attempt.roster
         assert roster is not None
         parts = list(attempt.subtotals.values())
         words = sum(parts[1:], parts[0]) if parts else None
@@ -573,8 +591,13 @@ class TreeSum(Exchange[TreeSumState]):
             self._note_total(total)
 
     def _finish(self, outcome: Outcome) -> None:
-        twin, state, number, now = self.twin, self._get_round(), self._number, self._now
-        wave, self.round, self.ended = state.attempt.wave, None, (number, outcome)
+        twin = self.twin
+        state = self._get_round()
+        number = self._number
+        now = self._now
+        wave = state.attempt.wave
+        self.round = None
+        self.ended = (number, outcome)
         has_total = any(one.roster.round == number for one in self.contributor.state.totals)
         for name in sorted(state.told.keys() | state.heard_at.keys()):
             status = self._get_status(name)
@@ -604,7 +627,8 @@ class TreeSum(Exchange[TreeSumState]):
     # ------------------------------------------------------------------ sending
 
     def _keep_waiting(self) -> None:
-        state, now = self._get_round(), self._now
+        state = self._get_round()
+        now = self._now
         if now >= state.beat_at:
             state.told, state.beat_at = {}, now + self._deadline / BEATS_PER_DEADLINE
         for name in sorted(state.heard_at):
@@ -625,7 +649,8 @@ class TreeSum(Exchange[TreeSumState]):
             number = max(self.ended[0], self._number - 1)
             outcome = self.ended[1] if number == self.ended[0] else Outcome(wire.SILENT)
             return Status(number, stage=OVER, totals=totals, outcome=outcome)
-        attempt, theirs = state.attempt, self._get_status(name)
+        attempt = state.attempt
+        theirs = self._get_status(name)
         asks = name == (state.source or attempt.parent)
         status = Status(self._number, attempt.wave, asks=asks, totals=totals)
         if name == attempt.parent:

@@ -81,7 +81,8 @@ class ParticipantKeys:
     """A participant's own private keys, and the public keys of all."""
 
     def __init__(self, name: str, private: PrivateKeys, ring: KeyRing) -> None:
-        self.name, self.ring = name, ring
+        self.name = name
+        self.ring = ring
         self._signing = Ed25519PrivateKey.from_private_bytes(private.signing)
         self._exchange = X25519PrivateKey.from_private_bytes(private.exchange)
         self._shared_secrets: dict[PublicKeys, bytes] = {}

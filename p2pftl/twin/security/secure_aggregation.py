@@ -68,7 +68,9 @@ class SecureAggregation(Component):
 
 
 def _check_method(scenario: Any) -> Iterator[Conflict]:
-    exchange, knowledge, cloud = scenario.exchange, scenario.knowledge, scenario.cloud
+    exchange = scenario.exchange
+    knowledge = scenario.knowledge
+    cloud = scenario.cloud
     if scenario.gossips and not (exchange and exchange.has_secure_sum):
         problem = "this method merges the single models of neighbours, which a secure sum hides"
         yield Conflict("secure_aggregation", problem, f"use method: {_METHODS}")

@@ -42,7 +42,8 @@ class MessageSigner:
     """
 
     def __init__(self, keys: ParticipantKeys, twins: frozenset[str], witnesses: int = 1) -> None:
-        self.keys, self.twins = keys, twins
+        self.keys = keys
+        self.twins = twins
         self.cipher = MessageCipher(keys)
         self.proofs = RoundProofs(witnesses)
 

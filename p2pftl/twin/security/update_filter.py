@@ -87,7 +87,8 @@ def _locate_kinds(layout: ParameterLayout, ranges: Ranges) -> Mapping[TensorKind
     offset = 0
     for first, last in ranges:
         for kind, (start, stop) in zip(layout.kinds, layout.spans, strict=True):
-            begin, end = max(start, first) - first + offset, min(stop, last) - first + offset
+            begin = max(start, first) - first + offset
+            end = min(stop, last) - first + offset
             if kind in MAX_SIZE and begin < end:
                 places = positions.setdefault(kind, [])
                 if places and places[-1][1] == begin:

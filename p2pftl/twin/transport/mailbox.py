@@ -128,7 +128,8 @@ class Mailbox:
         if header.kind != "answer":  # a cloud may extrapolate, and its twins clip the result
             check_variances(decoded, self.expectation.layout, header.ranges)
         seen.add(header.seq)
-        self.incarnations[header.sender], self.seen[header.sender] = header.incarnation, seen
+        self.incarnations[header.sender] = header.incarnation
+        self.seen[header.sender] = seen
         return ReceivedUpdate(header, decoded, arrived_at)
 
     def check_first_of_round(self, update: ReceivedUpdate) -> None:

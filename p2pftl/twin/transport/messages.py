@@ -35,7 +35,8 @@ ROUND_KINDS = ("update", "upload", "answer")
 """Kinds of message that are sent once in a round; an exchange may add kinds of its own."""
 TREE_SUM_KINDS = ("status", "subtotal", "total")
 CLOUD_SUM_KINDS = ("roster", "aborted", "masked")
-FROM_CLOUD, TO_CLOUD = ("answer", "roster", "aborted"), ("upload", "masked")
+FROM_CLOUD = ("answer", "roster", "aborted")
+TO_CLOUD = ("upload", "masked")
 MAX_FINGERPRINT_VALUE = 1e6
 """Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
 MAX_HEADER_NUMBER = 1e12

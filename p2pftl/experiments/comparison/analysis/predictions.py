@@ -90,17 +90,20 @@ class RunPredictions:
             return estimate_mean_auroc(self.logits, self.labels, self.patients, self.folds)
         if metric == SITE_AUROC:
             return self._estimate_site_auroc(site)
-        labels, patients, classes = self.labels, self.patients, self.classes
+        labels = self.labels
+        patients = self.patients
+        classes = self.classes
         counted = np.ones(classes.shape, np.bool_)
         if metric.startswith("own_"):
-            metric, classes, counted = metric.removeprefix("own_"), self.own_classes, self.serves
+            metric = metric.removeprefix("own_")
+            classes = self.own_classes
+            counted = self.serves
         elif metric.startswith("patient_") and len(np.unique(patients)) < len(patients):
-            metric, pooled = metric.removeprefix("patient_"), self._by_patient
-            labels, patients, classes = (
-                pooled.labels,
-                pooled.patients,
-                pooled.probabilities.argmax(2),
-            )
+            metric = metric.removeprefix("patient_")
+            pooled = self._by_patient
+            labels = pooled.labels
+            patients = pooled.patients
+            classes = pooled.probabilities.argmax(2)
             counted = np.ones(classes.shape, np.bool_)
         if metric not in PREDICTION_METRICS:
             return None
@@ -165,7 +168,8 @@ def join_predictions(
     )
     if not (confusions and len(labels) and confusions.keys() <= recorded.keys()):
         return None
-    predicted, logits = [], []
+    predicted = []
+    logits = []
     for name, confusion in confusions.items():
         predicted.append(np.frombuffer(recorded[name].classes, np.uint8).astype(np.int64))
         logits.append(np.frombuffer(recorded[name].logits, "<f4").reshape(-1, classes))
@@ -183,7 +187,8 @@ def join_predictions(
     for row, name in enumerate(confusions):
         if own_classes and name in own_classes:
             own[row, serves[row]] = list(own_classes[name])
-    folds, all_logits = np.zeros_like(labels), np.array(logits, np.float64)
+    folds = np.zeros_like(labels)
+    all_logits = np.array(logits, np.float64)
     return RunPredictions(
         patients, labels, sites, folds, all_logits, np.array(predicted), own, serves
     )

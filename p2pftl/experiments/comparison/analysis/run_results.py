@@ -184,7 +184,9 @@ def collect_run_result(
     Args:
         selected_twins: twins whose results count; costs are always those of the whole run
     """
-    summary, history, facts = record.summary, record.history, record.facts
+    summary = record.summary
+    history = record.history
+    facts = record.facts
     test_scores = {
         name: twin["test"] for name, twin in summary["twins"].items() if name in selected_twins
     }

@@ -73,7 +73,8 @@ class SeedEstimate:
             _, start, end = self.by_patient[0].interval
             return None if start is None or end is None else (start, end)
         half_width = self.compute_half_width()
-        low, high = self.mean - half_width, self.mean + half_width
+        low = self.mean - half_width
+        high = self.mean + half_width
         return (max(self.limits[0], low), min(self.limits[1], high)) if half_width else None
 
     @property
@@ -91,7 +92,8 @@ class SeedEstimate:
             return 2.0 ** (1 - self.seed_count) if abs(self.mean) > NEGLIGIBLE else 1.0
         if not self._patient_error:
             return float(2 * stdtr(self.seed_count - 1, -abs(self.mean) / self._seed_error))
-        low, high = 0.0, 1.0
+        low = 0.0
+        high = 1.0
         for _ in range(50):
             level = (low + high) / 2
             contains_zero = self.compute_half_width(level) > abs(self.mean)
@@ -161,7 +163,8 @@ def compute_ratio(part: SeedEstimate, whole: SeedEstimate) -> Ratio:
     share = part.mean / whole.mean
     # with r = share + x: (x * whole.mean)^2 <= the squared half width of rest - x * whole
     rest = part - whole * share
-    of_rest, of_whole = rest.compute_half_width() ** 2, whole.compute_half_width() ** 2
+    of_rest = rest.compute_half_width() ** 2
+    of_whole = whole.compute_half_width() ** 2
     mixed = (of_rest + of_whole - (rest - whole).compute_half_width() ** 2) / 2
     curvature = whole.mean**2 - of_whole
     if curvature <= 0 or not of_rest:

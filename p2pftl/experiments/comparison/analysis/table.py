@@ -205,7 +205,8 @@ class ComparisonResults:
             metric: key of the metric; the headline metric if not given
         """
         metric = metric or self.headline_metric.key
-        lower, upper = self.find_bound("lower"), self.find_bound("upper")
+        lower = self.find_bound("lower")
+        upper = self.find_bound("upper")
         if lower is None or upper is None:
             return {}
         return {
@@ -261,7 +262,8 @@ def estimate_runs(
         part: a structure or site; None for the mean over all
         test_train_ratio: see `SeedEstimate`
     """
-    every, has_folds = [run for row in runs for run in row], bool(runs[0][0].fold_values)
+    every = [run for row in runs for run in row]
+    has_folds = bool(runs[0][0].fold_values)
     is_shared = len({run.identify_test_set(metric) for run in every}) == 1
     values = np.array([[run.get_value(metric, part) for run in row] for row in runs], np.float64)
     ratio = 0.0 if has_folds else test_train_ratio

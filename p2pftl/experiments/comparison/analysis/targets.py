@@ -44,9 +44,11 @@ def measure_target_times(
 ) -> list[TimeToTarget]:
     """Return when each variant reached `target`, and OWN_BEST_SHARE of each run's own best."""
     share = OWN_BEST_SHARE if results.metrics[metric].higher_is_better else 1 / OWN_BEST_SHARE
-    absolute, relative = [], []
+    absolute = []
+    relative = []
     for variant in results.finished_variants:
-        name, runs = variant.name, results.list_runs(variant.name)
+        name = variant.name
+        runs = results.list_runs(variant.name)
         if target is not None:
             reached = [run.find_target_round(metric, target) for run in runs]
             absolute.append(_measure_time_to_target(name, f"{target:g}", runs, reached, metric))

@@ -18,7 +18,8 @@ COLOUR_COUNT = 6  # yellow is too pale for a line
 MARKERS = "osD^vP"
 MAX_COLUMN_NAME = 26  # characters; a chart with longer names of variants is as wide as the page
 ROUND_AXIS = "round"
-INTERVAL_BAND, RANGE_BAND = "95 % interval", "lowest to highest seed"
+INTERVAL_BAND = "95 % interval"
+RANGE_BAND = "lowest to highest seed"
 
 
 @dataclass(frozen=True)

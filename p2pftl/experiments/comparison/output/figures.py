@@ -186,7 +186,8 @@ def _build_number_axis_figure(results: ComparisonResults) -> Figure | None:
     rows = {row.variant: row for row in results.tables[results.headline_metric.key]}
     lines: dict[str, list[Point]] = {}
     for point in points if keys else ():
-        row, others = rows[point.name], dict(point.grid_point)
+        row = rows[point.name]
+        others = dict(point.grid_point)
         x = float(others.pop(keys[-1]))
         if row.mean is not None:
             line = lines.setdefault(format_grid_point(others.items()), [])

@@ -36,7 +36,8 @@ class ComparisonInfo:
 
 def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> str:
     """Return the HTML document."""
-    lead, charts = results.headline_metric, figures.build_charts(results, info.metric)
+    lead = results.headline_metric
+    charts = figures.build_charts(results, info.metric)
     # these would show the curve over rounds again, stretched
     repeated = f"{info.metric}_by_steps", f"{info.metric}_by_time"
     curves = [figure for name, figure in charts.curves.items() if name not in repeated]

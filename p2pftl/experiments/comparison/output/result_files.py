@@ -91,7 +91,8 @@ def format_summary_csv(results: ComparisonResults) -> str:
     for metric, rows in results.tables.items():
         gaps = results.compute_gaps(metric) if metric in results.metric_names else {}
         for row in rows:
-            pair, gap = row.difference, gaps.get(row.variant)
+            pair = row.difference
+            gap = gaps.get(row.variant)
             over_seeds = replace(pair, by_patient=()).interval if pair else None
             seeds = len(results.list_runs(row.variant) if results.folds else row.values)
             records.append({

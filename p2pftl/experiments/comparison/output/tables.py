@@ -81,7 +81,8 @@ def build_grid_table(results: ComparisonResults) -> Table:
     *axes, (last_key, last_values) = list_grid_axes(points).items()
     rows = {row.variant: row for row in results.tables[results.headline_metric.key]}
     means = {name: row.mean for name, row in rows.items() if row.mean is not None}
-    low, high = min(means.values(), default=0.0), max(means.values(), default=0.0)
+    low = min(means.values(), default=0.0)
+    high = max(means.values(), default=0.0)
     cells = {}
     for point in (point for point in points if point.name in means):
         tint = round((TINTS - 1) * (means[point.name] - low) / (high - low or 1))
@@ -123,9 +124,11 @@ def build_cost_table(results: ComparisonResults) -> Table:
 
 def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequence[str]]) -> Table:
     """Return what each variant changes, and how its conditions differ from the baseline's."""
-    images_seen, lines = results.compare_images_seen(), []
+    images_seen = results.compare_images_seen()
+    lines = []
     for row in results.finished_variants:
-        differences, share = list(notes.get(row.name, ())), images_seen.get(row.name, 1.0)
+        differences = list(notes.get(row.name, ()))
+        share = images_seen.get(row.name, 1.0)
         if abs(share - 1) > 0.01:
             differences.append(f"saw {100 * share:.0f} % of the images that {results.baseline} saw")
         otherwise = "the baseline" if row.name == results.baseline else "none"
@@ -185,7 +188,8 @@ def _make_cell(value: float | None, limits: Interval | None, pattern: str, style
 
 def _make_judged_cell(row: VariantRow) -> Cell:
     """Return a mean with its interval, and the verdict if that is decided."""
-    cell, verdict = make_mean_cell(row), _make_verdict_cell(row.verdict)
+    cell = make_mean_cell(row)
+    verdict = _make_verdict_cell(row.verdict)
     if not verdict.style:
         return cell
     return Cell(f"{verdict.text}: {cell.text}", cell.detail, verdict.style)

@@ -23,7 +23,9 @@ from p2pftl.core.utils.optional import require_extra
 from p2pftl.learning.config import ModelSpec, PretrainedSpec
 from p2pftl.learning.networks.model_file import hash_tensors
 
-CONFIG, PREPROCESSOR, WEIGHTS = "config.json", "preprocessor_config.json", "model.safetensors"
+CONFIG = "config.json"
+PREPROCESSOR = "preprocessor_config.json"
+WEIGHTS = "model.safetensors"
 LOCAL_OWNER = "local"
 """Stands for the owner in the name of a model that is given as a folder."""
 _UNUSED_KEYS = ("id2label", "label2id", "label_names", "label_descriptions")
@@ -79,7 +81,8 @@ def _read_torchvision(spec: PretrainedSpec) -> PretrainedSpec:
     from p2pftl.learning.networks.weights import find_torchvision_weights
 
     is_named = spec.weights and not spec.weights.endswith(".safetensors")
-    member, where = str(spec.weights) if is_named else "DEFAULT", f"model.weights = {spec.weights}"
+    member = str(spec.weights) if is_named else "DEFAULT"
+    where = f"model.weights = {spec.weights}"
     preset = find_torchvision_weights(spec.backbone, member, where).transforms()
     return _fill_input(spec, preset.crop_size[0], preset.mean, preset.std)
 
@@ -132,10 +135,12 @@ def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> 
 
 def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
     """Return mean and std for images from 0 to 1 that do what an image processor does."""
-    mean, std = preset.get("image_mean"), preset.get("image_std")
+    mean = preset.get("image_mean")
+    std = preset.get("image_std")
     # The processor of MobileViT, which flips the channels, has no such step.
     if not preset.get("do_normalize", "do_flip_channel_order" not in preset):
-        mean, std = [0.0], [1.0]
+        mean = [0.0]
+        std = [1.0]
     try:
         scale = 255 * (
             preset.get("rescale_factor", 1 / 255) if preset.get("do_rescale", True) else 1

@@ -80,7 +80,8 @@ def _build_torchvision(spec: PretrainedSpec, weights: Weights) -> Backbone:
 def _build_timm(spec: PretrainedSpec, config: Mapping[str, Any], weights: Weights) -> Backbone:
     import timm
 
-    name, preset = str(config.get("architecture")), config["pretrained_cfg"]
+    name = str(config.get("architecture"))
+    preset = config["pretrained_cfg"]
     if name not in timm.list_models():
         raise _make_error(f"timm has no architecture {name}", "pip install --upgrade timm")
     arguments = {key: config[key] for key in ("global_pool",) if key in config}
@@ -199,7 +200,8 @@ def _silence_transformers() -> Iterator[None]:
     import transformers
 
     logging: Any = transformers.logging
-    verbosity, has_bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    verbosity = logging.get_verbosity()
+    has_bar = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
@@ -216,7 +218,8 @@ def _load_weights(
     """Load every float tensor of `module`; the weights may have classifiers besides."""
     if weights is None:
         return
-    state, prefixes = module.state_dict(), tuple(f"{path}." for path in classifiers)
+    state = module.state_dict()
+    prefixes = tuple(f"{path}." for path in classifiers)
     shapes = {name: tuple(part.shape) for name, part in state.items() if part.is_floating_point()}
     body = {
         name: tensor

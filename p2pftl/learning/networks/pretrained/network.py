@@ -55,7 +55,8 @@ def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
         P2pftlError: E127 if configuration or weights do not fit, E139 if a package is missing
         Exception: whatever the library or a forward pass raises
     """
-    weights, where = None, f"model.weights = {spec.checkpoint}"
+    weights = None
+    where = f"model.weights = {spec.checkpoint}"
     if spec.checkpoint is not None and spec.checkpoint.endswith(".safetensors"):
         weights = read_weights_file(Path(spec.checkpoint), where)
     elif spec.checkpoint is not None:
@@ -105,7 +106,8 @@ class PretrainedNetwork(GroupedNetwork):
         self.backbone, self._embed = backbone.module.eval(), backbone.embed
         self.image_size = spec.size
         self.levels: list[Level] = []
-        self._has_own_embedding, self._channels_last = True, False
+        self._has_own_embedding = True
+        self._channels_last = False
         groups, width = self._inspect(multilevel=spec.embedding == "all")
         if spec.levels is not None:
             width = self._keep_levels(spec.levels)
@@ -154,7 +156,8 @@ class PretrainedNetwork(GroupedNetwork):
 
     def _run_from(self, values: Tensor, depth: int, shape: torch.Size) -> Tensor:
         """Return the embedding for a result of `_run_until` with features of `shape`."""
-        features, parts = values[:, : shape.numel()], [values[:, shape.numel() :]]
+        features = values[:, : shape.numel()]
+        parts = [values[:, shape.numel() :]]
         features = features.reshape(-1, *shape).clone()
         for block in self._blocks[depth - 1 :]:
             parts += [self._summarize_level(features)] if (block, True) in self.levels else []
@@ -178,7 +181,8 @@ class PretrainedNetwork(GroupedNetwork):
                 return
             if not (isinstance(output, Tensor) and output.equal(expected)):
                 return
-            self._cuts[depth], expected = inputs.shape[1:], inputs
+            self._cuts[depth] = inputs.shape[1:]
+            expected = inputs
 
     def _read_levels(self, images: Tensor, levels: Sequence[Level]) -> list[Tensor]:
         """Return the features of levels, given in the order of use; later layers do not run."""
@@ -218,7 +222,8 @@ class PretrainedNetwork(GroupedNetwork):
 
         with ExitStack() as hooks:
             for level in levels:
-                block, hook = self.backbone.get_submodule(level[0]), partial(record, level)
+                block = self.backbone.get_submodule(level[0])
+                hook = partial(record, level)
                 add = block.register_forward_pre_hook if level[1] else block.register_forward_hook
                 hooks.enter_context(add(hook, with_kwargs=True))
             own = self._embed(self.backbone, self.normalise(images))
@@ -231,7 +236,8 @@ class PretrainedNetwork(GroupedNetwork):
         noise = torch.rand(size, generator=torch.Generator().manual_seed(0))
         owns: list[Tensor] = []
         used = list_used_modules(self.backbone, lambda: owns.append(self._embed_slices(noise)))
-        blocks, (own,) = find_blocks(self.backbone, used), owns
+        blocks = find_blocks(self.backbone, used)
+        (own,) = owns
         if not (multilevel and blocks):
             return group_modules(blocks, used), own.shape[1]
         candidates = [(block, is_input) for block in blocks for is_input in (True, False)]
@@ -260,7 +266,8 @@ class PretrainedNetwork(GroupedNetwork):
             problem = f"the head sees {len(self.levels)} depths of this network, not {count}"
             fix = "use a smaller number with embedding: all, or leave it out"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="model.levels", fix=fix)
-        self.levels, self._has_own_embedding = self.levels[:count], False
+        self.levels = self.levels[:count]
+        self._has_own_embedding = False
         return self._embed_slices(torch.zeros(1, 1, self.image_size, self.image_size)).shape[1]
 
     def _find_end(self, blocks: Sequence[str], number: int) -> Level:

@@ -85,7 +85,8 @@ class ClassificationTask(NetworkLearner):
         rows = list(self.own_test_rows) if split == "test" else []
         has_own_test = bool(rows) and len(self.cohort("own_test", data)) > 0
         if has_own_test:  # so that no image is run twice
-            bags, own = self.cohort(split, data).bags, self.cohort("own_test", data)
+            bags = self.cohort(split, data).bags
+            own = self.cohort("own_test", data)
             rows = rows if bags is None else bags.numbers[rows][own.case_rows].tolist()
             metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
         # At a site of a live run, all test images are its own.

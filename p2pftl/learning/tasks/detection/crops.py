@@ -28,7 +28,8 @@ def draw_crops(
     Args:
         flip: mirror left to right at random; also upside down, unless the crops are whole images
     """
-    size, crops = cohort.pixels.shape[-1], []
+    size = cohort.pixels.shape[-1]
+    crops = []
     usual_places = np.concatenate([cohort.boxes[row] for row in rows])
     for row in rows.tolist():
         span = round(side * math.exp(generator.uniform(-MAX_LOG_ZOOM, MAX_LOG_ZOOM)))

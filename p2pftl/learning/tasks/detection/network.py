@@ -25,7 +25,8 @@ from p2pftl.learning.tasks.box_metrics import MAX_DETECTIONS, MIN_SCORE
 from p2pftl.learning.tasks.detection.backbone import FeatureExtractor
 
 ROI_SIZE = 4
-STAGE_IOUS, STAGE_WEIGHTS = (0.5, 0.6, 0.7), (1.0, 0.5, 0.25)
+STAGE_IOUS = (0.5, 0.6, 0.7)
+STAGE_WEIGHTS = (1.0, 0.5, 0.25)
 BOX_LOSS_WEIGHT = 0.5
 NMS_IOU = 0.2  # findings of one class seldom overlap
 CANDIDATES, PROPOSALS = 200, 64  # of a whole image, before and after non-maximum suppression
@@ -85,9 +86,11 @@ class CascadeRcnn(GroupedNetwork):
 
         It draws from torch's random state.
         """
-        features, side = self.compute_features(images), images.shape[-1]
+        features = self.compute_features(images)
+        side = images.shape[-1]
         boxes, loss = self._train_proposals(features, targets, side)
-        features, losses = features.contiguous(), [loss]
+        features = features.contiguous()
+        losses = [loss]
         for stage, weight in zip(self.stages, STAGE_WEIGHTS, strict=False):
             boxes = [
                 own[~_find_ignored(own, target["ignored"])] if len(target["ignored"]) else own
@@ -125,14 +128,17 @@ class CascadeRcnn(GroupedNetwork):
         All anchors count, by the focal loss (Lin et al. 2017): torchvision's random sample of them
         seldom holds the few that look like a finding.
         """
-        network, count = self.proposals.train(), len(features)
+        network = self.proposals.train()
+        count = len(features)
         anchors, logits, deltas = self._score_anchors(features)
         kinds, matched = network.assign_targets_to_anchors([anchors] * count, targets)
         for own, target in zip(kinds, targets, strict=True):
             if len(target["ignored"]):
                 own[(own == 0) & _find_ignored(anchors, target["ignored"])] = -1
-        labels, repeated = torch.cat(kinds), anchors.repeat(count, 1)
-        known, found = labels >= 0, labels > 0
+        labels = torch.cat(kinds)
+        repeated = anchors.repeat(count, 1)
+        known = labels >= 0
+        found = labels > 0
         wanted = network.box_coder.encode_single(torch.cat(matched)[found], repeated[found])
         loss = 2 * ops.sigmoid_focal_loss(logits[known], labels[known], 0.5, reduction="sum")
         loss += smooth_l1_loss(deltas[found], wanted, beta=1 / 9, reduction="sum")
@@ -152,9 +158,12 @@ class CascadeRcnn(GroupedNetwork):
         boxes = self.proposals.box_coder.decode_single(deltas[best], anchors[best])
         # Ranks, because ONNX Runtime's sigmoid is too coarse to keep the order of low logits.
         ranks = torch.arange(len(best), 0, -1).to(logits)
-        boxes, scores = boxes.clamp(0, self.size)[:, None], ranks[:, None]
+        boxes = boxes.clamp(0, self.size)[:, None]
+        scores = ranks[:, None]
         proposals = self._suppress(boxes, scores, self.proposals.nms_thresh, PROPOSALS)
-        features, boxes, shares = features.contiguous(), proposals[:, :4], []
+        features = features.contiguous()
+        boxes = proposals[:, :4]
+        shares = []
         for stage in self.stages:
             logits, deltas = _run_stage(stage, features, [boxes])
             shares.append(logits.softmax(1)[:, 1:])

@@ -230,7 +230,8 @@ def _fit_anchors(examples: BoxCohort) -> tuple[tuple[int, ...], tuple[float, ...
     """Return sides and aspect ratios that cover the boxes, in steps of a factor of about 2."""
     boxes = np.concatenate([np.empty((0, 4)), *examples.boxes])
     if not len(boxes):
-        problem, fix = "no training image has a box", "check the boxes and data.classes"
+        problem = "no training image has a box"
+        fix = "check the boxes and data.classes"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data", fix=fix)
     widths, heights = (boxes[:, 2:] - boxes[:, :2]).T
     low, high = np.quantile(np.sqrt(widths * heights), ANCHOR_QUANTILES).clip(MIN_ANCHOR)

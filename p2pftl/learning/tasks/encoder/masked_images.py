@@ -32,14 +32,16 @@ class RestoringNetwork(GroupedNetwork):
 
     def __init__(self, data: DataShape) -> None:
         super().__init__()
-        spec, example = replace(data.model, embedding="all"), torch.zeros(1, 1, *[data.size] * 2)
+        spec = replace(data.model, embedding="all")
+        example = torch.zeros(1, 1, *[data.size] * 2)
         classifier: PretrainedNetwork | StagedNetwork
         if isinstance(spec, PretrainedSpec):
             with explain_errors(spec, "choose another model.size, or another model"):
                 classifier, self.lacks_weights = build_pretrained_network(spec, 1)
                 _, channels, _, side = classifier.eval().compute_last_map(example).shape
         else:
-            classifier, self.lacks_weights = build_backbone(spec, 1), True
+            classifier = build_backbone(spec, 1)
+            self.lacks_weights = True
             _, channels, _, side = classifier.eval().compute_last_map(example).shape
         self.groups, self._compute_map = classifier.groups, classifier.compute_last_map
         self._size, self._stride = data.size, -(-data.size // side)
@@ -68,6 +70,7 @@ class RestoringNetwork(GroupedNetwork):
 def build_restoring_network(data: DataShape, seed: int, compute: Compute) -> FlatModule:
     """Return a `RestoringNetwork` with its initial weights; for errors see `build_model`."""
     with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
-        network, example = RestoringNetwork(data), torch.zeros(2, 1, data.size, data.size)
+        network = RestoringNetwork(data)
+        example = torch.zeros(2, 1, data.size, data.size)
         spec = data.model if network.lacks_weights else replace(data.model, weights=None)
         return NetworkBuilder(spec, example, compute, data.transfer).wrap(network)

@@ -162,7 +162,8 @@ class MaskedImages(NetworkTask):
         """Hide random squares of images [B, 1, H, W]; the targets are images and hidden pixels."""
         import torch
 
-        side, unit = images.shape[-1], self.unit
+        side = images.shape[-1]
+        unit = self.unit
         across = -(-side // unit)
         count = np.clip(round(self.ratio * across**2), 1, across**2 - 1)
         squares = generator.random((len(images), across**2)).argsort(1) < count
@@ -189,7 +190,8 @@ class MaskedImages(NetworkTask):
         """Return the errors [N, 2] of the network and of the visible mean, with fixed masks."""
         import torch
 
-        generator, errors = make_generator(0, "mask"), []
+        generator = make_generator(0, "mask")
+        errors = []
         for rows in cohort.split_for_inference():
             batch = self.mask(torch.from_numpy(cohort.images(rows)), generator)
             images, is_hidden = batch.targets

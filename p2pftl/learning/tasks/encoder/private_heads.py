@@ -65,7 +65,8 @@ class PrivateHeadTask(ClassificationTask):
         Pooled features have a large common part. Without centring, the first steps spend the
         encoder on moving it (mean-only batch normalisation, Salimans and Kingma 2016).
         """
-        means, has_bags = [], self.cohort("train", data).bags is not None
+        means = []
+        has_bags = self.cohort("train", data).bags is not None
 
         def centre(_: nn.Module, inputs: object, logits: Tensor) -> Tensor:
             if has_bags or len(logits) < MIN_CENTRED_BATCH:
@@ -100,7 +101,8 @@ class PrivateHeadTask(ClassificationTask):
         return FinishedModel(fitted)
 
     def _fit_head(self, vector: Vector, cohort: Cohort, round: int) -> Vector:
-        embeddings, labels = self.embed_images(vector, cohort, round), cohort.labels
+        embeddings = self.embed_images(vector, cohort, round)
+        labels = cohort.labels
         own = EmbeddedImages(embeddings, labels, cohort.get_patients(), cohort.bags, self.classes)
         (outputs,) = self.layout.shapes[-1]
         statistics = compute_class_statistics(embeddings, labels, outputs, own.is_fitted)

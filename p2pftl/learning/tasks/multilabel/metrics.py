@@ -42,7 +42,8 @@ def compute_label_metrics(
 
 def compute_auroc(scores: Scores, labels: Labels) -> float:
     """Return the probability that a positive scores above a negative; a tie counts one half."""
-    positives, negatives = int(labels.sum()), int((~labels).sum())
+    positives = int(labels.sum())
+    negatives = int((~labels).sum())
     ranks = float(rankdata(scores)[labels].sum())
     return (ranks - positives * (positives + 1) / 2) / (positives * negatives)
 

@@ -98,7 +98,9 @@ class Multilabel(TargetTask):
             lambda k: compute_label_metrics(logits[k].astype(np.float32), truth[k], names), patients
         )
         for name, own, labels in zip(names, logits.T, truth.T, strict=True):
-            known, has, lacks = np.isfinite(labels), 1.0 * (labels == 1), 1.0 * (labels == 0)
+            known = np.isfinite(labels)
+            has = 1.0 * (labels == 1)
+            lacks = 1.0 * (labels == 0)
             scores["auroc", name] = estimate_auroc(
                 own[None, known], has[known] > 0, patients[known]
             )

@@ -122,10 +122,8 @@ class Regression(TargetTask):
         assert self.mean is not None
         assert self.deviation is not None
         known = np.isfinite(cases.targets[:, 0])
-        values, answers = (
-            cases.targets[known, 0],
-            cases.results[known, 0] * self.deviation + self.mean,
-        )
+        values = cases.targets[known, 0]
+        answers = cases.results[known, 0] * self.deviation + self.mean
 
         def score(kept: Bools) -> Mapping[str, float | None]:
             bias = (answers - values)[kept].mean() if kept.any() else None
@@ -161,7 +159,8 @@ def compute_errors(values: Values, answers: Values) -> dict[str, float | None]:
     """
     if not len(values):
         return {"mae": None, "rmse": None, "r2": None}
-    errors, spread = answers - values, float(np.var(values))
+    errors = answers - values
+    spread = float(np.var(values))
     squared = float(np.mean(errors**2))
     return {
         "mae": round(float(np.abs(errors).mean()), 7),

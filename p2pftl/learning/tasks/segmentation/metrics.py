@@ -70,7 +70,8 @@ def measure_volumes(
     What cannot be judged is NaN.
     """
     shape = len(cohort), len(cohort.structures)
-    dice, distance = np.full(shape, np.nan), np.full(shape, np.nan)
+    dice = np.full(shape, np.nan)
+    distance = np.full(shape, np.nan)
     lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
     for row, answer in zip(range(len(cohort)), answers, strict=True):
         original = cohort.get_original(row)
@@ -95,7 +96,8 @@ def pair_masks(
     Yields:
         The number of the structure, a box, and in it the true and the predicted mask.
     """
-    original, labels = cohort.get_original(row), list_labels(cohort.nested, cohort.structures)
+    original = cohort.get_original(row)
+    labels = list_labels(cohort.nested, cohort.structures)
     answer = original.restore(answer)
     boxes = dict(enumerate(find_objects(answer), 1))
     for number, region in original.regions.items():
@@ -130,7 +132,8 @@ def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box) -> f
         sides = np.linalg.norm([geometry.row_step, geometry.column_step], axis=1)
         return math.hypot(sum(geometry.thicknesses), *sides * geometry.shape[1:])
     part = geometry.crop(box)
-    first, second = _find_surface(true, part), _find_surface(predicted, part)
+    first = _find_surface(true, part)
+    second = _find_surface(predicted, part)
     return max(_find_percentile(first, second), _find_percentile(second, first))
 
 
@@ -190,11 +193,10 @@ def _find_percentile(points: Points, others: Points) -> float:
         measured = points[rows[first]]
         distances[rows] = tree.query(measured)[0][cube]
         errors[rows] = np.linalg.norm(points[rows] - measured[cube], axis=1)
-        low, high = distances - errors, distances + errors
-        least, most = (
-            np.percentile(low, 95, method="lower"),
-            np.percentile(high, 95, method="higher"),
-        )
+        low = distances - errors
+        high = distances + errors
+        least = np.percentile(low, 95, method="lower")
+        most = np.percentile(high, 95, method="higher")
         rows = np.flatnonzero((high >= least) & (low <= most))
     distances[rows] = tree.query(points[rows])[0]
     return float(np.percentile(distances, 95))

@@ -44,7 +44,8 @@ class UNet(nn.Module):
 
     def forward(self, images: Tensor) -> Tensor:
         """Return logits [B, classes, ...] for images [B, inputs, ...] in [0, 1]."""
-        values, skipped = 2 * images - 1, []
+        values = 2 * images - 1
+        skipped = []
         for level in self.down:
             values = level(values)
             skipped.append(values)
@@ -95,7 +96,8 @@ class VolumeUNet(nn.Module):
 
     def forward(self, volumes: Tensor) -> Tensor:
         """Return logits [B, classes, D, H, W] for volumes [B, 1, D, H, W] in [0, 1]."""
-        values, skipped = 2 * volumes - 1, []
+        values = 2 * volumes - 1
+        skipped = []
         for level in self.down:
             values = level(values)
             skipped.append(values)

@@ -50,9 +50,11 @@ def draw_patches(
         context: neighbouring slices on each side that are further channels
     """
     box = (1,) * (3 - len(window)) + window
-    images, masks = [], []
+    images = []
+    masks = []
     for row in rows:
-        volume, mask = cohort.volumes[row], cohort.masks[row]
+        volume = cohort.volumes[row]
+        mask = cohort.masks[row]
         present = [
             voxels
             for structure in np.flatnonzero(cohort.contoured[row]) + 1
@@ -60,9 +62,11 @@ def draw_patches(
         ]
         for _ in range(count):
             corner = _draw_corner(present, mask.shape, box, focus, generator)
-            image, target = cut_input(volume, corner, window, context), cut_box(mask, corner, box)
+            image = cut_input(volume, corner, window, context)
+            target = cut_box(mask, corner, box)
             if flip and generator.random() < 0.5:
-                image, target = image[..., ::-1], target[..., ::-1]
+                image = image[..., ::-1]
+                target = target[..., ::-1]
             images.append(image)
             masks.append(target.reshape(window))
     contoured = np.repeat(cohort.contoured[rows], count, 0)

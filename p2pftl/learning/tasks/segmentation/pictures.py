@@ -102,7 +102,9 @@ def _draw_text(text: str, width: int) -> npt.NDArray[np.uint8]:
 
 def _draw_legend(cohort: VolumeCohort, width: int) -> npt.NDArray[np.uint8]:
     strip = Image.new("RGB", (width, CAPTION_HEIGHT))
-    draw, font, left = ImageDraw.Draw(strip), ImageFont.load_default(11), 3.0
+    draw = ImageDraw.Draw(strip)
+    font = ImageFont.load_default(11)
+    left = 3.0
     for number, name in enumerate(cohort.structures):
         draw.text((left, 1), name, fill=_get_colour(number), font=font)
         left += draw.textlength(name, font=font) + 12

@@ -154,7 +154,8 @@ class Segmentation(NetworkTask):
         from p2pftl.learning.tasks.segmentation.network import UNet, VolumeUNet
 
         assert self.width is not None
-        levels, classes = LEVELS[self.dimensions], len(data.classes) + 1
+        levels = LEVELS[self.dimensions]
+        classes = len(data.classes) + 1
         if self.dimensions == 3:
             return VolumeUNet(self.width, levels, classes)
         return UNet(self.width, levels, classes, 1 + 2 * self.context)

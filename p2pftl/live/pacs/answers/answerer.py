@@ -38,7 +38,10 @@ class Answerer:
         say: NoticeCallback,
         stopped: threading.Event,
     ) -> None:
-        self._store, self._run, self._say, self._stopped = store, run_with_torch, say, stopped
+        self._store = store
+        self._run = run_with_torch
+        self._say = say
+        self._stopped = stopped
         self._loaded: dict[str, str] = {}  # twin -> hash
         self._unloadable: dict[str, tuple[str, float]] = {}  # twin -> hash, time of the next try
         self._deaths = Counter[str]()  # by series
@@ -96,7 +99,8 @@ class Answerer:
                 self._unloadable.pop(twin, None)
 
     def _answer(self, series: sqlite3.Row, hash: str, now: float) -> bool:
-        key, order = series["key"], self._make_order(series, hash)
+        key = series["key"]
+        order = self._make_order(series, hash)
         try:
             answer: Answer = self._run(partial(compose_answer, order))
         except P2pftlError as error:
@@ -114,7 +118,9 @@ class Answerer:
         return self._record(series, hash, now, "queued", answer, bool(order.quarantine))
 
     def _make_order(self, series: sqlite3.Row, hash: str) -> Order:
-        store, key, twin = self._store, series["key"], series["twin"]
+        store = self._store
+        key = series["key"]
+        twin = series["twin"]
         earlier = store.query(
             "SELECT uid, images, model FROM answers WHERE series = ?"
             f" AND (state = 'sent' OR state IN {UNSENT}) ORDER BY images DESC LIMIT 1",
@@ -123,7 +129,8 @@ class Answerer:
         label = self._label_answer(key, series["images"], hash)
         sql = "SELECT number FROM answer_series JOIN series ON series = key WHERE study = ?"
         taken = store.query(f"{sql} AND uid != ?", series["study"], label.instance)
-        scanner, quarantine = store.get_scanner(twin), ""
+        scanner = store.get_scanner(twin)
+        quarantine = ""
         if scanner.was_quarantined(series["acquired"]):
             quarantine = "The scanner was in quarantine when it acquired this series."
         elif scanner.is_out_of_service:
@@ -155,7 +162,8 @@ class Answerer:
         return int(self._store.query(sql, key)[0][0])
 
     def _derive_label(self, key: str, images: int, hash: str, void: int) -> ObjectLabel:
-        derive, version = self._store.pseudonymize_uid, f"{images}{f' {void}' * bool(void)}"
+        derive = self._store.pseudonymize_uid
+        version = f"{images}{f' {void}' * bool(void)}"
         instance, series = (
             derive(f"answer {part} {key} {version}") for part in ("object", "series")
         )
@@ -171,7 +179,9 @@ class Answerer:
         in_quarantine: bool = False,
     ) -> bool:
         """Write file and row, unless the series has changed or its patient is withdrawn since."""
-        store, key, images = self._store, series["key"], series["images"]
+        store = self._store
+        key = series["key"]
+        images = series["images"]
         with store.transaction():
             uid = self._label_answer(key, images, hash).instance
             sql = f"{_WAITING} AND key = ? AND images = ? AND arrived = ?"

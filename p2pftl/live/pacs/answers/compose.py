@@ -105,7 +105,8 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
     if threshold := model.card.get("threshold"):
         positive = model.data.classes[threshold["positive"]]
         numbers[f"Threshold for p({positive})"] = float(threshold["value"])
-    files, images = sorted({Path(one["file"]) for one in predictions.slices}), row["images"]
+    files = sorted({Path(one["file"]) for one in predictions.slices})
+    images = row["images"]
     if model.card["input"]["slices"]:  # a row stands for a volume, and names only its first file
         files = sorted(order.folder.glob("*.dcm"))
         images = len(files)
@@ -127,12 +128,14 @@ def _compose_detections(model: TrainedModel, order: Order) -> Answer:
     predictions = predict_files(model, [order.folder], order.folder, "series")
     _take_only([*{row["series"] for row in predictions.slices}])
     slices = {(Path(row["file"]), row["frame"]) for row in predictions.slices}
-    found, notes = join_boxes(predictions.slices), predictions.notes
+    found = join_boxes(predictions.slices)
+    notes = predictions.notes
     if len(found) > MAX_FINDINGS:
         notes.append(f"only the {MAX_FINDINGS} findings with the highest scores are marked")
     numbers = {"Findings": len(found), "Threshold for the score": model.threshold}
     findings = Findings({}, numbers, len(slices), located=found[:MAX_FINDINGS])
-    files, label = sorted({file for file, _ in slices}), _complete_label(model, order, None, notes)
+    files = sorted({file for file, _ in slices})
+    label = _complete_label(model, order, None, notes)
     return Answer(encode_report(findings, files, label, order.replaces), None, label.number)
 
 

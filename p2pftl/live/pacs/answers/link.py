@@ -20,7 +20,8 @@ from p2pftl.scanner.monitor.receive import VERIFICATION
 if TYPE_CHECKING:
     from pynetdicom.association import Association
 
-CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S = 10.0, 60.0
+CONNECT_TIMEOUT_S = 10.0
+REPLY_TIMEOUT_S = 60.0
 ANSWER_CLASSES = {"SR": ComprehensiveSRStorage, "SEG": SegmentationStorage}
 
 
@@ -48,7 +49,10 @@ class PacsLink:
         require_extra("pacs", "calling a PACS", code=codes.DICOMNET_EXTRA_MISSING)
         destination = split_peer(name)
         assert destination is not None
-        self.name, self._title, self._destination, self._classes = name, title, destination, classes
+        self.name = name
+        self._title = title
+        self._destination = destination
+        self._classes = classes
         self._context = tls.make_context(is_server=False) if tls else None
         if self._context:
             self._context.sslsocket_class = _ClosingTlsSocket
@@ -119,7 +123,8 @@ class PacsLink:
         self._is_rejected = False
         logger = logging.getLogger("pynetdicom")  # its lines quote data
         logger.propagate, logger.handlers = False, [logging.NullHandler()]
-        entity, (title, host, port) = AE(self._title), self._destination
+        entity = AE(self._title)
+        (title, host, port) = self._destination
         entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
         entity.dimse_timeout = entity.network_timeout = REPLY_TIMEOUT_S
         for sop_class in self._classes:

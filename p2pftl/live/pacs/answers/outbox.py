@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from pynetdicom.association import Association
 
 BATCH = 50  # answers in one association
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 30.0
+FIRST_PAUSE_S = 1.0
+LONGEST_PAUSE_S = 30.0
 SWEEP_S = 600.0
 REFUSED_PAUSE_S = 3600.0  # before a refused answer is tried again, unless the node starts anew
 
@@ -48,8 +49,11 @@ class Outbox:
         say: NoticeCallback,
         stopped: threading.Event,
     ) -> None:
-        self._store, self._link, self._retention_s = store, link, retention_s
-        self._say, self._stopped = say, stopped
+        self._store = store
+        self._link = link
+        self._retention_s = retention_s
+        self._say = say
+        self._stopped = stopped
         self._pause = self._retry_at = self._swept_at = 0.0
         self._failures = Counter[str]()  # by answer
         self._is_down = False
@@ -122,7 +126,8 @@ class Outbox:
             raise self._link.make_error(f"cannot store now (status 0x{status:04X})")
         if self._is_down:
             self._say(f"{self._link.name} takes answers again", "good")
-        self._is_down, self._pause = False, 0.0
+        self._is_down = False
+        self._pause = 0.0
 
     def _refuse(self, uid: str, reason: str, now: float) -> None:
         self._refused[uid] = now

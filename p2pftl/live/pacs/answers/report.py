@@ -142,7 +142,8 @@ def _describe_finding(
     finding: Finding, number: int, source: Dataset, label: ObjectLabel
 ) -> sr.PlanarROIMeasurementsAndQualitativeEvaluations:
     """Return a group of TID 1410 with the finding's largest box, where its diameter is measured."""
-    box, row = finding.boxes[0], finding.to_row(number)
+    box = finding.boxes[0]
+    row = finding.to_row(number)
     (left, top), (right, bottom) = box.corners
     outline = np.array([(left, top), (right, top), (right, bottom), (left, bottom), (left, top)])
     image = _read_reference(source, Path(row["file"]))
@@ -198,6 +199,8 @@ def _read_reference(source: Dataset, file: Path) -> Dataset:
 def _refer(source: Dataset, series: str, sop_class: str, instance: str) -> Dataset:
     """Return the UIDs of an object in the study of `source`."""
     reference = Dataset()
-    reference.StudyInstanceUID, reference.SeriesInstanceUID = source.StudyInstanceUID, series
-    reference.SOPClassUID, reference.SOPInstanceUID = sop_class, instance
+    reference.StudyInstanceUID = source.StudyInstanceUID
+    reference.SeriesInstanceUID = series
+    reference.SOPClassUID = sop_class
+    reference.SOPInstanceUID = instance
     return reference

@@ -14,7 +14,8 @@ from p2pftl.data.dicom.derived_object import LONG_TEXT, fit_text
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import parse_decimal, silence_pydicom
 
-FIRST_NUMBER, NUMBER_STEP = 9000, 10_000
+FIRST_NUMBER = 9000
+NUMBER_STEP = 10_000
 MAX_SOURCE_NUMBER = 10**9  # so that the answer's fits the VR IS
 RESEARCH = "RESEARCH, not for clinical use"
 
@@ -37,10 +38,8 @@ def read_series_name(folder: Path) -> SeriesName:
 def _read_name(image: Path) -> SeriesName:
     with silence_pydicom():
         elements = read_elements(image, "an image", "SeriesNumber", "SeriesDescription")
-        number, text = (
-            parse_decimal(elements.text("SeriesNumber")),
-            elements.text("SeriesDescription"),
-        )
+        number = parse_decimal(elements.text("SeriesNumber"))
+        text = elements.text("SeriesDescription")
     # ASCII is the same in whatever character set the answer must take from its source.
     plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
     usable = int(number) if number is not None and 0 <= number < MAX_SOURCE_NUMBER else None

@@ -41,7 +41,9 @@ class AnswerService:
         run_with_torch: RunWithTorch,
         say: NoticeCallback,
     ) -> None:
-        self._link, self._open_store, self._say = PacsLink.for_answers(settings), open_store, say
+        self._link = PacsLink.for_answers(settings)
+        self._open_store = open_store
+        self._say = say
         self._stopped, self._has_series, self._has_answers = (threading.Event() for _ in range(3))
         self._error: P2pftlError | None = None
         retention_s = settings.retention_days * 86_400
@@ -100,7 +102,8 @@ class AnswerService:
         while not self._stopped.wait(pause):
             woken.clear()
             try:
-                has_worked, pause = work(time.time()), 0.0
+                has_worked = work(time.time())
+                pause = 0.0
             except P2pftlError as error:
                 if error.code != codes.DISK_FULL:
                     raise

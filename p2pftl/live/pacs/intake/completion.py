@@ -157,7 +157,8 @@ def _stack_lacks_slices(folder: Path) -> bool:
     """Return whether a gap remains without the odd images, whose number and position are apart."""
     headers = _read_headers(folder)
     stack = [headers[k] for k in select_stack(headers)]
-    numbers, positions = [h.instance_number for h in stack], [h.position for h in stack]
+    numbers = [h.instance_number for h in stack]
+    positions = [h.position for h in stack]
     return len(stack) in (0, len(headers)) or lacks_slices(numbers, positions)
 
 

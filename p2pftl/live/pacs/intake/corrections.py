@@ -90,7 +90,8 @@ def _correct_study(
 ) -> set[str]:
     """Move the series that had the identity of `own`, void their answers, and return them."""
     keys = entry.keys
-    former, is_moved = own["patient"], not may_be_same(own["patient"], keys.patient)
+    former = own["patient"]
+    is_moved = not may_be_same(own["patient"], keys.patient)
     patient = keys.patient if is_moved else max(former, keys.patient, key=len)  # with its issuer
     field = "patient" if is_moved else "identity"
     stale = [row for row in rows if row[field] == own[field]]

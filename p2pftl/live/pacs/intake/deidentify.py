@@ -190,9 +190,11 @@ def _describe_structures(
         if keyword == "SegmentLabel":
             number = item.SegmentNumber
             item.clear()
-            item.SegmentNumber, item.SegmentAlgorithmType = number, "MANUAL"
+            item.SegmentNumber = number
+            item.SegmentAlgorithmType = "MANUAL"
             if drawing.is_automatic:
-                item.SegmentAlgorithmType, item.SegmentAlgorithmName = "AUTOMATIC", DUMMY_TEXT
+                item.SegmentAlgorithmType = "AUTOMATIC"
+                item.SegmentAlgorithmName = DUMMY_TEXT
             item.SegmentedPropertyCategoryCodeSequence = [_make_code(*_TISSUE)]
             item.SegmentedPropertyTypeCodeSequence = [_make_code(*_TISSUE)]
         setattr(item, keyword, name := clean_name(drawing.name, structures))
@@ -200,12 +202,15 @@ def _describe_structures(
             description = "ROIDescription" if keyword == "ROIName" else "SegmentDescription"
             setattr(item, description, NAME_MARK + pseudonymize(f"name {drawing.key}"))
     if "SegmentSequence" in dataset:
-        dataset.ContentLabel, dataset.ContentDescription = DUMMY_TEXT, ""
+        dataset.ContentLabel = DUMMY_TEXT
+        dataset.ContentDescription = ""
     if "RTROIObservationsSequence" in dataset:
         dataset.RTROIObservationsSequence = []
 
 
 def _make_code(value: str, scheme: str, meaning: str) -> Dataset:
     code = Dataset()
-    code.CodeValue, code.CodingSchemeDesignator, code.CodeMeaning = value, scheme, meaning
+    code.CodeValue = value
+    code.CodingSchemeDesignator = scheme
+    code.CodeMeaning = meaning
     return code

@@ -108,7 +108,8 @@ class Filing:
                 self.log.note(outcome, item.entry.association)
 
     def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
-        patient, pseudonymize = entry.keys.patient, self.store.pseudonymize_uid
+        patient = entry.keys.patient
+        pseudonymize = self.store.pseudonymize_uid
         if found.kind == "mask":
             return self._prepare_mask(entry, data, found)
         values = HeaderValues(found.elements.split_frames("")[0])
@@ -118,7 +119,8 @@ class Filing:
             return Prepared(entry, "unreadable" if found.kind == "broken" else found.kind)
         if not self.source.assume_hu and any(header.unit_unspecified for header in found.slices):
             return Prepared(entry, "unusable")
-        first, acquired = found.slices[0], values.acquisition_time()
+        first = found.slices[0]
+        acquired = values.acquisition_time()
         number = first.instance_number
         return Prepared(
             entry,
@@ -150,7 +152,8 @@ class Filing:
 
     def _file_entry(self, item: Prepared) -> str:
         """Return the outcome of an entry."""
-        entry, keys = item.entry, item.entry.keys
+        entry = item.entry
+        keys = item.entry.keys
         if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
             self._mark_cut(entry)
         if entry.is_cut and erase_moved_study(self.store, keys):
@@ -164,7 +167,9 @@ class Filing:
         return self._file_image(item, item.copy)
 
     def _file_image(self, item: Prepared, copy: bytes) -> str:
-        store, entry, keys = self.store, item.entry, item.entry.keys
+        store = self.store
+        entry = item.entry
+        keys = item.entry.keys
         known = store.query("SELECT series FROM instances WHERE key = ?", keys.instance)
         sql = "SELECT key FROM series WHERE key = ? AND study != ?"
         others = {row[0] for row in known} - {keys.series}
@@ -182,7 +187,8 @@ class Filing:
         is_done = known and series and series["state"] in FINAL_STATES
         if is_done and not (self._needs_answer(keys.series) or self._lacks_original(keys)):
             return "repeated"
-        twin, name = series["twin"] if series else entry.twin, f"{keys.instance}.dcm"
+        twin = series["twin"] if series else entry.twin
+        name = f"{keys.instance}.dcm"
         if not known:
             folder = _make_durable_folder(_make_durable_folder(store.studies / twin) / keys.series)
             write_atomically(folder / name, copy, mode=0o600, durable=True)

@@ -21,7 +21,8 @@ RESERVE_BYTES = 256 * 2**20  # stay free, so that the worker can write its copie
 NO_SCANNER = "+"  # in place of the twin of a pulled object that is of no twin's scanner
 
 # UIDs are hexadecimal here, so that the longest name of a twin still fits into 255 bytes
-_UID_ROOT, _UID = "2.25.", "([0-9a-f]{32})"
+_UID_ROOT = "2.25."
+_UID = "([0-9a-f]{32})"
 _NAME = re.compile(rf"(\d{{20}})_(\w{{8}})_([0-9a-f-]+)_{_UID}_{_UID}_{_UID}_(.*)\.(dcm|cut)")
 
 

@@ -22,7 +22,9 @@ class LabelWatcher:
     """Read the table at `path` whenever it has changed."""
 
     def __init__(self, path: Path, source: DicomSource, say: NoticeCallback) -> None:
-        self._path, self._source, self._say = path, source, say
+        self._path = path
+        self._source = source
+        self._say = say
         self._read: tuple[int, ...] | None = None  # so that a missing table is said once
         self._seen: tuple[int, ...] = ()
         self._since = 0.0
@@ -38,7 +40,8 @@ class LabelWatcher:
         except OSError:
             stamp = ()
         if stamp != self._seen:
-            self._seen, self._since = stamp, now
+            self._seen = stamp
+            self._since = now
         if stamp == self._read or abs(now - self._since) < SETTLE_S:
             return
         try:
@@ -90,9 +93,11 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
     Raises:
         DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
     """
-    table, where = read_table(str(path)), f"{path}:1"
+    table = read_table(str(path))
+    where = f"{path}:1"
     if "split" in table.columns:
-        problem, fix = "has a column split", "delete it; the site's keyed split decides"
+        problem = "has a column split"
+        fix = "delete it; the site's keyed split decides"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     id_field = find_id_column(table)[1]
     if id_field in ("", "instance"):

@@ -64,7 +64,8 @@ class ReceivedObject:
         """Return its pseudonyms. Without a PatientID each study counts as one patient."""
         text = self.elements.text
         series = text("SeriesInstanceUID")
-        study, patient = text("StudyInstanceUID") or series, text("PatientID")
+        study = text("StudyInstanceUID") or series
+        patient = text("PatientID")
         if self.kind == "mask":
             (series,) = find_references(self.elements)
         if names_nobody(patient):
@@ -76,7 +77,9 @@ class ReceivedObject:
 
 def inspect_object(data: bytes) -> ReceivedObject:
     """Read the header of a DICOM file, and check that the file is whole. Pixels are not decoded."""
-    file, elements, meta = BytesIO(data), Elements({}), FileMeta("")
+    file = BytesIO(data)
+    elements = Elements({})
+    meta = FileMeta("")
     kind: Kind
     try:
         meta = read_file_meta(file, "")

@@ -72,7 +72,10 @@ class Reception:
     def __init__(
         self, scanners: Mapping[str, ScannerRule], store: StudyStore, inbox: Inbox, log: OutcomeLog
     ) -> None:
-        self._scanners, self._store, self._inbox, self._log = scanners, store, inbox, log
+        self._scanners = scanners
+        self._store = store
+        self._inbox = inbox
+        self._log = log
         self._lock = threading.Lock()
         self._transfers: WeakKeyDictionary[Association, _Transfer] = WeakKeyDictionary()
 
@@ -161,7 +164,8 @@ class Reception:
         """Remember which series the association would leave unfinished if it ended now."""
         with self._lock:
             own = self._transfers.setdefault(association, _Transfer())
-            before, own.last = own.last, keys
+            before = own.last
+            own.last = keys
             if keys is None:
                 return
             if keys.series in own.noted or keys.series in own.seen:  # an image that was taken

@@ -92,7 +92,8 @@ class ScannerTwins:
 
     def reset(self) -> None:
         """Drop what is not saved; after a failed write, the next use starts from the disk."""
-        ingest, self._ingest = self._ingest, None
+        ingest = self._ingest
+        self._ingest = None
         if ingest:
             with suppress(sqlite3.Error):
                 ingest.store.close()
@@ -113,7 +114,8 @@ class ScannerTwins:
 
 def describe_scanner(state: DeviceState) -> ScannerStatus:
     """Return the status of a real scanner. One that was never sent a phantom is trusted."""
-    shared, verdict = build_shared_status(state), state.get("qa.status", "")
+    shared = build_shared_status(state)
+    verdict = state.get("qa.status", "")
     quality = shared["q"]
     if state.lifecycle == "commissioning":
         quality = 0.5 if verdict else 1.0  # only a warning leaves it in this state

@@ -89,14 +89,19 @@ class Intake:
         say: NoticeCallback,
         on_complete: Callable[[], None],
     ) -> None:
-        self._settings, self._scanners, self._source = settings, scanners, source
-        self._open_store, self._say, self._on_complete = open_store, say, on_complete
+        self._settings = settings
+        self._scanners = scanners
+        self._source = source
+        self._open_store = open_store
+        self._say = say
+        self._on_complete = on_complete
         self._stopped = threading.Event()
         self._failure: P2pftlError | None = None
         self.port = settings.bind_address[1]
 
     def __enter__(self) -> Intake:
-        settings, source = self._settings, self._source
+        settings = self._settings
+        source = self._source
         check_intake(settings, source)
         assert isinstance(source, DicomSource)
         with ExitStack() as stack:

@@ -88,7 +88,8 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
         for (key,) in store.query("SELECT key FROM labels"):
             if may_be_same(key, patient):
                 store.query("DELETE FROM labels WHERE key = ?", key)
-    images, waiting = sum(row["images"] for row in rows), sum(not e.is_cut for e in queued)
+    images = sum(row["images"] for row in rows)
+    waiting = sum(not e.is_cut for e in queued)
     result = Withdrawal(len(rows), images, masks, waiting, answers, was_withdrawn)
     if was_withdrawn or not result.is_empty:
         _clear_cache(store)

@@ -22,8 +22,10 @@ from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
-POLL_S, RETENTION_POLL_S = 1.0, 60.0
-BATCH_OBJECTS, BATCH_BYTES = 100, 16 * 2**20
+POLL_S = 1.0
+RETENTION_POLL_S = 60.0
+BATCH_OBJECTS = 100
+BATCH_BYTES = 16 * 2**20
 # A study that was open when the node stopped may have been cut off, or its last image may have
 # been acknowledged just before. Its sender gets this many quiet times to come back, and so does
 # one that pauses within a series and keeps its association.
@@ -59,7 +61,9 @@ class Worker:
     ) -> None:
         self.inbox, self.log = Inbox(store.incoming), OutcomeLog(say)
         self._settings, self._choice, self._store = settings, source.series, store
-        self._twins, self._say, self._on_complete = twins, say, on_complete
+        self._twins = twins
+        self._say = say
+        self._on_complete = on_complete
         self._filing = Filing(store, source, twins.phantoms, bool(settings.answers), self.log)
         self._labels = None
         if settings.labels and source.has_masks:
@@ -99,7 +103,8 @@ class Worker:
         pause = self._settings.quiet_seconds if self._has_fed else POLL_S
         if due or abs(now - self._updated) >= pause:
             self._twins.update(horizon)  # first, so that a quarantine is known with its series
-            self._updated, self._has_fed = now, False
+            self._updated = now
+            self._has_fed = False
         due += [study for (study,) in pulled if study not in busy and study not in left]
         for study in due:
             if finish_study(self._store, study, self._choice, self._say):
@@ -109,7 +114,8 @@ class Worker:
 
     def _file_batch(self, entries: Sequence[Entry]) -> int:
         """File the oldest entries, and return their number."""
-        batch, size = [], 0
+        batch = []
+        size = 0
         for entry in entries[:BATCH_OBJECTS]:
             batch.append(item := self._filing.prepare(entry))
             if (size := size + len(item.copy or b"")) >= BATCH_BYTES:

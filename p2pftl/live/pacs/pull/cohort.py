@@ -85,12 +85,14 @@ def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
     if source.has_masks or not columns:
         return None
     if "split" in table.columns:
-        problem, fix = "has a column split", "delete it; the site's keyed split decides"
+        problem = "has a column split"
+        fix = "delete it; the site's keyed split decides"
         raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
     lines = tuple(line for line in table.lines if any(line[1][name] for name in columns))
     if not lines:
         return {}
-    labelled, labels = replace(table, lines=lines), {}
+    labelled = replace(table, lines=lines)
+    labels = {}
     for row in parse_manifest(labelled, None, source.targets, allow_ids=True, at_site=True).rows:
         if (cells := make_cells(row, source)) is None:
             fix = f"use {', '.join(source.get_declared_classes())}, or leave the cell empty"

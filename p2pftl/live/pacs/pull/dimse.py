@@ -38,7 +38,9 @@ IDLE_S = 5.0  # after which an association is not used again: the archive may be
 FIND_ATTEMPTS = 3
 PAUSE_S = 0.005  # before a request, which makes the loss that `_find` describes rare
 # PS3.4 table C.4-2
-_PENDING, _WARNING, _UNKNOWN_DESTINATION = (0xFF00, 0xFF01), 0xB000, 0xA801
+_PENDING = (0xFF00, 0xFF01)
+_WARNING = 0xB000
+_UNKNOWN_DESTINATION = 0xA801
 _ANY_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -51,7 +53,8 @@ class DimseArchive:
         self._link = PacsLink(
             settings.title, settings.archive.at, settings.archive.tls, (FIND, MOVE)
         )
-        self._stack, self._used = ExitStack(), 0.0
+        self._stack = ExitStack()
+        self._used = 0.0
         self._association: Association | None = None
 
     def query(self, level: Level, keyword: str, value: str, fields: Sequence[str]) -> list[Match]:
@@ -67,7 +70,8 @@ class DimseArchive:
         request = _make_request(
             "SERIES", StudyInstanceUID=series.study, SeriesInstanceUID=series.uid
         )
-        title, last = self._settings.title, Dataset()
+        title = self._settings.title
+        last = Dataset()
         with self._associate(PATIENCE_S) as association:
             for reply, _ in association.send_c_move(request, title, MOVE):
                 last = reply
@@ -121,7 +125,8 @@ class DimseArchive:
                 (_ANY_ADDRESS.get(host, host), port), CONNECT_TIMEOUT_S
             ).close()
         except OSError:
-            problem, fix = "the node's receiver has stopped", "the same command continues"
+            problem = "the node's receiver has stopped"
+            fix = "the same command continues"
             raise UsageError(codes.SITE_CHECK_FAILED, problem, fix=fix) from None
 
 

@@ -22,7 +22,8 @@ from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import SUCCESS, Association
 
 ROOM = 500  # objects that may wait when more are fetched; today's studies queue behind them
-POLL_S, STALL_S = 0.05, 120.0
+POLL_S = 0.05
+STALL_S = 120.0
 TOKEN = "sitepull"  # of its association, and so in the names of its files
 # A study that is also being sent to the node waits for the quiet time, and is left out here.
 _UNJUDGED = """
@@ -74,7 +75,8 @@ class Feeder(ExitStack):
         Raises:
             RequestFailed: if one is refused
         """
-        association, count = Association("", token=TOKEN), 0
+        association = Association("", token=TOKEN)
+        count = 0
         try:
             for count, data in enumerate(files, 1):
                 if (status := self._reception.store(data, association)) != SUCCESS:
@@ -94,7 +96,8 @@ class Feeder(ExitStack):
         self._wait(lambda: max(len(os.listdir(self._inbox.folder)) - ROOM, 0))
         self._inbox.list_entries()  # renews its count
         if self._inbox.find_shortage(0) == "disk_full":
-            problem, fix = "the disk is almost full", "free some space; the same command continues"
+            problem = "the disk is almost full"
+            fix = "free some space; the same command continues"
             raise CheckpointError(codes.DISK_FULL, problem, where=str(self.store.site), fix=fix)
 
     def wait_until_filed(self) -> None:
@@ -104,12 +107,14 @@ class Feeder(ExitStack):
         self._wait(lambda: self.store.query(_UNJUDGED)[0][0])
 
     def _wait(self, count_left: Callable[[], int]) -> None:
-        before, since = 0, 0.0
+        before = 0
+        since = 0.0
         while left := count_left():
             if self._intake:
                 self._intake.check()
             if left != before:
-                before, since = left, time.monotonic()
+                before = left
+                since = time.monotonic()
             elif time.monotonic() - since > STALL_S:
                 problem = (
                     "the fetched images are not filed: the node has stopped, or its disk is full"
@@ -122,5 +127,6 @@ class Feeder(ExitStack):
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            problem, where = "another pull is running", str(self.store.site)
+            problem = "another pull is running"
+            where = str(self.store.site)
             raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix="wait for it") from None

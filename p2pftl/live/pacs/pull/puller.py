@@ -149,7 +149,8 @@ class Puller:
 
     def _choose_series(self, archive: Archive, study: str) -> list[FoundSeries]:
         """Return the series that may be used, as far as a query tells."""
-        found, choice = find_series(archive, study), self.source.series or SeriesChoice()
+        found = find_series(archive, study)
+        choice = self.source.series or SeriesChoice()
         images = [
             series
             for series in found
@@ -212,7 +213,8 @@ class Puller:
 
     def _fetch(self, archive: Archive, series: FoundSeries) -> bool:
         is_whole = any(self._try_to_fetch(archive, series) for _ in range(ATTEMPTS))
-        store, key = self._store, self._store.pseudonymize_uid(series.uid)
+        store = self._store
+        key = self._store.pseudonymize_uid(series.uid)
         with store.transaction():
             progress = "fetched" if is_whole else "failed"
             store.query("UPDATE pulls SET progress = ? WHERE series = ?", progress, key)

@@ -40,7 +40,8 @@ class WebArchive:
         for name in ("dicomweb_client", "urllib3"):  # their lines quote addresses, with ids
             logger = logging.getLogger(name)
             logger.propagate, logger.handlers = False, [logging.NullHandler()]
-        self._name, self._deliver = settings.at, deliver
+        self._name = settings.at
+        self._deliver = deliver
         self._session = _open_session(settings)
         self._client = DICOMwebClient(
             settings.at.rstrip("/"),
@@ -114,7 +115,8 @@ def _read_secret(path: Path) -> bytes:
     except OSError:
         secret = b""
     if not re.fullmatch(rb"[^\0-\x1f]+", secret):
-        problem, fix = "holds no credentials", "write one line: USER:PASSWORD, or a bearer token"
+        problem = "holds no credentials"
+        fix = "write one line: USER:PASSWORD, or a bearer token"
         raise UsageError(codes.INVALID_SITE, problem, where=str(path), fix=fix)
     return secret
 

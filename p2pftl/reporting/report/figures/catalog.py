@@ -79,7 +79,9 @@ def _list_notes(run: RunRecord, *more: str) -> list[str]:
 
 
 def _list_curves(run: RunRecord) -> Charts:
-    history, local, lead = run.history, run.local_baseline or RunHistory(), run.metrics.leading
+    history = run.history
+    local = run.local_baseline or RunHistory()
+    lead = run.metrics.leading
     curves = [
         (key, f"Test {run.metrics[key].title}", scores, local.test_scores.get(key, {}))
         for key, scores in history.test_scores.items()
@@ -90,7 +92,8 @@ def _list_curves(run: RunRecord) -> Charts:
         ("training_loss", "Training loss", history.losses, local.losses),
     ]
     spans = run.incident_spans if len(run.incident_spans) <= MAX_MARKED_INCIDENTS else []
-    clock, marks = run.state.clock_name, [(span.start, span.number) for span in spans]
+    clock = run.state.clock_name
+    marks = [(span.start, span.number) for span in spans]
     no_transfer = run.no_transfer or RunHistory()
     for name, title, own, baseline in curves:
         if by_round := aggregate_by_round(own):
@@ -161,10 +164,12 @@ def _list_labels(run: RunRecord) -> Charts:
     bars = {name: [*run.count_labels(name).values()] for name in run.listed_twins}
     if not (bars := {twin: counts for twin, counts in bars.items() if any(counts)}):
         return
-    count, label = max(map(len, bars.values())), "number of labels"
+    count = max(map(len, bars.values()))
+    label = "number of labels"
     classes = [escape_control_characters(each) for each in run.classes]
     if run.facts.has_domains:
-        classes, label = [], f"{label}\n(each twin has classes of its own)"
+        classes = []
+        label = f"{label}\n(each twin has classes of its own)"
     if len(run.listed_twins) < len(run.summary["twins"]):
         label += f"\n(the {len(run.listed_twins)} weakest and strongest twins)"
     classes = [*classes, *(f"class {index}" for index in range(len(classes), count))][:count]

@@ -63,7 +63,8 @@ class CurveChart:
         from matplotlib.ticker import MaxNLocator
 
         xs = [band.x for band in self.bands]
-        lows, highs = [band.low for band in self.bands], [band.high for band in self.bands]
+        lows = [band.low for band in self.bands]
+        highs = [band.high for band in self.bands]
         means = (
             (self.bands, "mean of the twins", BLUE, "-", "o"),
             (self.baseline_bands, "local-only baseline", VERMILION, "--", "s"),

@@ -77,16 +77,19 @@ def _list_all_charts(
         yield name, states.title, states.chart
     for scanner in scanners:
         for (section, key), figure in list_page_figures(scanner, run).items():
-            suffix, title = "", f"{scanner.name}: {figure.title}"
+            suffix = ""
+            title = f"{scanner.name}: {figure.title}"
             if section in scanner.history.phantoms and not run:
-                suffix, title = f"_{section.replace(',', '')}", f"{title} ({section})"
+                suffix = f"_{section.replace(',', '')}"
+                title = f"{title} ({section})"
             yield f"{scanner.name}/{make_file_name(key + suffix)}", title, figure.chart
 
 
 def _add_context(scanner: ScannerRecord, chart: ControlChart) -> ControlChart:
     """Add the calendar, and the quarantines that touch the days of the chart."""
     days = [day for points in chart.lines.values() for day, _ in points]
-    first, last = min(days), max(days)
+    first = min(days)
+    last = max(days)
     return replace(
         chart,
         doubtful_days=[
@@ -104,7 +107,8 @@ def _get_learning_start(scanner: ScannerRecord) -> float | None:
 
 
 def _build_timeline(scanner: ScannerRecord, periods: Sequence[Period]) -> TimelineChart:
-    start, dated = _get_learning_start(scanner), scanner.history.dated
+    start = _get_learning_start(scanner)
+    dated = scanner.history.dated
     return TimelineChart(periods, "device day", (), start, dated)
 
 
@@ -144,7 +148,8 @@ def _list_phantom_charts(scanner: ScannerRecord, protocol: str) -> ControlCharts
     if not last.inserts:
         yield from _list_water_charts(scans, last.read_policy(scanner.policy))
     for material in last.inserts:
-        points, alarms = [], []
+        points = []
+        alarms = []
         for day, scan in scans:
             if (hu := scan.inserts.get(material)) is not None:
                 points.append((day, hu))
@@ -169,10 +174,12 @@ def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
         return [alarm for alarm in troubled if alarm[1] is not None and alarm[1] > above]  # type: ignore[misc]
 
     def build(label: str, key: str, limit: float) -> ControlChart:
-        lines, limits = {"value": collect(key)}, [(limit, f"{limit:.3g}")]
+        lines = {"value": collect(key)}
+        limits = [(limit, f"{limit:.3g}")]
         return ControlChart(label, lines, limits, mark(key, limit), from_zero=True)
 
-    limits, h = policy.limits, policy.charts.threshold
+    limits = policy.limits
+    h = policy.charts.threshold
     lines = {"value": collect("last.mean")}
     water = ControlChart("water, HU", lines, _mirror(limits.mean_hu), mark("last.mean"))
     yield "water", "CT number of water", water
@@ -189,8 +196,11 @@ def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
 
 def _build_noise_chart(scans: Scans, policy: QaPolicy) -> ControlChart:
     """Return the noise relative to the baseline, and the EWMA of its logarithm, in percent."""
-    limit, ewma_limit = 100 * policy.limits.sd_share, 100 * policy.charts.ewma_limit
-    daily, smooth, alarms = [], [], []
+    limit = 100 * policy.limits.sd_share
+    ewma_limit = 100 * policy.charts.ewma_limit
+    daily = []
+    smooth = []
+    alarms = []
     for day, scan in scans:
         if scan.values.get("baseline.sd") and scan.values.get("last.sd") is not None:
             change = 100 * (scan.values["last.sd"] / scan.values["baseline.sd"] - 1)
@@ -209,7 +219,8 @@ def _mirror(limit: float) -> list[tuple[float, str]]:
 
 def _list_dose_charts(scanner: ScannerRecord) -> ControlCharts:
     """Yield the DLP of the most frequent protocols, by day or by week."""
-    exams, day = scanner.shown_exams, scanner.history.day
+    exams = scanner.shown_exams
+    day = scanner.history.day
     for number, row in enumerate(summarize_protocol_doses(exams)[:MAX_DOSE_CHARTS], 1):
         is_daily = day(exams[-1].t) - day(exams[0].t) <= MAX_DAILY_DOSES
         period, length = ("day", 1) if is_daily else ("week", 7)
@@ -255,7 +266,8 @@ def _list_tube_charts(scanner: ScannerRecord) -> ControlCharts:
 
 
 def _list_learning_charts(scanner: ScannerRecord, run: RunHistory) -> ControlCharts:
-    history, day = scanner.history, scanner.history.day
+    history = scanner.history
+    day = scanner.history.day
     sizes = [(day(event.t), float(event.held)) for event in history.study_arrivals]
     if sizes and (shard := run.shards.get(scanner.name)):
         end = max(day(run.end_time), sizes[-1][0]), sizes[-1][1]

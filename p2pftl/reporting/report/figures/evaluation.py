@@ -145,7 +145,8 @@ def list_detector_charts(detector: Mapping[str, Any]) -> Charts:
 
 def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:
     """Yield the charts of the entry `evaluation.classifier` of a summary."""
-    positive, scores = classifier["positive_class"], classifier["by_image"]
+    positive = classifier["positive_class"]
+    scores = classifier["by_image"]
     name = escape_control_characters(positive or "")
     entries = {escape_control_characters(k): one for k, one in classifier["classes"].items()}
     roc_point = recall_point = chance = None

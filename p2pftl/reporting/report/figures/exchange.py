@@ -26,7 +26,8 @@ _INCIDENT_KINDS = {
 
 def list_exchange_charts(run: RunRecord) -> Charts:
     """Yield the graph, the bytes sent, and weights by receiver and sender."""
-    history, state = run.history, run.state
+    history = run.history
+    state = run.state
     if state.rows and not run.site:  # a site knows only its own traffic and merges
         planned = {(min(a, b), max(a, b)): 0 for a, b, *_ in run.facts.edges}
         scores = {name: row.last_score(state.split) for name, row in state.rows.items()}
@@ -41,7 +42,8 @@ def list_exchange_charts(run: RunRecord) -> Charts:
         yield "traffic", "Bytes sent", BarChart(bars, ("delivered", "lost"), label, 1e6)
     if len(state.rows) > MAX_ROWS:
         return
-    senders, twins = [*state.rows, *[CLOUD] * bool(state.cloud)], [r.name for r in state.own_rows]
+    senders = [*state.rows, *[CLOUD] * bool(state.cloud)]
+    twins = [r.name for r in state.own_rows]
     if history.influence:
         weights = [[history.influence.get((a, b), 0.0) for b in senders] for a in twins]
         labels = ("receiver", "sender", "weight over all merges")
@@ -51,7 +53,8 @@ def list_exchange_charts(run: RunRecord) -> Charts:
 
 def list_timeline(run: RunRecord) -> Charts:
     """Yield the timeline, if anything happened."""
-    spans, total = run.incident_spans, len(run.state.rows)
+    spans = run.incident_spans
+    total = len(run.state.rows)
     periods = [period for name in _select_rows(run) for period in _list_periods(run, name)]
     label = f"{run.state.clock_name}, s"
     if total > MAX_TIMELINE_ROWS:
@@ -63,7 +66,8 @@ def list_timeline(run: RunRecord) -> Charts:
 
 def _place(run: RunRecord) -> dict[str, tuple[float, float]]:
     """Return the positions of the plan, else a circle; the cloud lies above a corner."""
-    names, planned = list(run.state.rows), run.facts.positions
+    names = list(run.state.rows)
+    planned = run.facts.positions
     angles = np.linspace(0, 2 * math.pi, len(names), endpoint=False)
     points = np.c_[np.sin(angles), -np.cos(angles)]
     if planned.keys() >= set(names):
@@ -86,7 +90,8 @@ def _list_senders(history: RunHistory) -> dict[str, tuple[float, float]]:
 
 def _select_rows(run: RunRecord) -> list[str]:
     """Return all participants; of too many, those with incidents and with the lowest scores."""
-    names, state = run.history.list_working_twins(), run.state
+    names = run.history.list_working_twins()
+    state = run.state
     affected = {name for span in run.incident_spans for name in span.twins}
 
     def rank(name: str) -> tuple[bool, float]:
@@ -99,7 +104,8 @@ def _select_rows(run: RunRecord) -> list[str]:
 
 
 def _list_periods(run: RunRecord, name: str) -> Iterator[Period]:
-    history, trainings = run.history, run.history.training_times.get(name, [])
+    history = run.history
+    trainings = run.history.training_times.get(name, [])
     spans = [span for span in run.incident_spans if name in span.twins]
     start = trainings[0][0] if trainings else history.join_times.get(name, 0.0)
     end = history.end_times.get(name, history.end_time)

@@ -173,7 +173,8 @@ class Figure:
 
     def to_html(self) -> str:
         """Return the chart as an element `svg`, without title and note. It takes about 0.1 s."""
-        width, content = HTML_PAGE_WIDTH if self.is_wide else HTML_COLUMN_WIDTH, io.StringIO()
+        width = HTML_PAGE_WIDTH if self.is_wide else HTML_COLUMN_WIDTH
+        content = io.StringIO()
         # The salt keeps the names of markers and clip paths of one page apart.
         with _use_style(HTML_STYLE | {"svg.hashsalt": self.title}), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Glyph .* missing")  # the browser has the fonts

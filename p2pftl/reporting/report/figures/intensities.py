@@ -37,7 +37,8 @@ class HistogramChart:
     def draw(self, axes: Axes) -> None:
         for number, (name, shares) in enumerate(self.histograms.items()):
             turn, colour = divmod(number, len(PALETTE))
-            line, percent = _LINES[turn % len(_LINES)], 100 * np.array(shares)
+            line = _LINES[turn % len(_LINES)]
+            percent = 100 * np.array(shares)
             axes.plot(self.centres, percent, line, c=PALETTE[colour], lw=1.2, label=f" {name}")
         label = "CT number, HU" if self.unit == "HU" else "grey level"
         axes.set(xlabel=label, ylabel="% of pixels", xlim=RANGES[self.unit], ylim=(0, None))

@@ -55,7 +55,8 @@ class MatrixChart:
     @property
     def size(self) -> tuple[float, float]:
         names = _wrap_names(self.row_names)
-        rows, longest = len(names), _measure_lines(names)
+        rows = len(names)
+        longest = _measure_lines(names)
         is_wide = rows * (2 if any("\n" in name for name in names) else 1) > MAX_COLUMN_MATRIX
         if is_wide:
             return PAGE_WIDTH, min(215.0, max(130.0, 22 + 3.0 * rows))
@@ -212,7 +213,8 @@ def _write_name(
     axes: Axes, name: str, place: tuple[float, float], angle: float, area: float
 ) -> None:
     """Write a name beside a dot of `area` square points, in the direction `angle`."""
-    dx, dy = math.cos(angle), math.sin(angle)
+    dx = math.cos(angle)
+    dy = math.sin(angle)
     distance = math.sqrt(area) / 2 + 2
     axes.annotate(
         name,

@@ -134,7 +134,8 @@ def finish_day_axis(axes: Axes, learning_start: float | None, dated: bool) -> No
     formats = ["%Y", "%b", "%d %b", "%H:%M", "%H:%M", "%H:%M:%S"]
     starts = ["", "%Y", "%d %b", "%d %b", "%H:%M", "%H:%M"]  # of a year, a month, a day ...
     formatter: Any = dates.ConciseDateFormatter(locator, UTC, formats, zero_formats=starts)  # type: ignore[no-untyped-call]
-    first, last = _convert_to_time(low), _convert_to_time(high)
+    first = _convert_to_time(low)
+    last = _convert_to_time(high)
     ticks = locator.tick_values(first, last)
     shift = dates.date2num(EPOCH)  # type: ignore[no-untyped-call]  # users can change the epoch
     axes.set_xticks(ticks - shift, formatter.format_ticks(ticks))

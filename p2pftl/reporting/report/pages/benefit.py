@@ -31,10 +31,12 @@ def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
     """Yield the closing lines of a run on the shared model against the sites' own."""
     if not (entry := document.get("evaluation", {}).get("benefit")):
         return
-    metric, mean = get_metric(document), entry["mean"]
+    metric = get_metric(document)
+    mean = entry["mean"]
     if difference := mean["difference"]:
         shared, own = (format_value(mean[name][0], metric) for name in (SHARED, OWN))
-        limits, better = format_limits(difference, metric, "+"), _judge_difference(mean, metric)
+        limits = format_limits(difference, metric, "+")
+        better = _judge_difference(mean, metric)
         yield (
             f"{metric.title} {'at this site' if 'sites' in document else 'within sites'}: shared"
             f" model {shared}, own model {own}, difference"
@@ -49,7 +51,8 @@ def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
 
 def tabulate_benefit(run: RunRecord) -> Table:
     """Return each site's test result with the shared model and with its own."""
-    entry, metric = run.benefit, get_metric(run.summary)
+    entry = run.benefit
+    metric = get_metric(run.summary)
     sites = {name: entry["sites"][name] for name in run.listed_twins if name in entry["sites"]}
     if len(sites) > 1:
         sites["weighted mean"] = entry["mean"]

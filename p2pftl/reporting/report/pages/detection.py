@@ -10,7 +10,8 @@ from p2pftl.learning.tasks.box_metrics import FROC_RATES
 from p2pftl.reporting.report.pages.performance import make_cell
 from p2pftl.reporting.results.table import Table
 
-FOUND, SENSITIVITY = Metric("found", "sensitivity"), Metric("sensitivity", "sensitivity at 1 FP")
+FOUND = Metric("found", "sensitivity")
+SENSITIVITY = Metric("sensitivity", "sensitivity at 1 FP")
 FALSE_POSITIVES = Metric("false_positives", "FP per image", is_share=False)
 PRECISIONS = Metric("map_30", "mAP@0.3"), Metric("map_50", "mAP@0.5"), Metric("map_75", "mAP@0.75")
 

@@ -42,7 +42,8 @@ def render_evaluation_report(document: SummaryDict) -> str:
 
 def describe_evaluation(document: SummaryDict) -> Iterator[str]:
     """Yield the result as lines for the terminal."""
-    run, selection = _make_record(document), document["data"]["selection"]
+    run = _make_record(document)
+    selection = document["data"]["selection"]
     yield f"data {_count_data(run)}" + f": {selection}" * bool(selection)
     if run.classifier:
         yield describe_rates(run.classifier)
@@ -55,7 +56,8 @@ def describe_evaluation(document: SummaryDict) -> Iterator[str]:
 
 def _make_record(document: SummaryDict) -> RunRecord:
     """Return an evaluation as the record of a run without twins or rounds."""
-    name, data = "Model {twin} of {run}".format_map(document["model"]), document["data"]
+    name = "Model {twin} of {run}".format_map(document["model"])
+    data = document["data"]
     planned = RunPlanned(
         t=0.0, name=name, seed=0, rounds=0, classes=tuple(document["classes"]),
         synthetic=data["synthetic"], facts={"twins": {}, "data": data},
@@ -113,7 +115,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
 
 def _tabulate_task(run: RunRecord) -> dict[str, list[Table]]:
     """Return the tables of a model that is no classifier, by section."""
-    entry, metrics = run.summary["evaluation"], [*run.metrics]
+    entry = run.summary["evaluation"]
+    metrics = [*run.metrics]
     counts = {"patients": pluralize(run.facts.group), "cases": pluralize(_name_cases(run))}
     if run.facts.group in ("image", run.unit):
         del counts["patients"]

@@ -126,7 +126,8 @@ def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, object]]]:
 
 def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
     """Return what the reader of the data left out, and (text, code) of its other notes."""
-    left_out, others = [], []
+    left_out = []
+    others = []
     for note in run.summary.get("data_notes", ()):
         if match := _LEFT_OUT.fullmatch(note):
             left_out.append(" ".join(filter(None, match.groups())))
@@ -177,16 +178,16 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
         return format_metric(value, 2 if metric.is_share or is_small else 1)
 
     baseline = run.local_baseline.last_state.rows if run.local_baseline else {}
-    rows, known_pairs, has_unknown = [], [], False
+    rows = []
+    known_pairs = []
+    has_unknown = False
     for twin in run.state.honest_rows:
         values, own = (twin.metrics.get(split, {}).get(key, {}) for split in ("test", "validation"))
         local = baseline[twin.name].metrics.get("test", {}).get(key, {}) if baseline else {}
         cells = []
         for part in parts:
-            pair, is_known = (
-                (values.get(part), local.get(part)),
-                not own or own.get(part) is not None,
-            )
+            pair = (values.get(part), local.get(part))
+            is_known = not own or own.get(part) is not None
             detail = f"({format_score(pair[1])})" if baseline else ""
             cells.append(Cell(format_score(pair[0]) + "*" * (not is_known), detail))
             has_unknown |= not is_known

@@ -126,7 +126,8 @@ def tabulate_graph(run: RunRecord) -> Table:
 
 def tabulate_message(run: RunRecord) -> Table:
     """Return the content and the size of a message, compared with plain float32."""
-    state, facts = run.state, run.facts
+    state = run.state
+    facts = run.facts
     if not state.messages_sent or not (shared := facts.model.get("shared")):
         return Table([], [])
     cost = facts.predicted
@@ -148,7 +149,9 @@ def tabulate_message(run: RunRecord) -> Table:
 
 def tabulate_outcomes(run: RunRecord) -> Table:
     """Return how many messages were sent, delivered, lost and refused, with reasons."""
-    state, history, sent = run.state, run.history, run.state.messages_sent
+    state = run.state
+    history = run.history
+    sent = run.state.messages_sent
     counts = [("sent", "", sent), ("delivered", "", sent - state.messages_lost)]
     if state.is_live:
         counts[1] = ("queued", "receiver absent or done", state.messages_queued)
@@ -185,7 +188,8 @@ def tabulate_refusals(run: RunRecord) -> Table:
 
 def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
     """Return what identifies the run, and what it was made of."""
-    summary, facts = run.summary, run.facts
+    summary = run.summary
+    facts = run.facts
     identity = ("fingerprint", run.state.fingerprint) if run.site else ("digest", summary["digest"])
     left = [
         ("seed", str(summary["seed"])),

@@ -43,7 +43,8 @@ def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
         CheckpointError: E501 or E505 when the events cannot be read, E510 when the report cannot be
             written
     """
-    run, target = load_run(folder), folder / REPORT_FILE
+    run = load_run(folder)
+    target = folder / REPORT_FILE
     write_scanner_pages(run, full_scanners)
     try:
         write_atomically(target, render_run_report(run), mode=0o600)
@@ -69,7 +70,8 @@ def render_run_report(run: RunRecord) -> str:
         """Return the first of these figures that the run has and the page has not shown yet."""
         return next((figures.pop(name) for name in names if name in figures), None)
 
-    lead, audit = run.metrics.leading.key, protocol.load_audit(run)
+    lead = run.metrics.leading.key
+    audit = protocol.load_audit(run)
     has_few_twins = len(run.state.rows) <= MAX_CHART_ROWS
     by_twin = [f"{lead}_by_twin"] * has_few_twins
     first = [*by_twin, lead] if run.local_baseline else [lead, *by_twin]

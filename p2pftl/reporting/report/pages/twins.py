@@ -19,7 +19,8 @@ from p2pftl.reporting.results.run_state import VACANT
 from p2pftl.reporting.results.sites import name_total
 from p2pftl.reporting.results.table import Cell, Table
 
-MAX_SLICES, MAX_SLICE_BYTES = 24, 900_000
+MAX_SLICES = 24
+MAX_SLICE_BYTES = 900_000
 _SCANNER_COLUMNS = {
     "vendor": "vendor", "kernel": "kernel", "kvp": ">kVp", "dose": ">dose",
     "slice_mm": ">slice, mm", "hu_offset": ">offset, HU", "seen": "scanners", "speed": ">speed",
@@ -28,7 +29,9 @@ _SCANNER_COLUMNS = {
 
 def tabulate_results(run: RunRecord) -> Table:
     """Return the last scores of each listed twin."""
-    lead, names, attackers = run.metrics.leading, run.listed_twins, run.facts.attacks
+    lead = run.metrics.leading
+    names = run.listed_twins
+    attackers = run.facts.attacks
     twins = [run.summary["twins"][name] for name in names]
     columns: dict[str, Sequence[object]] = {
         "twin": [name + " (attacker)" * (name in attackers) for name in names]
@@ -79,11 +82,14 @@ def tabulate_data(run: RunRecord) -> Table:
 
 def tabulate_sites(run: RunRecord) -> Table:
     """Return a row for each twin of a live federation, and their sum."""
-    twins, total = run.summary["sites"]["twins"], run.summary["sites"]["total"]
-    positive, keys = run.classifier.get("positive_class"), [one.key for one in _list_metrics(run)]
+    twins = run.summary["sites"]["twins"]
+    total = run.summary["sites"]["total"]
+    positive = run.classifier.get("positive_class")
+    keys = [one.key for one in _list_metrics(run)]
 
     def list_results(entry: Mapping[str, Any], note: str) -> list[object]:
-        scores, weighted = entry["test"] or {}, entry.get("weighted", ())
+        scores = entry["test"] or {}
+        weighted = entry.get("weighted", ())
         rates = _compute_rates(scores, run.classes.index(positive)) if positive else []
         values = [format_metric(scores.get(key)) + "*" * (key in weighted) for key in keys]
         return [entry["train_images"] or None, entry["test_images"] or None, note, *rates, *values]
@@ -112,10 +118,12 @@ def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
     pictures: dict[str, tuple[str, str, Path]] = {}
     bytes_left = MAX_SLICE_BYTES
     for name in run.state.rows:
-        scanner, file = run.facts.get_twin(name).scanner, run.folder / f"previews/{name}-found.png"
+        scanner = run.facts.get_twin(name).scanner
+        file = run.folder / f"previews/{name}-found.png"
         key = name
         if not file.is_file():
-            key, file = repr(scanner or name), run.folder / f"previews/{name}.png"
+            key = repr(scanner or name)
+            file = run.folder / f"previews/{name}.png"
         if key not in pictures and file.is_file() and (size := file.stat().st_size) <= bytes_left:
             thickness = f", {scanner['slice_mm']:g}\u00a0mm" if "slice_mm" in scanner else ""
             pictures[key] = name, format_scanner(scanner) + thickness, file

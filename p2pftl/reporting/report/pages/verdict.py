@@ -63,7 +63,8 @@ def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     """Return the verdict on a run."""
     judge = judge_classifier if run.classifier else _judge_leading_metric
     quality, comparison, figures = judge_detector(run) if run.detector else judge(run)
-    faults, limits = [fault for fault in _list_faults(run) if fault], list(_list_limits(run))
+    faults = [fault for fault in _list_faults(run) if fault]
+    limits = list(_list_limits(run))
     if audit:
         found = format_sentence(f"privacy audit: {audit.verdict[0]}")
         (faults if audit.exposes_patients else limits).append(found)
@@ -106,7 +107,8 @@ def name_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
 def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     """Return a sentence on its quality, one on local training, and its key figures."""
     classifier = run.classifier
-    scores, positive = classifier["by_image"], classifier["positive_class"]
+    scores = classifier["by_image"]
+    positive = classifier["positive_class"]
     mean = "" if positive is not None else "mean "
     figures = [
         make_key_figure(f"{mean}sensitivity", scores["sensitivity"], _SHARE),
@@ -130,7 +132,8 @@ def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
 
 def _describe_classifier(run: RunRecord) -> str:
     classifier = run.classifier
-    scores, positive = classifier["by_image"], classifier["positive_class"]
+    scores = classifier["by_image"]
+    positive = classifier["positive_class"]
     kind = "synthetic " * run.synthetic + "internal " * any(
         m.test == "left_out" for m in run.metrics
     )
@@ -153,7 +156,8 @@ def _describe_classifier(run: RunRecord) -> str:
         )
     row = run.classes.index(positive)
     cases, others = (classifier["confusion"][label] for label in (row, 1 - row))
-    total, found = round(sum(cases)), round(cases[row])
+    total = round(sum(cases))
+    found = round(cases[row])
     return (
         f"On {tested}, {who} finds {found:,} of the {total:,} with “{positive}” and misses"
         f" {total - found:,}; it raises a false alarm for {round(others[row]):,} of the"
@@ -163,7 +167,8 @@ def _describe_classifier(run: RunRecord) -> str:
 
 def judge_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     """Return how good a detector is, how it compares with local training, and its key figures."""
-    scores, lead = run.detector["all"], run.metrics["map_50"]
+    scores = run.detector["all"]
+    lead = run.metrics["map_50"]
     figures = [
         make_key_figure("sensitivity", scores["found"], _SHARE),
         make_key_figure("FP per image", scores["false_positives"], Metric("rate", is_share=False)),
@@ -179,9 +184,11 @@ def judge_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
 
 
 def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
-    summary, (lead, *others) = run.summary, run.metrics.headline
+    summary = run.summary
+    (lead, *others) = run.metrics.headline
     estimated = summary.get("evaluation", {}).get("leading", {})
-    value, local = summary["mean"].get(lead.key), summary.get("local_baseline")
+    value = summary["mean"].get(lead.key)
+    local = summary.get("local_baseline")
     figures = [make_key_figure(f"test {lead.title}", estimated.get("value") or [value, None], lead)]
     figures += [
         make_key_figure(metric.title, [summary["mean"].get(metric.key), None], metric)
@@ -195,12 +202,14 @@ def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
 
 
 def _describe_mean(run: RunRecord) -> str:
-    summary, lead = run.summary, run.metrics.leading
+    summary = run.summary
+    lead = run.metrics.leading
     if "sites" in summary:
         return format_sentence("; ".join(describe_site_scores(summary)))
     if (value := summary["mean"].get(lead.key)) is None:
         return "No twin was scored on the test set."
-    twins, worst = "honest twins" if summary.get("attackers") else "twins", summary.get("worst")
+    twins = "honest twins" if summary.get("attackers") else "twins"
+    worst = summary.get("worst")
     text = f"The mean test {lead.title} of the {twins} is {format_value(value, lead)}"
     if worst and abs((weakest := summary["twins"][worst]["test"][lead.key]) - value) > 1e-6:
         text += f", and that of the weakest, {worst}, is {format_value(weakest, lead)}"
@@ -284,7 +293,8 @@ def list_classifier_limits(run: RunRecord) -> Iterator[str]:
 
 
 def _list_limits(run: RunRecord) -> Iterator[str]:
-    test, group = run.summary.get("evaluation", {}).get("flow", {}).get("test"), run.facts.group
+    test = run.summary.get("evaluation", {}).get("flow", {}).get("test")
+    group = run.facts.group
     for metric in run.metrics.leading_on_all_tests:
         is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
         if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
@@ -292,7 +302,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     yield from list_classifier_limits(run)
     if run.detector:
         yield "False positives are per image, so a whole scan has many times more."
-    state, honest = run.state, run.state.honest_rows
+    state = run.state
+    honest = run.state.honest_rows
     if state.status and (early := sum(row.round < state.rounds for row in honest)):
         yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."
     if run.facts.has_partners and state.status and not run.history.has_merged:

@@ -48,10 +48,8 @@ def render_scanner_page(
     protocols = []
     for name, all_scans in scanner.protocols.items():
         scans = scanner.list_shown_phantoms(name)
-        policy, table = (
-            scans[-1].read_policy(scanner.policy),
-            tables.build_phantom_table(scanner, scans),
-        )
+        policy = scans[-1].read_policy(scanner.policy)
+        table = tables.build_phantom_table(scanner, scans)
         protocols.append(ProtocolSection(name, scans, len(all_scans), policy, table))
     return render_page(
         "scanner/page.html",

@@ -52,7 +52,8 @@ def _format_cell(value: object) -> object:
 def _list_water_rows(scanner: ScannerRecord) -> Rows:
     for label, scans in scanner.protocols.items():
         for scan in (scan for scan in scans if not scan.inserts):
-            values, limits = scan.values, scan.read_policy(scanner.policy).limits
+            values = scan.values
+            limits = scan.read_policy(scanner.policy).limits
             measured = (values[key] for key in WATER_VALUES.values())
             allowed = limits.mean_hu, 100 * limits.sd_share, limits.unif_hu
             yield scan.t, (label, values["status"], values["reason"], *measured, *allowed)

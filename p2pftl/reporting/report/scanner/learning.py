@@ -41,7 +41,8 @@ class Learning:
 
 def build_learning(run: RunRecord, name: str) -> Learning:
     """Collect what the twin `name` did about its scanner."""
-    device, shard = run.history.devices[name], run.history.shards.get(name)
+    device = run.history.devices[name]
+    shard = run.history.shards.get(name)
     state = run.state.fleet.find_scanner(name) or ScannerState()
     merges = run.history.merge_weights.get(name, ())
     rows = []
@@ -118,7 +119,8 @@ def _list_pictures(run: RunRecord, name: str) -> list[tuple[str, Path]]:
             files.append((f"{incident}: before and after, and what changed", file))
     results = "what its model makes of test images"
     files.append((f"at the end: {results}", previews / f"{name}-found.png"))
-    pictures, bytes_left = [], MAX_PICTURE_BYTES
+    pictures = []
+    bytes_left = MAX_PICTURE_BYTES
     for caption, file in files:
         if file.is_file() and (size := file.stat().st_size) <= bytes_left:
             pictures.append((caption, file))

@@ -84,7 +84,8 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
     chosen = _choose_charts([each for each in scanners if each.name not in asked], figures)
     folder = record.folder / TWINS_FOLDER
     for scanner in scanners:
-        name, own = scanner.name, figures[scanner.name]
+        name = scanner.name
+        own = figures[scanner.name]
         drawn = {key: own[key] for key in own if name in asked or (name, key) in chosen}
         page = render_scanner_page(
             scanner,

@@ -10,7 +10,8 @@ from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.reporting.results.table import Cell, Table
 from p2pftl.scanner.state.exam_doses import Quartiles, summarize_protocol_doses
 
-LAST_PHANTOMS, EARLIER_PROBLEMS = 5, 10
+LAST_PHANTOMS = 5
+EARLIER_PROBLEMS = 10
 MAX_EVENTS = 60
 # value of a phantom -> heading, decimals
 WATER_COLUMNS = {
@@ -88,14 +89,17 @@ def build_dose_table(scanner: ScannerRecord) -> Table:
 
 def build_event_table(scanner: ScannerRecord) -> Table:
     """Return what happened last: in order for a simulated scanner, newest first for a real one."""
-    history, events = scanner.history, scanner.history.list_events()
+    history = scanner.history
+    events = scanner.history.list_events()
     rows = [(history.format_time(t), kind, text) for t, kind, text in events[-MAX_EVENTS:]]
     caption = f"The last {len(rows)} of {len(events):,}." if len(rows) < len(events) else ""
     return Table(("when", "what", ""), rows[::-1] if history.dated else rows, caption)
 
 
 def _describe_scanner(scanner: ScannerRecord, link: str) -> dict[str, object]:
-    history, exams, protocol = scanner.history, scanner.patient_exams, scanner.water_protocol
+    history = scanner.history
+    exams = scanner.patient_exams
+    protocol = scanner.water_protocol
     last = max((scans[-1] for scans in history.phantoms.values()), key=lambda s: s.t, default=None)
     water = history.phantoms[protocol][-1].values if protocol else None
     health = [(value, part) for part, value in scanner.health.items() if value is not None]

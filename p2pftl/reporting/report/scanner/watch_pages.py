@@ -35,7 +35,8 @@ RELOAD_S = 30
 MIN_PAUSE_S, MAX_PAUSE_S = 5.0, 300.0  # between two writes of a watch
 MAX_WRITING_SHARE = 0.05  # of a watch's time, however long its logs are
 # age at which a page calls itself old: that of a running watch, and one that a daily job may renew
-WATCH_LIFETIME_S, DAILY_LIFETIME_S = 900.0, 26 * 3600.0
+WATCH_LIFETIME_S = 900.0
+DAILY_LIFETIME_S = 26 * 3600.0
 PAGE_SCRIPT = (
     'const old = document.getElementById("old"); old.hidden = Date.now() < +old.dataset.after;'
     f" setTimeout(() => location.reload(), {1000 * RELOAD_S});"
@@ -126,7 +127,8 @@ def _render_pages(
     watch = Watch(format_local_time(now), None if simulated and not real else now + lifetime)
     pages = {}
     for scanner in scanners:
-        name, title = scanner.name, _format_title(scanner.name, [scanner])
+        name = scanner.name
+        title = _format_title(scanner.name, [scanner])
         figures = {key: keep((name, key), new) for key, new in list_page_figures(scanner).items()}
         page = render_scanner_page(scanner, title, figures, watch=watch, policy=watch.policy)
         pages[_get_page_file(name)] = page
@@ -167,17 +169,20 @@ class PageUpdater:
     """
 
     def __init__(self, folder: Path, say: Callable[[str], None], *, once: bool = False) -> None:
-        self._folder, self._say = folder, say
+        self._folder = folder
+        self._say = say
         self._lifetime = DAILY_LIFETIME_S if once else WATCH_LIFETIME_S
         self._heads: list[str] = []
         self._unwritten: Mapping[str, DeviceLog] | None = None
-        self._written, self._pause = float("-inf"), MIN_PAUSE_S
+        self._written = float("-inf")
+        self._pause = MIN_PAUSE_S
         self._last_line = self.problem = ""
         self._drawn: dict[object, Figure] = {}
 
     def update(self, logs: Mapping[str, DeviceLog], *, urgent: bool = False) -> None:
         """Write the pages if the logs have changed or the pages are ageing; at once if `urgent`."""
-        heads, start = [log.head_hash for log in logs.values()], time.monotonic()
+        heads = [log.head_hash for log in logs.values()]
+        start = time.monotonic()
         pause = MAX_PAUSE_S if heads == self._heads else self._pause
         self._unwritten = None if heads == self._heads else logs
         if urgent or start - self._written >= pause:
@@ -193,7 +198,8 @@ class PageUpdater:
 
     def _write(self, logs: Mapping[str, DeviceLog]) -> None:
         self._unwritten = None
-        now, lifetime = time.time(), self._lifetime
+        now = time.time()
+        lifetime = self._lifetime
         try:
             scanners = [ScannerRecord.from_log(name, logs[name], now) for name in sorted(logs)]
             write_watch_pages(self._folder, scanners, now, lifetime, self._drawn)

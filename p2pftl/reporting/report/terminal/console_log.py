@@ -147,7 +147,8 @@ class PlainDisplay:
 
     def _print_pending_note(self) -> None:
         """Print the last note, which is held back to count how often it is repeated."""
-        note, self._pending_note = self._pending_note, None
+        note = self._pending_note
+        self._pending_note = None
         if note is not None:
             self._print_line(
                 f"[{format_seconds(note.t):>9}] {TONE_MARKS[note.tone]}{format_note(note)}"

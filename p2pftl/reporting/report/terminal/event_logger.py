@@ -26,7 +26,9 @@ class EventLogger:
     """
 
     def __init__(self, state: RunState) -> None:
-        self._state, self._round, self._note_count = state, 0, 0
+        self._state = state
+        self._round = 0
+        self._note_count = 0
 
     def __call__(self, event: events.Event) -> None:
         state = self._state

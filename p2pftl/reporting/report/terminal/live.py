@@ -135,7 +135,8 @@ class LiveDisplay:
         return (self._ended_at if self._ended_at is not None else self._now()) - self._started_at
 
     def _render_title(self, width: int) -> RenderableType:
-        run_state, plan = self.run_state, self.run_state.plan
+        run_state = self.run_state
+        plan = self.run_state.plan
         left = Text(" p2pftl", style="bold cyan")
         right = Text.assemble(("  wall ", "dim"), format_wall_time(self._measure_wall_time()))
         if run_state.rows and not run_state.is_live:
@@ -266,5 +267,6 @@ def _justify_line(left: Text, right: Text, width: int) -> Text:
     left.truncate(max(0, width - right.cell_len - 2), overflow="ellipsis")
     gap = max(1, width - left.cell_len - right.cell_len - 1)
     line = Text.assemble(left, " " * gap, right)
-    line.no_wrap, line.overflow = True, "ellipsis"
+    line.no_wrap = True
+    line.overflow = "ellipsis"
     return line

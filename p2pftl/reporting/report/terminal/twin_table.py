@@ -60,7 +60,8 @@ class TwinTable:
     """The table of twins, with the columns that fit the width and the twins that fit the height."""
 
     def __init__(self, run_state: RunState, width: int, max_rows: int) -> None:
-        self.run_state, self.width = run_state, width
+        self.run_state = run_state
+        self.width = width
         self.split = run_state.split
         values = [
             value
@@ -78,8 +79,10 @@ class TwinTable:
 
     def build_table(self) -> Table:
         """Return the table of the visible twins, and of the cloud if there is one."""
-        width, round_width = self.width, 2 * len(f"{self.run_state.rounds}") + 1
-        has_devices, wide = self.run_state.fleet.has_scanners, width >= 110
+        width = self.width
+        round_width = 2 * len(f"{self.run_state.rounds}") + 1
+        has_devices = self.run_state.fleet.has_scanners
+        wide = width >= 110
         has_image_counts = any(
             scanner.training_images is not None
             for scanner in self.run_state.fleet.scanners.values()
@@ -149,7 +152,9 @@ class TwinTable:
         scanner = self.run_state.fleet.find_scanner(row.name)
         state = row.state
         if row.name in self.run_state.suspicion.suspects:
-            mark, style, state = "!", "bold red", "suspected"
+            mark = "!"
+            style = "bold red"
+            state = "suspected"
         cells: dict[str, RenderableType] = {
             "twin": Text(row.name, style="bold"),
             "scanner": _abbreviate_vendor(row.scanner) if self.abbreviates_vendors else row.scanner,
@@ -257,7 +262,8 @@ def _draw_sparkline(values: list[float], low: float, high: float) -> str:
 
 def _format_partners(names: tuple[str, ...]) -> str:
     """Join names and write a prefix that repeats only once: "ct-02 08 cloud"."""
-    words, last_prefix = [], ""
+    words = []
+    last_prefix = ""
     for name in names:
         prefix, dash, suffix = name.rpartition("-")
         words.append(suffix if dash and prefix == last_prefix else name)

@@ -74,7 +74,8 @@ def _renumber_patients(sites: Sequence[SiteEstimates], model: str) -> Iterator[E
 
 
 def _describe(site: SiteEstimates) -> dict[str, object]:
-    shared, own = site.by_model[SHARED], site.by_model[OWN]
+    shared = site.by_model[SHARED]
+    own = site.by_model[OWN]
     return {
         "cases": site.cases,
         "patients": site.patients,

@@ -18,8 +18,10 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.intervals import DIGITS, Bools, Floats, Integers, compute_log_odds
 
-MAX_SITE_ALONE, MAX_SITE_SHARE = 0.75, 0.15
-MIN_PATIENTS, MIN_GAP = 30, 0.4
+MAX_SITE_ALONE = 0.75
+MAX_SITE_SHARE = 0.15
+MIN_PATIENTS = 30
+MIN_GAP = 0.4
 """With fewer test patients, or a gap of fewer standard deviations, the site share is noise."""
 
 
@@ -64,9 +66,12 @@ def assess_sites(
     counts = np.array([own for own in labels.values() if sum(own)], np.float64)
     if len(counts) < 2 or counts.any(0).sum() < 2:
         return None
-    totals, aurocs, is_inseparable = counts.sum(1), [], False
+    totals = counts.sum(1)
+    aurocs = []
+    is_inseparable = False
     for positives in counts.T[counts.any(0)]:
-        negatives, shares = totals - positives, positives / totals
+        negatives = totals - positives
+        shares = positives / totals
         wins = (1 + np.sign(shares[:, None] - shares)) / 2
         aurocs.append(float(positives @ wins @ negatives / positives.sum() / negatives.sum()))
         is_inseparable |= not positives @ negatives
@@ -97,7 +102,8 @@ def _measure_class(scores: Floats, is_in: Bools, sites: Integers, weights: Float
     gap = float(np.diff(sums.sum(1) / counts.sum(1))[0])
     if not np.ptp(scores) or gap <= MIN_GAP * np.sqrt(np.cov(scores, aweights=weights, ddof=0)):
         return None
-    counts, sums = counts[:, has_both], sums[:, has_both]
+    counts = counts[:, has_both]
+    sums = sums[:, has_both]
     within = np.average(np.diff(sums / counts, axis=0)[0], weights=counts.prod(0) / counts.sum(0))
     return round(1 - float(within) / gap, DIGITS)
 
@@ -111,7 +117,8 @@ def assess_live_sites(
         labels: patients of each class by site, where known
         confusions: test matrix [true, predicted] by site, where known
     """
-    matrices, share = np.array([*confusions.values()], np.float64), None
+    matrices = np.array([*confusions.values()], np.float64)
+    share = None
     if len(matrices) > 1 and matrices.sum() >= MIN_PATIENTS:
         sites, true, predicted = cells = np.nonzero(matrices)
         share = measure_site_share(

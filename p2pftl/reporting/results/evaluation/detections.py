@@ -116,13 +116,15 @@ class ScoredDetections:
 
     def estimate_precision(self, iou: float) -> Estimate | None:
         """Return pycocotools' mean average precision, with a variance by the delta method."""
-        level, share = IOUS.index(iou), self._estimate_hits(self.thresholds, None)
+        level = IOUS.index(iou)
+        share = self._estimate_hits(self.thresholds, None)
         if share is None or share.sizes is None:
             return None
         kinds = np.unique(np.concatenate(self.truth.kinds))
         by_image = np.mean([self._measure_influence(level, kind) for kind in kinds], axis=0)
         influence = np.asarray(np.bincount(self.patients, by_image), float)
-        value, (least, most) = float(self.matches.precisions[level]), share.sizes
+        value = float(self.matches.precisions[level])
+        (least, most) = share.sizes
         if (variance := float(influence @ influence)) > 1e-20 and 0 < value < 1:
             least = min(least, value * (1 - value) / variance)  # false positives scatter too
         return Estimate(value, influence, share.patients, (least, most))
@@ -131,7 +133,8 @@ class ScoredDetections:
         """Return the derivative of the precision's mean over a class by each image's weight."""
         matches = self.matches
         own = (matches.boxes[:, 5] == kind) & (matches.is_hit[level] | matches.is_false[level])
-        hits, ranks = matches.is_hit[level, own], np.arange(1, own.sum() + 1)
+        hits = matches.is_hit[level, own]
+        ranks = np.arange(1, own.sum() + 1)
         precisions = hits * np.cumsum(hits) / ranks
         raised, lowered = (np.cumsum((part / ranks)[::-1])[::-1] for part in (hits, precisions))
         gains = np.bincount(matches.rows[own], precisions + hits * raised - lowered, matches.images)
@@ -140,9 +143,11 @@ class ScoredDetections:
         return influence
 
     def _estimate_hits(self, thresholds: Floats, counted: Bools | None) -> Estimate | None:
-        rows, scores = self.matches.finding_rows, self.matches.finding_scores
+        rows = self.matches.finding_rows
+        scores = self.matches.finding_scores
         if counted is not None:
-            rows, scores = rows[counted], scores[counted]
+            rows = rows[counted]
+            scores = scores[counted]
         hits = self._count_by_image(rows[scores > thresholds[rows]])
         return estimate_share(hits, self._count_by_image(rows), self.patients)
 
@@ -168,7 +173,8 @@ def summarize_detections(
         classes: names, with the background first
     """
     truth = models[0].truth
-    kinds, spacings = np.concatenate(truth.kinds), truth.spacings or (1.0,) * len(truth)
+    kinds = np.concatenate(truth.kinds)
+    spacings = truth.spacings or (1.0,) * len(truth)
     sizes = np.concatenate([measure_diameters(b) * spacings[k] for k, b in enumerate(truth.boxes)])
     unit = "mm" if truth.spacings else "pixels"
     by_size = {

@@ -104,8 +104,11 @@ class ScoredPredictions:
 
     def score_class(self, label: int) -> Estimates:
         """Return sensitivity, specificity, PPV, NPV and AUROC of one class against the rest."""
-        true, predicted, patients = self.truth[:, label], self.predicted[:, label], self.patients
-        found, cleared = true * predicted, (1 - true) * (1 - predicted)
+        true = self.truth[:, label]
+        predicted = self.predicted[:, label]
+        patients = self.patients
+        found = true * predicted
+        cleared = (1 - true) * (1 - predicted)
         return {
             "sensitivity": estimate_share(found, true, patients),
             "specificity": estimate_share(cleared, 1 - true, patients),
@@ -168,9 +171,11 @@ class ScoredPredictions:
         With more than two classes, of the predicted class.
         """
         if self.positive is None:
-            stated, is_true = self.probabilities.max(2), self.probabilities.argmax(2) == self.labels
+            stated = self.probabilities.max(2)
+            is_true = self.probabilities.argmax(2) == self.labels
         else:
-            stated, is_true = self.probabilities[..., self.positive], self.labels == self.positive
+            stated = self.probabilities[..., self.positive]
+            is_true = self.labels == self.positive
         count = 10 if len(self.labels) >= MANY_IMAGES else 5
         bins = np.searchsorted(np.linspace(0, 1, count + 1)[1:-1], stated)
         for is_in in (bins == number for number in range(count)):

@@ -212,7 +212,8 @@ def _measure_site_share(run: RunAnswers) -> float | None:
 def _pair_sites(
     test: HeldOutSet, shared: Mapping[str, Estimate | None], own: Mapping[str, Estimate | None]
 ) -> dict[str, SiteEstimates]:
-    sites, paired = np.array(test.sites, str), {}
+    sites = np.array(test.sites, str)
+    paired = {}
     for name, estimate in shared.items():
         if estimate and own.get(name):
             patients = test.patients[sites == name]
@@ -225,7 +226,8 @@ def _compare_within_sites(
     run: RunAnswers, local: Mapping[str, TwinAnswers]
 ) -> dict[str, SiteEstimates]:
     """Return the AUROCs of each twin that has a model of its own, and test images."""
-    sites, estimates = np.array(run.test.sites, str), {}
+    sites = np.array(run.test.sites, str)
+    estimates = {}
     for name, twin in run.twins.items():
         is_own = sites == name
         if is_own.any() and (twin.heads or name in local):
@@ -254,7 +256,8 @@ def summarize_classifier(
     run: RunAnswers, answers: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, object]:
     """Return the entry `evaluation.classifier` for the joined `answers` of a run."""
-    positive, patients = answers.positive, answers.pool_patients()
+    positive = answers.positive
+    patients = answers.pool_patients()
     thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
     # A block is of one class by construction, so its mean would make use of the labels.
     has_patients = run.test.has_patients and len(patients.labels) > 0
@@ -284,7 +287,8 @@ def summarize_classifier(
 def _compare_classifiers(
     answers: ScoredPredictions, local: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, object]:
-    scores, local_scores = answers.score(), local.score()
+    scores = answers.score()
+    local_scores = local.score()
     differences = {
         key: score - other if score and (other := local_scores[key]) else None
         for key, score in scores.items()
@@ -299,7 +303,8 @@ def _compare_classifiers(
 def _compare_auroc(answers: ScoredPredictions, baseline: Floats) -> dict[str, object]:
     """Return the AUROC of other probabilities [N, classes], and the model's paired lead."""
     other = replace(answers, probabilities=baseline[None], thresholds=answers.thresholds[:1])
-    own, auroc = answers.score()["auroc"], other.score()["auroc"]
+    own = answers.score()["auroc"]
+    auroc = other.score()["auroc"]
     return list_intervals({"auroc": auroc, "difference": own - auroc if own and auroc else None})
 
 

@@ -10,7 +10,8 @@ from p2pftl.core.intervals import Estimate, average_models
 from p2pftl.reporting.results.evaluation.summary import RunAnswers, estimate_leading_metric
 from p2pftl.reporting.results.run_state import RunState
 
-TRANSFER, EXCHANGE = "transfer", "exchange"
+TRANSFER = "transfer"
+EXCHANGE = "exchange"
 Answered = tuple[RunAnswers, RunState]
 
 

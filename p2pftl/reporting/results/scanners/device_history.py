@@ -154,7 +154,8 @@ class DeviceHistory:
             case "happened":
                 self.incidents.append((t, str(data["text"])))
             case "quarantine":
-                since, reason = float(data["since"]), str(data["reason"])
+                since = float(data["since"])
+                reason = str(data["reason"])
                 detected = self.quarantines[since].detected_at if since in self.quarantines else t
                 self.quarantines[since] = QuarantineWindow(since, detected, data["until"], reason)
 

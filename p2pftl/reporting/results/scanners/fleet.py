@@ -105,7 +105,8 @@ class ScannerFleet:
 def _update_lifecycle(
     scanner: ScannerState, event: events.DeviceChanged
 ) -> tuple[Tone, str] | None:
-    before, status_before = scanner.lifecycle, scanner.status
+    before = scanner.lifecycle
+    status_before = scanner.status
     was_doubtful = scanner.quality == DOUBTFUL_QUALITY
     scanner.lifecycle, scanner.status, scanner.reason = event.lifecycle, event.status, event.reason
     scanner.quality, scanner.health = event.quality, event.health

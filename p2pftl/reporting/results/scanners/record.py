@@ -75,13 +75,15 @@ class ScannerRecord:
         history = DeviceHistory(calendar.day_s, dated=calendar.installed is None)
         for entry in log.entries:
             history.add_fact(entry.fact.kind, entry.fact.t, entry.fact.data)
-        first, last = 0.0, history.days_lived
+        first = 0.0
+        last = history.days_lived
         if history.dated:
             # files come in any order, so the log may have been created later than its first phantom
             times = [t for t, _, _ in history.lifecycle_changes] + [t for t, _ in history.services]
             history.lifecycle_changes[0] = (min(times), *history.lifecycle_changes[0][1:])
             # whole days, so that a watch need not draw its timeline again at each update
-            first, last = history.day(min(times)), math.floor(history.day(max(now, *times))) + 1
+            first = history.day(min(times))
+            last = math.floor(history.day(max(now, *times))) + 1
         return cls(
             name,
             history,
@@ -160,7 +162,8 @@ class ScannerRecord:
         return [exam for exam in self.exams if self.exams[-1].t - exam.t < seconds]
 
     def list_shown_phantoms(self, protocol: str) -> list[Phantom]:
-        scans, day = self.history.phantoms[protocol], self.history.day
+        scans = self.history.phantoms[protocol]
+        day = self.history.day
         return [scan for scan in scans if day(scans[-1].t) - day(scan.t) <= self.shown_days]
 
 

@@ -37,7 +37,8 @@ NODULE_HU = {
     "ground_glass": -590.0,
     "calcified": 420.0,
 }
-CONSOLIDATION_HU, BRONCHOGRAM_HU = 32.0, -930.0
+CONSOLIDATION_HU = 32.0
+BRONCHOGRAM_HU = -930.0
 LESION_LEVELS = (0.18, 0.82)  # range of lesions from lung apex (0) to base (1)
 # ranges of the half axes of a focus in mm, its density in HU, and Opacity.core
 FOCUS_MM = {"ggo": (24.0, 46.0), "consolidation": (32.0, 56.0), "mixed": (28.0, 50.0)}
@@ -101,7 +102,8 @@ class Nodule:
 
     def apply(self, lung: LungSlice) -> tuple[Plane, Plane]:
         """Return the lung with the nodule in HU, and the fraction of each pixel it covers."""
-        hu, share = lung.hu.copy(), np.zeros_like(lung.hu)
+        hu = lung.hu.copy()
+        share = np.zeros_like(lung.hu)
         if abs(lung.z - self.centre[2]) > 1.1 * self.diameter + 2:
             return hu, share
         reach = 1.2 * self.diameter + 3 * lung.pixel
@@ -258,7 +260,8 @@ def _draw_opacity(build: PatientBuild, seed: int, pathology: Pathology) -> Opaci
     count = int(generator.integers(2, 7))
     side = float(generator.choice([0, 0, -1, 1]))
     level = float(generator.uniform(*LESION_LEVELS))
-    centres, axes = [], []
+    centres = []
+    axes = []
     for i in range(count):
         focus = make_generator(seed, "focus", i)
         size = focus.uniform(*FOCUS_MM[pathology]) * build.scale

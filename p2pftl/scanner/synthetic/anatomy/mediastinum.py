@@ -18,7 +18,8 @@ from p2pftl.scanner.synthetic.anatomy.shapes import (
 from p2pftl.scanner.synthetic.anatomy.wall import Tissue
 
 EPICARDIAL_FAT, MYOCARDIUM = -92.0, 50.0  # HU
-AIRWAY_WALL, AIRWAY_LUMEN = 10.0, -988.0
+AIRWAY_WALL = 10.0
+AIRWAY_LUMEN = -988.0
 
 
 @dataclass(frozen=True)

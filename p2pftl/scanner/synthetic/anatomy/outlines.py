@@ -30,7 +30,9 @@ CAVITY_LEVELS = (0.0, 0.06, 0.2, 0.45, 0.75, 1.0)
 CAVITY_WIDTH = (0.42, 0.60, 0.83, 0.97, 1.0, 0.98)
 CAVITY_DEPTH = (0.55, 0.68, 0.85, 0.97, 1.0, 1.02)
 # levels at which the domes of the diaphragm begin and the heart ends
-RIGHT_DOME, LEFT_DOME, HEART_FLOOR = 0.77, 0.83, 0.91
+RIGHT_DOME = 0.77
+LEFT_DOME = 0.83
+HEART_FLOOR = 0.91
 FAR = 300.0  # mm; larger than any distance in an image
 
 
@@ -63,10 +65,13 @@ def outline_organs(build: PatientBuild, x: Plane, y: Plane, u: Level) -> OrganOu
 
 def outline_cavity(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
     """Return the inner surface of the ribs: a rounded box with two gutters beside the spine."""
-    s, taper = build.scale, interpolate_levels(u, CAVITY_LEVELS, CAVITY_WIDTH)
+    s = build.scale
+    taper = interpolate_levels(u, CAVITY_LEVELS, CAVITY_WIDTH)
     depth = build.chest_depth * interpolate_levels(u, CAVITY_LEVELS, CAVITY_DEPTH)
     chest = superellipse_distance(x, y, 0, 2 * s, build.chest_width * taper, depth, 2.3)
-    cy, a, b = 50 * s * taper * build.aspect, 60 * s * taper, 57 * s * taper * build.aspect
+    cy = 50 * s * taper * build.aspect
+    a = 60 * s * taper
+    b = 57 * s * taper * build.aspect
     for side in (-1, 1):
         gutter = ellipse_distance(x, y, side * 62 * s * taper, cy, a, b)
         chest = smooth_union(chest, gutter, 14)
@@ -96,7 +101,8 @@ def outline_heart(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
 
 def outline_mediastinum(build: PatientBuild, x: Plane, y: Plane, u: Level, heart: Plane) -> Plane:
     """Return the space between the lungs: spine, great vessels, hila and `heart`."""
-    s, spine = build.scale, build.spine_y
+    s = build.scale
+    spine = build.spine_y
     shape = ellipse_distance(x, y, 0, spine + 8, 23 * s, 30 * s)
     width = interpolate_levels(u, (0, 0.2, 0.35, 0.6, 1), (36, 36, 33, 23, 17)) * s
     centre = ellipse_distance(x, y, 2 * s, 8 * s, width, 52 * s)

@@ -54,7 +54,9 @@ class SyntheticPatient:
         *,
         kvp: float = REFERENCE_KV,
     ) -> None:
-        self.seed, self.pathology, self.size = seed, pathology, size
+        self.seed = seed
+        self.pathology = pathology
+        self.size = size
         self.build: PatientBuild = draw_patient_build(seed, kvp)
         self.fov_mm = fov_mm or self.build.fov_mm
         self.trees = grow_lung_trees(self.build, seed)
@@ -116,7 +118,8 @@ class SyntheticPatient:
 
     def _render_subslice(self, z: float, thickness: float) -> tuple[Plane, ...]:
         """Return HU, and the share of each structure in each pixel."""
-        build, u = self.build, z / self.build.lung_mm
+        build = self.build
+        u = z / self.build.lung_mm
         grain, patches, relief, second = (
             t.sample_plane(z, self.size, self.fov_mm)
             for t in (self.grain, self.patches, self.relief, self.second_relief)
@@ -131,7 +134,8 @@ class SyntheticPatient:
         inside = canvas.coverage(shapes.lungs)
         vessels = rasterize_beads(self.trees.vessels, z, thickness, self.size, self.pixel_mm)
         lung = self._render_lung(canvas, z, thickness, tissue, vessels)
-        hu, lesion_share = lung.hu, np.zeros_like(inside)
+        hu = lung.hu
+        lesion_share = np.zeros_like(inside)
         for lesion in self.lesions:
             with_lesion, share = lesion.apply(lung)
             hu = np.maximum(hu, with_lesion) if lesion is not self.lesions[0] else with_lesion
@@ -155,12 +159,14 @@ class SyntheticPatient:
         )
         hu = hu + 0.7 * np.clip(with_wall - lumen, 0, 1) * (BRONCHUS_WALL - hu)
         hu = hu + lumen * (BRONCHUS - hu)
-        x, y = canvas.straight_x, canvas.straight_y
+        x = canvas.straight_x
+        y = canvas.straight_y
         return LungSlice(x, y, z, self.pixel_mm, parenchyma, hu, lumen, tissue.grain)
 
     def _render_parenchyma(self, canvas: Canvas, u: float, tissue: Tissue) -> Plane:
         """Return lung tissue without vessels in HU: denser towards the back, with fissures."""
-        build, s = self.build, self.build.scale
+        build = self.build
+        s = self.build.scale
         back = canvas.straight_y / build.chest_depth
         dependent = build.dependent_hu * np.clip(back - 0.5, 0, 1) ** 2 * 4
         hu = PARENCHYMA + build.inspiration_hu + 26 * back + dependent

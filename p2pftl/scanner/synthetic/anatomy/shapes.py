@@ -41,9 +41,11 @@ def ellipse_distance(
         a, b: half axes in mm, along x and y before the rotation
         angle: rotation in radians
     """
-    u, v = x - cx, y - cy
+    u = x - cx
+    v = y - cy
     if angle:
-        cos, sin = math.cos(angle), math.sin(angle)
+        cos = math.cos(angle)
+        sin = math.sin(angle)
         u, v = cos * u + sin * v, cos * v - sin * u
     u /= a
     v /= b
@@ -111,7 +113,8 @@ class Canvas:
 
     def __init__(self, n: int, fov_mm: float, warp: tuple[Plane, Plane]) -> None:
         line = pixel_centres(n, fov_mm)
-        self.n, self.pixel = n, fov_mm / n
+        self.n = n
+        self.pixel = fov_mm / n
         self.straight_x = np.broadcast_to(line[None], (n, n))
         self.straight_y = np.broadcast_to(line[:, None], (n, n))
         self.x: Plane = self.straight_x + warp[0]

@@ -79,8 +79,10 @@ class Texture:
 @lru_cache(maxsize=8)
 def _make_noise_cube(spectrum: TextureSpectrum) -> Plane:
     """Return the texture that all patients share, [side, side, side], mean 0, variance 1."""
-    side, voxel = spectrum.side, spectrum.voxel
-    full, half = fft.fftfreq(side, voxel) ** 2, fft.rfftfreq(side, voxel) ** 2
+    side = spectrum.side
+    voxel = spectrum.voxel
+    full = fft.fftfreq(side, voxel) ** 2
+    half = fft.rfftfreq(side, voxel) ** 2
     f_squared = full[:, None, None] + full[None, :, None] + half
     passed = (f_squared >= spectrum.longest**-2) & (f_squared <= spectrum.shortest**-2)
     amplitude = np.where(passed, f_squared, 1.0) ** (-spectrum.exponent / 4)

@@ -19,10 +19,12 @@ from p2pftl.scanner.synthetic.anatomy.shapes import Plane
 
 Points = npt.NDArray[np.float64]
 
-BRANCH_LEVELS, SEED_POINTS = 11, 2048
+BRANCH_LEVELS = 11
+SEED_POINTS = 2048
 # length of a branch as a fraction of the distance to the centre of its points, per level
 BRANCH_REACH = (0.34, 0.34, 0.42, 0.42, 0.42, 0.44, 0.46, 0.5, 0.6, 0.75, 0.95)
-MIN_RADIUS_MM, BEAD_STEP_MM = 0.45, 0.8
+MIN_RADIUS_MM = 0.45
+BEAD_STEP_MM = 0.8
 BRONCHIAL_LEVELS = 6
 # half widths in pixels of the patches in which discs are drawn
 STAMP_HALF_WIDTHS = (1, 2, 3, 5, 8, 13)
@@ -62,10 +64,12 @@ class LungTrees:
 
 def grow_lung_trees(build: PatientBuild, seed: int) -> LungTrees:
     """Grow arteries, veins and bronchi in both lungs of a patient."""
-    vessels, bronchi = [], []
+    vessels = []
+    bronchi = []
     for side, lung in ((-1, "right"), (1, "left")):
         points = _scatter_points(build, side, seed, lung)
-        s, z = build.scale, build.lung_mm
+        s = build.scale
+        z = build.lung_mm
         arteries = _grow_branches(
             points, (side * 26 * s, 8 * s, 0.46 * z), 7.4 * s, make_generator(seed, "artery", lung)
         )
@@ -94,10 +98,12 @@ def rasterize_beads(
     half = thickness / 2
     reach = float(beads.radius.max()) * widening + half
     first, last = np.searchsorted(beads.centre[:, 2], (z - reach, z + reach))
-    centre, radius = beads.centre[first:last], beads.radius[first:last] * widening
+    centre = beads.centre[first:last]
+    radius = beads.radius[first:last] * widening
     distance = np.maximum(np.abs(centre[:, 2] - z) - half, 0)
     squared = radius**2 - distance**2  # of the radius of the disc in the slice
-    row, column = centre[:, 1] / pixel + (n / 2 - 0.5), centre[:, 0] / pixel + (n / 2 - 0.5)
+    row = centre[:, 1] / pixel + (n / 2 - 0.5)
+    column = centre[:, 0] / pixel + (n / 2 - 0.5)
     visible = (squared > 0.04) & (row > 0) & (row < n - 1) & (column > 0) & (column < n - 1)
     size = np.sqrt(squared[visible])
     # less than 1 if the bead is thinner than the slice or the pixel
@@ -120,9 +126,12 @@ def _draw_discs(row: Plane, column: Plane, radius: Plane, share: Plane, n: int) 
         lower = upper
         if not fits.any():
             continue
-        y, x, r = row[fits, None, None], column[fits, None, None], radius[fits, None, None]
+        y = row[fits, None, None]
+        x = column[fits, None, None]
+        r = radius[fits, None, None]
         offset = np.arange(-half_width, half_width + 1)
-        rows, columns = np.rint(y).astype(int) + offset[:, None], np.rint(x).astype(int) + offset
+        rows = np.rint(y).astype(int) + offset[:, None]
+        columns = np.rint(x).astype(int) + offset
         cover = np.clip(r + 0.5 - np.hypot(rows - y, columns - x), 0, 1) * share[fits, None, None]
         pixels = (rows + margin) * width + columns + margin
         np.maximum.at(image, pixels.ravel(), cover.ravel().astype(np.float32))
@@ -146,7 +155,8 @@ def _grow_branches(
     points: Points, root: tuple[float, float, float], radius: float, generator: np.random.Generator
 ) -> Branches:
     """Grow a tree from `root` into `points`; `radius` is that of the first branch in mm."""
-    groups, start = points[None], np.array([root])
+    groups = points[None]
+    start = np.array([root])
     levels: list[Branches] = []
     for level in range(BRANCH_LEVELS):
         centre = groups.mean(1)
@@ -158,7 +168,8 @@ def _grow_branches(
         levels.append(
             Branches(start, end, np.maximum(radii, MIN_RADIUS_MM), np.full(len(start), level))
         )
-        groups, start = _halve_groups(groups, centre, end - start), np.repeat(end, 2, 0)
+        groups = _halve_groups(groups, centre, end - start)
+        start = np.repeat(end, 2, 0)
     return Branches(
         start=np.concatenate([branches.start for branches in levels]),
         end=np.concatenate([branches.end for branches in levels]),

@@ -20,7 +20,12 @@ from p2pftl.scanner.synthetic.anatomy.shapes import (
 )
 
 # HU
-TABLE, SKIN, FAT, MUSCLE, INTERCOSTAL, CARTILAGE = -350.0, -20.0, -105.0, 54.0, 8.0, 100.0
+TABLE = -350.0
+SKIN = -20.0
+FAT = -105.0
+MUSCLE = 54.0
+INTERCOSTAL = 8.0
+CARTILAGE = 100.0
 VERTEBRAE_PER_LUNG = 9.5
 RIBS_IN_A_SLICE = 7
 
@@ -62,7 +67,8 @@ def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, in
 
 
 def _paint_table(canvas: Canvas, build: PatientBuild) -> None:
-    x, y = canvas.straight_x, canvas.straight_y
+    x = canvas.straight_x
+    y = canvas.straight_y
     cradle = np.abs(ellipse_distance(x, y, 0, build.body_depth + 15 - 400, 430, 406)) - 2.2
     cradle = np.maximum(cradle, np.abs(x) - 205)
     canvas.paint(np.where(y > 20, cradle, 99), TABLE)
@@ -70,12 +76,15 @@ def _paint_table(canvas: Canvas, build: PatientBuild) -> None:
 
 def _outline_skin(canvas: Canvas, build: PatientBuild, u: float) -> Plane:
     """Return the outline of the body, with breasts and shoulders."""
-    x, y, s = canvas.x, canvas.y, build.scale
+    x = canvas.x
+    y = canvas.y
+    s = build.scale
     width = build.body_width * interpolate_levels(u, (0, 0.1, 0.3, 1), (0.86, 0.95, 1, 1))
     body = superellipse_distance(x, y, 0, 11, width, build.body_depth, 2.35)
     if build.sex == "F":
         size = interpolate_levels(u, (0.3, 0.55, 0.75, 0.95), (0, 1, 1, 0))
-        cy, depth = -0.8 * build.body_depth, (8 + 0.7 * build.fat_mm) * size + 14
+        cy = -0.8 * build.body_depth
+        depth = (8 + 0.7 * build.fat_mm) * size + 14
         for side in (-1, 1):
             breast = ellipse_distance(x, y, side * 78 * s, cy, 62 * s, depth, side * 0.35)
             body = smooth_union(body, breast, 18)
@@ -90,7 +99,9 @@ def _outline_skin(canvas: Canvas, build: PatientBuild, u: float) -> Plane:
 def _paint_muscles(
     canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, inner: Plane, skin: Plane
 ) -> None:
-    x, y, s = canvas.x, canvas.y, build.scale
+    x = canvas.x
+    y = canvas.y
+    s = build.scale
     depth = np.clip(canvas.straight_y / build.chest_depth, -0.5, 1)
     lateral = 6 * np.abs(canvas.straight_x) / build.chest_width
     thickness = 10 + build.muscle_mm * (0.7 + 0.5 * depth) + lateral
@@ -100,7 +111,8 @@ def _paint_muscles(
         erector_spinae = ellipse_distance(x, y, side * 30 * s, cy, 32 * s, 20 * s)
         muscle = smooth_union(muscle, erector_spinae, 8)
         if u < 0.5:
-            cy, b = sternum_y(build, u) + 2 * s, interpolate_levels(u, (0.3, 0.5), (13, 3))
+            cy = sternum_y(build, u) + 2 * s
+            b = interpolate_levels(u, (0.3, 0.5), (13, 3))
             pectoral = ellipse_distance(x, y, side * 72 * s, cy, 58 * s, b, side * 0.3)
             muscle = smooth_union(muscle, pectoral, 6)
     muscle = np.maximum(muscle, skin + min(6.0, build.fat_mm))
@@ -138,7 +150,8 @@ def _paint_ribs(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, sk
     An axial slice cuts several ribs. From one slice to the next below, the section of a rib moves
     from the spine around the chest to the sternum.
     """
-    s, step = build.scale, 0.06
+    s = build.scale
+    step = 0.06
     for side in (-1, 1):
         ribs_above = u * VERTEBRAE_PER_LUNG + build.rib_phase + 0.13 * side
         progress = (np.arange(RIBS_IN_A_SLICE) + ribs_above % 1.0) / RIBS_IN_A_SLICE
@@ -146,7 +159,8 @@ def _paint_ribs(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, sk
         angles = np.concatenate([angles - step, angles, angles + step])
         before, centre, after = _project_on_cavity(build, side, angles, u).reshape(3, -1, 2)
         for i, part in enumerate(progress):
-            (cx, cy), tangent = centre[i], after[i] - before[i]
+            (cx, cy) = centre[i]
+            tangent = after[i] - before[i]
             if abs(cx) < (25 if cy > 0 else 30) * s:
                 continue
             rib = math.floor(ribs_above) - i  # number of the rib, the same at every level
@@ -172,7 +186,8 @@ def _project_on_cavity(
     An angle of 0 is lateral, positive angles are towards the back.
     """
     radius = np.linspace(30, 230, 201, dtype=np.float32)
-    x, y = side * np.cos(angles).astype(np.float32), np.sin(angles).astype(np.float32)
+    x = side * np.cos(angles).astype(np.float32)
+    y = np.sin(angles).astype(np.float32)
     outside = outline_cavity(build, x[:, None] * radius, y[:, None] * radius, u) > 0
     distance = radius[np.argmax(outside, 1)] + 5
     return np.stack([x * distance, y * distance], 1)
@@ -181,21 +196,26 @@ def _project_on_cavity(
 def _paint_vertebra(
     canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, tissue: Tissue
 ) -> None:
-    s, y0 = build.scale, build.spine_y
+    s = build.scale
+    y0 = build.spine_y
     phase = (u * VERTEBRAE_PER_LUNG + build.rib_phase) % 1.0  # position in one vertebra and disc
     process = interpolate_levels(phase, (0, 0.08, 0.5, 0.62, 0.92, 1), (1, 1, 1, 0, 0, 1))
     disc = interpolate_levels(phase, (0.66, 0.74, 0.86, 0.94), (0, 1, 1, 0))
     where = canvas.window(0, y0 + 26 * s, 58 * s)
-    x, y = canvas.x[where], canvas.y[where]
+    x = canvas.x[where]
+    y = canvas.y[where]
     arch = np.abs(ellipse_distance(x, y, 0, y0 + 25 * s, 15.5 * s, 13.5 * s)) - 3.6 * s
     arch = np.maximum(arch, -(y - (y0 + 12 * s)))
     spinous_process = ellipse_distance(x, y, 0, y0 + 46 * s, 3.6 * s, 10 * s)
     rear = np.minimum(arch, spinous_process)
     if process > 0.1:
         for side in (-1, 1):
-            cx, a, b = side * 27 * s, 15 * s * process, 4.6 * s * process
+            cx = side * 27 * s
+            a = 15 * s * process
+            b = 4.6 * s * process
             transverse_process = ellipse_distance(x, y, cx, y0 + 24 * s, a, b, side * 0.45)
-            a, b = 11 * s * process, 5 * s * process
+            a = 11 * s * process
+            b = 5 * s * process
             rib_head = ellipse_distance(x, y, cx, y0 + 10 * s, a, b, side * 0.5)
             rear = np.minimum(np.minimum(rear, transverse_process), rib_head)
     _paint_bone(canvas, where, rear, 640 * build.bone, 60 + marrow, 1.7)
@@ -211,17 +231,20 @@ def _paint_vertebra(
 
 
 def _paint_sternum(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane) -> None:
-    s, front = build.scale, sternum_y(build, u)
+    s = build.scale
+    front = sternum_y(build, u)
     if u > 0.06:
         width = interpolate_levels(u, (0.06, 0.25, 0.4, 0.85, 1), (30, 24, 17, 15, 6)) * s
         where = canvas.window(0, front - 5, 36 * s)
-        x, y = canvas.x[where], canvas.y[where]
+        x = canvas.x[where]
+        y = canvas.y[where]
         sternum = ellipse_distance(x, y, 0, front - 5, width, 6.2 * s)
         _paint_bone(canvas, where, sternum, 480 * build.bone, marrow - 30, 1.6)
     if u < 0.12:
         size = interpolate_levels(u, (0, 0.09, 0.12), (1, 1, 0.2))
         for side in (-1, 1):  # clavicles
-            cx, cy = side * (52 + 200 * (0.06 - u)) * s, front - 6
+            cx = side * (52 + 200 * (0.06 - u)) * s
+            cy = front - 6
             where = canvas.window(cx, cy, 44 * s)
             outline = ellipse_distance(
                 canvas.x[where], canvas.y[where], cx, cy, 30 * s * size, 6 * s * size, -side * 0.5
@@ -238,15 +261,19 @@ def _paint_scapulae(
         return
     s = build.scale
     for side in (-1, 1):
-        cx, cy = side * 0.83 * (build.chest_width + 8), 0.80 * build.chest_depth + 10
+        cx = side * 0.83 * (build.chest_width + 8)
+        cy = 0.80 * build.chest_depth + 10
         angle = -side * 0.78
         where = canvas.window(cx, cy, 60 * s)
-        x, y = canvas.x[where], canvas.y[where]
+        x = canvas.x[where]
+        y = canvas.y[where]
         muscle_hu = MUSCLE + 6 * tissue.grain[where]
-        a, b = 40 * s * size, 8 * s * size
+        a = 40 * s * size
+        b = 8 * s * size
         subscapularis = ellipse_distance(x, y, cx - side * 7, cy - 7, a, b, angle)
         canvas.paint_within(where, np.maximum(subscapularis, room[where]), muscle_hu)
-        a, b = 38 * s * size, 9 * s * size
+        a = 38 * s * size
+        b = 9 * s * size
         infraspinatus = ellipse_distance(x, y, cx + side * 7, cy + 7, a, b, angle)
         canvas.paint_within(where, np.maximum(infraspinatus, room[where]), muscle_hu)
         scapula = ellipse_distance(x, y, cx, cy, 44 * s * size, 3.4 * s, angle)

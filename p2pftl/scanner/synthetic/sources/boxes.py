@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 VERSION = "2"  # part of the file names in the cache; raise it when anatomy, physics or boxes change
 # smaller findings (5 mm across in a slice, 7 mm in the volume) get no box
-MIN_FINDING_MM2, MIN_FINDING_MM3 = 20.0, 200.0
+MIN_FINDING_MM2 = 20.0
+MIN_FINDING_MM3 = 200.0
 ROWS_PER_LEVEL = 4  # rows of a radiograph per rendered slice
 TUBE_DISTANCE_M = 1.8  # from focus to detector of a chest stand
 TUBE_MAS = 2.0  # mA s at dose 1
@@ -91,7 +92,9 @@ class SyntheticBoxes(PhantomSource):
         pixels = np.empty(
             (len(samples), self.size, self.size), np.int16 if self.view == "ct" else np.uint8
         )
-        boxes, kinds, sides = [], [], []
+        boxes = []
+        kinds = []
+        sides = []
         for row, sample in enumerate(samples):
             stored = load_case(sample.file)
             pixels[row] = stored.arrays["pixels"][sample.index]
@@ -111,7 +114,8 @@ class SyntheticBoxes(PhantomSource):
     def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> SyntheticCase:
         """Return the description of one patient's images from one scanner."""
         patient_seed = derive_patient_seed(sample, seed)
-        pathology, images = choose_pathology(self.task, sample, seed), self._images_per_patient
+        pathology = choose_pathology(self.task, sample, seed)
+        images = self._images_per_patient
         return SyntheticCase(patient_seed, pathology, images, self.size, scanner, self.view)
 
     @property

@@ -166,14 +166,16 @@ def load_case(folder: str | Path) -> StoredCase:
     require_rendered(str(folder))
     if entry := entry_file.read_entry(f"{folder}/{ENTRY}"):
         return StoredCase(entry[0]["facts"], entry[1])
-    problem, fix = "a case was deleted or damaged during the run", "run again to render it anew"
+    problem = "a case was deleted or damaged during the run"
+    fix = "run again to render it anew"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where="synthetic CT cache", fix=fix)
 
 
 def require_rendered(file: str) -> None:
     """Raise DataError E301 if `file` is that of a sample before `prepare`."""
     if file.startswith(UNRENDERED):
-        problem, fix = "an image does not exist yet", "call prepare() first"
+        problem = "an image does not exist yet"
+        fix = "call prepare() first"
         raise DataError(codes.DATA_NOT_FOUND, problem, where="synthetic CT cache", fix=fix)
 
 

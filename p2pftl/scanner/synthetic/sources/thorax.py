@@ -127,7 +127,8 @@ class SyntheticCT(PhantomSource):
             DataError: E330 if the cache was damaged since
         """
         stored = load_case(Path(samples[0].file).parent)
-        request, pixel_mm = RenderRequest(**stored.facts["request"]), stored.facts["pixel_mm"]
+        request = RenderRequest(**stored.facts["request"])
+        pixel_mm = stored.facts["pixel_mm"]
         if (slice_mm, kvp) == (request.thickness, request.kvp):
             anatomy = stored.arrays["anatomy"]
         else:
@@ -186,7 +187,8 @@ class SyntheticSeries(Case):
     @property
     def request(self) -> RenderRequest:
         """What determines the true anatomy."""
-        slice_mm, kvp = self.scanner.slice_mm, self.scanner.kvp
+        slice_mm = self.scanner.slice_mm
+        kvp = self.scanner.kvp
         return RenderRequest(self.seed, self.pathology, self.size, self.slices, slice_mm, kvp)
 
     @property

@@ -117,10 +117,12 @@ class SyntheticVolumes(PhantomSource):
             DataError: E301, E330
         """
         contoured = np.array([_decode_contours(sample.index) for sample in samples], np.bool_)
-        volumes, masks = [], []
+        volumes = []
+        masks = []
         for row, sample in enumerate(samples):
             arrays = load_case(sample.file).arrays
-            volume, mask = arrays["volume"], arrays["mask"]
+            volume = arrays["volume"]
+            mask = arrays["mask"]
             volumes.append(np.array(volume))  # a mapping would keep a file open
             masks.append(mask * np.insert(contoured[row], 0, False)[mask])
         return VolumeCohort(
