@@ -56,9 +56,11 @@ def make_slices(count: int) -> BoxCohort:
 
 def build_twin(slices: BoxCohort, steps: int, shape: DataShape = SHAPE) -> Callable[[], object]:
     """Return a function that trains a twin for a round."""
-    recipe = TrainingConfig("adamw", LR, batch=BATCH, steps=steps)
+    training_config = TrainingConfig("adamw", LR, batch=BATCH, steps=steps)
     cohorts = {"train": slices}
-    setup = TwinSetup("a", shape, cohorts, recipe, Full(), 1, CPU_FP32, 0, None, lambda _, f: f())
+    setup = TwinSetup(
+        "a", shape, cohorts, training_config, Full(), 1, CPU_FP32, 0, None, lambda _, f: f()
+    )
     task = TASK.build_task(setup)
     return lambda: task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
 

@@ -30,7 +30,7 @@ from p2pftl.learning.networks.backbones import build_backbone
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.precision import detect_bf16_instructions, resolve_compute
 from p2pftl.learning.tasks.classification.policy import Classification
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.torch_optimizers import TorchOptimizer
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
@@ -38,7 +38,7 @@ from p2pftl.learning.transfer import Full
 BATCH = 32
 SIDE = 64
 CLASSES = 2
-RECIPE = TrainingConfig(lr=0.01, momentum=0.0)
+TRAINING_CONFIG = TrainingConfig(lr=0.01, momentum=0.0)
 Way = Callable[[], object]
 
 
@@ -46,7 +46,7 @@ def floor(backbone: Backbone) -> tuple[Way, Way]:
     """Training step and scoring as torch comes."""
     torch.manual_seed(0)
     net = build_backbone(ModelSpec(backbone), CLASSES)
-    optimizer = torch.optim.SGD(net.parameters(), RECIPE.lr)
+    optimizer = torch.optim.SGD(net.parameters(), TRAINING_CONFIG.lr)
     images, labels = batch()
 
     def train() -> None:
@@ -66,7 +66,7 @@ def floor(backbone: Backbone) -> tuple[Way, Way]:
 def ours(backbone: Backbone, precision: Precision) -> tuple[Way, Way]:
     """Training step and scoring as p2pftl does them."""
     model = build_model(ModelSpec(backbone), CLASSES, 0, Compute(precision, "cpu"))
-    descent = TorchOptimizer(RECIPE, model.parameters, {})
+    descent = TorchOptimizer(TRAINING_CONFIG, model.parameters, {})
     images, labels = batch()
 
     def train() -> None:
@@ -153,11 +153,19 @@ def accuracy(backbone: Backbone, seeds: int, epochs: int) -> list[dict[str, Any]
         for precision in get_args(Precision):
             model = build_model(ModelSpec(backbone), CLASSES, seed, Compute(precision, "cpu"))
             start = model.to_vector()
-            recipe = TrainingConfig(lr=0.02, epochs=epochs)
+            training_config = TrainingConfig(lr=0.02, epochs=epochs)
             cohorts = {"train": train, "test": test}
             now = CurrentData()
-            task = ClassificationTask(
-                "a", model, start, cohorts, recipe, Full(), seed, CLASSES, policy=Classification()
+            task = ClassificationLearner(
+                "a",
+                model,
+                start,
+                cohorts,
+                training_config,
+                Full(),
+                seed,
+                CLASSES,
+                policy=Classification(),
             )
             found = task.score(task.train_locally(start, 0, now, None).vector, "test", now, 0)
             row |= {

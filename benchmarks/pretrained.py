@@ -124,7 +124,7 @@ def prepare_twin(
         name="ct-01",
         data=DataShape(CLASSES, SIDE, spec, transfer),
         cohorts={},
-        recipe=TrainingConfig(optimizer="adamw", lr=LR, batch=batch),
+        training_config=TrainingConfig(optimizer="adamw", lr=LR, batch=batch),
         transfer=transfer,
         seed=SEED,
         compute=Compute("fp32", "cpu"),

@@ -59,7 +59,7 @@ def build_twin(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
         name="ct-01",
         data=DataShape(STRUCTURES, 0, ModelSpec()),
         cohorts={"train": volumes},
-        recipe=TrainingConfig(optimizer="adam", lr=LR, batch=BATCH, steps=steps),
+        training_config=TrainingConfig(optimizer="adam", lr=LR, batch=BATCH, steps=steps),
         transfer=Full(),
         seed=SEED,
         compute=Compute(device="cpu"),

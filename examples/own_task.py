@@ -27,7 +27,7 @@ class TissueShare(NetworkTask):
         layers = [layer for conv in convs for layer in (conv, nn.ReLU())]
         return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(8), nn.Flatten(), nn.LazyLinear(1))
 
-    def make_batch(self, cohort, rows, recipe, generator):
+    def make_batch(self, cohort, rows, training_config, generator):
         return Batch(torch.from_numpy(cohort.images(rows)), measure_tissue(cohort.pixels[rows]))
 
     def compute_loss(self, outputs, targets):

@@ -53,26 +53,32 @@ def _check_messages(outcome: Outcome, run: Toy) -> None:
     """What was received was sent, at most once, along an edge, across no cut, by somebody who was
     up to somebody who was up.
     """
-    world, sent = run.world, Counter[tuple[str, str, int]]()
-    union = world.topology.union_graph()
+    simulated_network, sent = run.simulated_network, Counter[tuple[str, str, int]]()
+    union = simulated_network.topology.union_graph()
     for event in outcome.of(events.MessageSent):
         assert CLOUD in (event.twin, event.to) or union.has_edge(event.twin, event.to)
         assert (event.arrives is None) == bool(event.lost)
-        assert event.arrives is None or event.arrives >= event.t + world.min_latency(
+        assert event.arrives is None or event.arrives >= event.t + simulated_network.min_latency(
             event.twin, event.to
         )
         sent[event.twin, event.to, event.round] += event.arrives is not None
     for event in outcome.of(events.MessageReceived):
-        left = event.t - world.min_latency(event.sender, event.twin)  # it may have been sent again
-        assert not world._find_link_failure(event.sender, event.twin, left, event.t), (
+        left = event.t - simulated_network.min_latency(
+            event.sender, event.twin
+        )  # it may have been sent again
+        assert not simulated_network._find_link_failure(event.sender, event.twin, left, event.t), (
             "nothing crosses a cut"
         )
-        assert world.next_up_time(event.twin, event.t) is None, "who is away hears nothing"
+        assert simulated_network.next_up_time(event.twin, event.t) is None, (
+            "who is away hears nothing"
+        )
         sent[event.sender, event.twin, event.round] -= 1
     assert min(sent.values(), default=0) >= 0, "a message is received once"
     for event in outcome.events:
         if isinstance(event, events.TrainingStarted | events.MessageSent | events.Merged):
-            assert world.next_up_time(event.twin, event.t) is None, "who is away does nothing"
+            assert simulated_network.next_up_time(event.twin, event.t) is None, (
+                "who is away does nothing"
+            )
 
 
 def _check_merges(outcome: Outcome, run: Toy) -> None:
@@ -132,10 +138,12 @@ def _check_devices(outcome: Outcome) -> None:
 
 def _symmetric(run: Toy) -> bool:
     settings = run.settings
-    whole_lives = not any(incident.kind in ("crash", "leave") for incident in run.world.incidents)
+    whole_lives = not any(
+        incident.kind in ("crash", "leave") for incident in run.simulated_network.incidents
+    )
     directed = (
         settings.partners.directed
-        or run.world.topology.directed
+        or run.simulated_network.topology.directed
         or settings.aggregator.requires_every_update
     )
     waits = settings.pace.lockstep and not settings.pace.catch_up and not settings.exchange

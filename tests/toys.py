@@ -302,7 +302,7 @@ class Toy:
     """Picklable participant factory: builds twins (and a cloud) over the toy task."""
 
     settings: ProtocolSettings
-    world: SimulatedNetwork
+    simulated_network: SimulatedNetwork
     rate: float = 0.0
     speeds: Mapping[str, float] = field(default_factory=dict)
     task: Callable[..., Any] = Pull
@@ -318,7 +318,7 @@ class Toy:
         return self.speeds.get(name, 1.0)
 
     def build_exchange(self, twin: Twin) -> Exchange[Any]:
-        round_trip = partial(self.world.bound_round_trip, twin.name)
+        round_trip = partial(self.simulated_network.bound_round_trip, twin.name)
         if self.settings.exchange:
             assert isinstance(self.settings.exchange, ExchangePolicy)
             return self.settings.exchange.build(twin, round_trip)
@@ -330,7 +330,12 @@ class Toy:
             keys = self.keys.get_keys(CLOUD)
             build = SecureCloud if self.settings.secure_aggregation else Cloud
             return build(
-                self.coordinator, self.settings, self.world.topology, keys, task.layout, task
+                self.coordinator,
+                self.settings,
+                self.simulated_network.topology,
+                keys,
+                task.layout,
+                task,
             )
         about = {
             "train": 10,
@@ -346,7 +351,7 @@ class Toy:
             name,
             task,
             self.settings,
-            self.world.topology,
+            self.simulated_network.topology,
             self.keys.get_keys(name),
             exchange=self.build_exchange,
             device_link=device_link,
@@ -355,7 +360,7 @@ class Toy:
 
     def simulate(self, name: str) -> SimulatedParticipant:
         """Build a participant with its event queue, to be driven by hand."""
-        return SimulatedParticipant(self(name), self.world, self.get_speed(name))
+        return SimulatedParticipant(self(name), self.simulated_network, self.get_speed(name))
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -394,8 +399,8 @@ def toy(
         metrics=CLASSIFICATION_METRICS,
         **(chosen | policies),
     )
-    world = SimulatedNetwork(topology, link or Link(), tuple(incidents), seed=seed)
-    return Toy(settings, world, rate, dict(speeds or {}), task, device_link)
+    simulated_network = SimulatedNetwork(topology, link or Link(), tuple(incidents), seed=seed)
+    return Toy(settings, simulated_network, rate, dict(speeds or {}), task, device_link)
 
 
 def storm(**policies: Any) -> Toy:
@@ -483,7 +488,9 @@ def conduct(
     """
     store = QuickStore(folder) if isinstance(swarm, LocalExecutor) else CheckpointStore(folder)
     first = swarm.start(run, crews or [run.names], store)
-    scheduler = Scheduler(run.world, swarm, first, incident_events(run.world.timeline()))
+    scheduler = Scheduler(
+        run.simulated_network, swarm, first, incident_events(run.simulated_network.timeline())
+    )
     events = []
     for event in scheduler:
         events.append(event)

@@ -51,8 +51,10 @@ def main() -> None:
         "optimizer": {"lr": LR},
         "scheduler": None,
     }
-    recipe = DDict(client=DDict(**client), server=DDict(weighted=True), model=build(work.model))
-    algorithm = FedAVG(work.twins, DataSplitter(data), recipe)
+    training_config = DDict(
+        client=DDict(**client), server=DDict(weighted=True), model=build(work.model)
+    )
+    algorithm = FedAVG(work.twins, DataSplitter(data), training_config)
     rounds = Rounds()
     algorithm.set_callbacks(rounds)
     algorithm.run(n_rounds=work.rounds, eligible_perc=1.0, finalize=False)

@@ -123,7 +123,7 @@ def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimat
     return Estimate(mean, influence, len(np.unique(patients[counted])), lowest=0.0)
 
 
-def estimate_share(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:
+def estimate_proportion(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:
     """Return sum(hits) / sum(trials); all [images], from 0 to 1. None without any trial."""
     total = float(trials.sum())
     own_trials = np.bincount(patients, trials)

@@ -12,7 +12,7 @@ from itertools import combinations
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.files import natural_sort_key
-from p2pftl.data.findings import Finding, Reason, count_reasons
+from p2pftl.data.findings import DataWarning, Reason, count_reasons
 
 MIN_LIKENESS = 0.8  # of two words, as difflib measures it: tumor and tumour have 0.91
 MAX_COMPARED_CLASSES = 200
@@ -21,7 +21,7 @@ _OPPOSITES = ({"hypo", "hype"}, {"micr", "macr"})
 
 def unify_spellings(
     names: Sequence[str], sites: Sequence[str], order: Sequence[str] | None, unit: str
-) -> tuple[list[str], tuple[Finding, ...]]:
+) -> tuple[list[str], tuple[DataWarning, ...]]:
     """Give one name to labels that differ in capitals, spaces or hyphens only.
 
     Labels that differ a little more stay classes of their own, with a note.
@@ -108,13 +108,13 @@ def _split_words(name: str) -> list[str]:
     return re.split(r"(?<=\w)[\s_-]+(?=\w)", unicodedata.normalize("NFKC", name).casefold())
 
 
-def _find_near_names(names: Sequence[str], sites: Sequence[str]) -> list[Finding]:
+def _find_near_names(names: Sequence[str], sites: Sequence[str]) -> list[DataWarning]:
     """Return a note for two classes that are spelt almost alike, unless one site uses both."""
     sites_of: dict[str, set[str]] = defaultdict(set)
     for name, site in zip(names, sites, strict=True):
         sites_of[name] |= {site} - {""}
     return [
-        Finding(
+        DataWarning(
             codes.INVALID_LABEL, f"{a} and {b} are two classes; if they are one, spell them alike"
         )
         for a, b in combinations(sorted(sites_of)[:MAX_COMPARED_CLASSES], 2)

@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.tables import Table
 
 MIN_GROUP_PATIENTS = 5  # a value that fewer have may identify them
@@ -84,7 +84,7 @@ class Columns:
     covariates: Mapping[str, Covariate] = field(default_factory=dict, hash=False)
     subgroups: tuple[str, ...] = ()
 
-    def check_table(self, table: Table, *, at_site: bool) -> Iterator[Finding]:
+    def check_table(self, table: Table, *, at_site: bool) -> Iterator[DataWarning]:
         """Yield notes on missing and clipped values. A live site may lack a subgroup's column.
 
         Raises:
@@ -98,7 +98,7 @@ class Columns:
             if name in self.covariates or not at_site:
                 fix = "add it; a cell stays empty where the value is unknown"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
-            yield Finding(codes.INVALID_MANIFEST, f"the table {problem}")
+            yield DataWarning(codes.INVALID_MANIFEST, f"the table {problem}")
         for name, covariate in self.covariates.items():
             cells = [read_cell(table, line, name) for _, line in table.lines]
             low, high = covariate.range or (-math.inf, math.inf)
@@ -108,7 +108,7 @@ class Columns:
                 (outside, f"have {name} outside {low:g} to {high:g}, and are clipped"),
             ):
                 if count:
-                    yield Finding(codes.INVALID_COVARIATE, problem, count, len(cells), "lines")
+                    yield DataWarning(codes.INVALID_COVARIATE, problem, count, len(cells), "lines")
 
     def encode_line(self, table: Table, line: Mapping[str, str], where: str) -> tuple[float, ...]:
         """Return the inputs of all covariates for a line; see `Covariate.encode`."""

@@ -26,7 +26,7 @@ class Reason:
 
 
 @dataclass(frozen=True)
-class Finding:
+class DataWarning:
     """A note about the data: `count` of `total` `unit` (a plural) have a problem, if counted."""
 
     code: str
@@ -76,10 +76,10 @@ def unwrap(result: _Result | DataError) -> _Result:
     return result
 
 
-def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[Finding, ...]:
+def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[DataWarning, ...]:
     """Return a finding for each reason, which is given once for each of the `unit` it concerns."""
     counts = sorted(Counter(reasons).items())
-    return tuple(Finding(why.code, why.text, count, total, unit) for why, count in counts)
+    return tuple(DataWarning(why.code, why.text, count, total, unit) for why, count in counts)
 
 
 @dataclass
@@ -96,7 +96,7 @@ class Notes:
     reasons: dict[Unit, list[Reason]] = field(
         default_factory=lambda: {unit: [] for unit in get_args(Unit)}
     )
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[DataWarning] = field(default_factory=list)
 
     def leave_out(self, unit: Unit, error: DataError, count: int = 1) -> None:
         """Count an error in words that all files with it share, or raise it as `broken` says."""
@@ -116,7 +116,7 @@ class Notes:
     def add_share(self, code: str, problem: str, count: int, total: int, unit: str) -> None:
         """Add a finding, unless `count` is 0."""
         if count:
-            self.findings.append(Finding(code, problem, count, total, unit))
+            self.findings.append(DataWarning(code, problem, count, total, unit))
 
     def make_empty_error(self, thing: str, where: str, fix: str = "") -> DataError:
         """Return the error for data of which every `thing` was left out, with the main reasons."""
@@ -124,7 +124,7 @@ class Notes:
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
         return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where, fix=fix)
 
-    def format(self, others: Iterable[Finding] = ()) -> tuple[str, ...]:
+    def format(self, others: Iterable[DataWarning] = ()) -> tuple[str, ...]:
         """Return the text of the counted reasons, of `others`, and of `findings`."""
         counted = [count_reasons(own, self.totals[u], u) for u, own in self.reasons.items()]
         return tuple(str(note) for part in (*counted, others, self.findings) for note in part)

@@ -17,7 +17,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
 from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import Finding, Reason
+from p2pftl.data.findings import DataWarning, Reason
 from p2pftl.data.tables import Table, read_table
 
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"
@@ -86,7 +86,7 @@ class Manifest:
     """
 
     rows: tuple[ManifestRow, ...]
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[DataWarning, ...] = ()
     id_field: str = ""
     bag_column: str = ""
 

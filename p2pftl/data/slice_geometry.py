@@ -24,7 +24,7 @@ def find_plane(orientation: tuple[float, ...] | None) -> str:
 
 
 @dataclass(frozen=True)
-class Turn:
+class SliceOrientation:
     """The quarter turns and mirrorings that bring an axial slice into patient order.
 
     In that order columns go from the patient's right to left, and rows from front to back.
@@ -39,7 +39,7 @@ class Turn:
     flip_columns: bool = False
 
     @classmethod
-    def from_orientation(cls, orientation: tuple[float, ...] | None) -> Turn:
+    def from_orientation(cls, orientation: tuple[float, ...] | None) -> SliceOrientation:
         """Return the turn for ImageOrientationPatient (PS3.3 C.7.6.2.1.1); none unless axial."""
         if orientation is None or find_plane(orientation) != "axial":
             return cls()

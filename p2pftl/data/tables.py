@@ -15,7 +15,7 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 
 SIZE_CAP = 64 * 2**20  # bytes
 _DELIMITERS = ",;\t"
@@ -36,7 +36,7 @@ class Table:
     name: str
     columns: tuple[str, ...]
     lines: tuple[tuple[int, dict[str, str]], ...]
-    findings: tuple[Finding, ...]
+    findings: tuple[DataWarning, ...]
     has_decimal_comma: bool
 
     def require_columns(self, required: Sequence[str], first_line: str) -> None:
@@ -51,11 +51,13 @@ class Table:
                 problem = f"has no column {column}"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
 
-    def check_patient_column(self) -> tuple[Finding, ...]:
+    def check_patient_column(self) -> tuple[DataWarning, ...]:
         """Return a note for each column that seems to name the patients, and is not read."""
         fix = "if it names the patients, rename it to patient, so that nobody is divided"
         return tuple(
-            Finding(codes.PATIENT_IDENTITY, f"the column {column} of the table is not read; {fix}")
+            DataWarning(
+                codes.PATIENT_IDENTITY, f"the column {column} of the table is not read; {fix}"
+            )
             for column in self.columns
             if _PATIENT_COLUMN.fullmatch(column) and "patient" not in self.columns
         )
@@ -98,7 +100,7 @@ def _read_bytes(name: str) -> bytes:
     raise problem
 
 
-def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[Finding, ...]]:
+def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]]:
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         problem = "is a spreadsheet, not CSV"
         raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
@@ -107,7 +109,7 @@ def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[Finding, ...]]:
         return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
     with suppress(UnicodeDecodeError):
         guess = f"the table is taken for Windows-1252; if names look wrong, {_SAVE_AGAIN}"
-        return raw.decode("cp1252"), (Finding(codes.INVALID_MANIFEST, guess),)
+        return raw.decode("cp1252"), (DataWarning(codes.INVALID_MANIFEST, guess),)
     problem = "is text of an unknown encoding"
     raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
 

@@ -19,13 +19,13 @@ Images = npt.NDArray[np.float32]
 
 
 def augment_images(
-    images: Images, recipe: TrainingConfig, generator: np.random.Generator
+    images: Images, training_config: TrainingConfig, generator: np.random.Generator
 ) -> Images:
     """Return the images [B, 1, H, W], each shifted and perhaps mirrored as the recipe says.
 
     Where an image was shifted away from its border, the border is repeated.
     """
-    return ImageMoves.draw(len(images), recipe, generator).apply(images)
+    return ImageMoves.draw(len(images), training_config, generator).apply(images)
 
 
 def call_augmentation(
@@ -59,10 +59,16 @@ class ImageMoves:
     shift: int
 
     @classmethod
-    def draw(cls, n: int, recipe: TrainingConfig, generator: np.random.Generator) -> ImageMoves:
+    def draw(
+        cls, n: int, training_config: TrainingConfig, generator: np.random.Generator
+    ) -> ImageMoves:
         """Draw the moves of n images."""
-        offsets = generator.integers(-recipe.shift, recipe.shift + 1, (n, 2))
-        return cls(offsets, generator.random(n) < (0.5 if recipe.flip else 0.0), recipe.shift)
+        offsets = generator.integers(-training_config.shift, training_config.shift + 1, (n, 2))
+        return cls(
+            offsets,
+            generator.random(n) < (0.5 if training_config.flip else 0.0),
+            training_config.shift,
+        )
 
     def select(self, rows: npt.NDArray[np.int64] | slice) -> ImageMoves:
         """Return the moves of some of the images."""

@@ -15,24 +15,30 @@ from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.transfer import Phase, TrainingPlan
 
 
-def samples_seen(recipe: TrainingConfig, plan: TrainingPlan, n: int) -> int:
+def samples_seen(training_config: TrainingConfig, plan: TrainingPlan, n: int) -> int:
     """Return how many images local training on `n` images sees, repeats counted.
 
     Virtual compute time is proportional to it.
     """
     total = 0
     for phase in plan.phases:
-        if phase.epochs is not None or recipe.steps is None:
-            total += n * (recipe.epochs if phase.epochs is None else phase.epochs)
+        if phase.epochs is not None or training_config.steps is None:
+            total += n * (training_config.epochs if phase.epochs is None else phase.epochs)
         else:
-            sizes = [rows.stop - rows.start for rows in split_into_batches(n, recipe.batch)]
-            passes, rest = divmod(recipe.steps, len(sizes))
+            sizes = [
+                rows.stop - rows.start for rows in split_into_batches(n, training_config.batch)
+            ]
+            passes, rest = divmod(training_config.steps, len(sizes))
             total += passes * n + sum(sizes[:rest])
     return total
 
 
 def spread_shift(
-    shift: Vector, layout: ParameterLayout, recipe: TrainingConfig, plan: TrainingPlan, n: int
+    shift: Vector,
+    layout: ParameterLayout,
+    training_config: TrainingConfig,
+    plan: TrainingPlan,
+    n: int,
 ) -> Vector:
     """Divide each element of `shift` by the steps that train it, on `n` images.
 
@@ -41,7 +47,7 @@ def spread_shift(
     """
     steps = np.zeros(layout.size, np.float32)
     for phase in plan.phases:
-        count = sum(1 for _ in iterate_batches(n, recipe, phase)) if n else 0
+        count = sum(1 for _ in iterate_batches(n, training_config, phase)) if n else 0
         for start, stop in layout.ranges(phase.trained):
             steps[start:stop] += count
     return np.divide(shift[: layout.size], steps, out=steps, where=steps > 0)
@@ -55,17 +61,19 @@ def split_into_batches(n: int, batch: int) -> list[slice]:
     return [slice(start, stop) for start, stop in itertools.pairwise([0, *stops, n])]
 
 
-def iterate_batches(n: int, recipe: TrainingConfig, phase: Phase) -> Iterator[tuple[int, slice]]:
+def iterate_batches(
+    n: int, training_config: TrainingConfig, phase: Phase
+) -> Iterator[tuple[int, slice]]:
     """Yield (epoch, rows) for each batch; `rows` is a slice of that epoch's order of the images.
 
     The number of batches follows from the phase's epochs, else the recipe's steps, else the
     recipe's epochs.
     """
-    batches = split_into_batches(n, recipe.batch)
-    if phase.epochs is None and recipe.steps is not None:
+    batches = split_into_batches(n, training_config.batch)
+    if phase.epochs is None and training_config.steps is not None:
         endless = ((epoch, rows) for epoch in itertools.count() for rows in batches)
-        yield from itertools.islice(endless, recipe.steps)
+        yield from itertools.islice(endless, training_config.steps)
     else:
-        for epoch in range(recipe.epochs if phase.epochs is None else phase.epochs):
+        for epoch in range(training_config.epochs if phase.epochs is None else phase.epochs):
             for rows in batches:
                 yield epoch, rows

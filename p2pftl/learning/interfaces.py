@@ -154,14 +154,14 @@ class FinishingTask(Protocol):
 
 
 @runtime_checkable
-class WrappingTask(Protocol):
+class WrappingLearner(Protocol):
     """A task whose vector is that of another task, followed by a knowledge policy's parameters."""
 
     @property
-    def task(self) -> Task: ...
+    def base(self) -> Task: ...
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
-        """Return the parameters of `task` and those of the policy."""
+        """Return the parameters of `base` and those of the policy."""
         ...
 
 

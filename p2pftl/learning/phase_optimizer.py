@@ -37,7 +37,7 @@ class PhaseOptimizer:
         self,
         network: FlatParameters,
         phase: Phase,
-        recipe: TrainingConfig,
+        training_config: TrainingConfig,
         state: FlatOptimizerState | None = None,
         step_shift: Vector | None = None,
     ) -> None:
@@ -46,7 +46,7 @@ class PhaseOptimizer:
         Args:
             step_shift: what each step adds to the trained parameters, see `spread_shift`
         """
-        self._gradient, self._max_norm = network.grad, recipe.max_gradient_norm
+        self._gradient, self._max_norm = network.grad, training_config.max_gradient_norm
         layout = network.layout
         trained = network.parameters.keys() & set(phase.trained)
         self._shifts = [
@@ -55,7 +55,7 @@ class PhaseOptimizer:
             if step_shift is not None
         ]
         parameters = {name: network.parameters[name] for name in layout.names if name in trained}
-        self._optimizer = TorchOptimizer(recipe, parameters, state or {})
+        self._optimizer = TorchOptimizer(training_config, parameters, state or {})
 
     def step(self, default_max_norm: float = math.inf) -> None:
         """Clip the gradient, and update the parameters with it.

@@ -37,18 +37,20 @@ class TorchOptimizer:
 
     def __init__(
         self,
-        recipe: TrainingConfig,
+        training_config: TrainingConfig,
         parameters: Mapping[str, nn.Parameter],
         state: Mapping[str, Vector],
     ) -> None:
-        cls = CLASSES[recipe.optimizer]
-        arguments = recipe.optimizer_arguments
+        cls = CLASSES[training_config.optimizer]
+        arguments = training_config.optimizer_arguments
         # Fused Adam is several times faster. Fused SGD fails if only some parameters have a state.
-        if _is_standard(recipe) and recipe.optimizer != "sgd":
+        if _is_standard(training_config) and training_config.optimizer != "sgd":
             arguments["fused"] = True
         self._state = state
         self._optimizers = []
-        others = [n for n, p in parameters.items() if recipe.optimizer == "muon" and p.dim() != 2]
+        others = [
+            n for n, p in parameters.items() if training_config.optimizer == "muon" and p.dim() != 2
+        ]
         parts = [(cls, arguments, [name for name in parameters if name not in others])]
         if others:
             default = inspect.signature(cls).parameters["weight_decay"].default
@@ -57,7 +59,7 @@ class TorchOptimizer:
         for cls, arguments, names in parts:
             if names:
                 named = [(name, parameters[name]) for name in names]
-                self._optimizers.append(cls(named, **{"lr": recipe.lr, **arguments}))
+                self._optimizers.append(cls(named, **{"lr": training_config.lr, **arguments}))
                 _load_state(self._optimizers[-1], state)
 
     def step(self) -> None:
@@ -75,22 +77,22 @@ class TorchOptimizer:
         }
 
 
-def check_optimizer(recipe: TrainingConfig) -> None:
+def check_optimizer(training_config: TrainingConfig) -> None:
     """Check the name and the arguments of the optimizer, and try it on small tensors.
 
     Raises:
         ScenarioError: E126 if there is no such class, or it cannot be used; E118 if it does not
             take the arguments
     """
-    if _is_standard(recipe):
+    if _is_standard(training_config):
         return  # a trial would import torch's compiler, which takes seconds
-    name = recipe.optimizer
-    where = f"training.optimizer = {recipe.optimizer}"
+    name = training_config.optimizer
+    where = f"training.optimizer = {training_config.optimizer}"
     if name in UNUSABLE or name not in CLASSES:
         problem = UNUSABLE.get(name, "torch.optim has no such class")
         fix = suggest_name(name, sorted(CLASSES.keys() - UNUSABLE.keys()))
         raise ScenarioError(codes.UNKNOWN_POLICY, problem, where=where, fix=fix)
-    _check_arguments(CLASSES[name], recipe.optimizer_arguments, where)
+    _check_arguments(CLASSES[name], training_config.optimizer_arguments, where)
     parameters = {
         "weight": nn.Parameter(torch.ones(2, 2)),
         "bias": nn.Parameter(torch.ones(2)),
@@ -98,7 +100,7 @@ def check_optimizer(recipe: TrainingConfig) -> None:
     for parameter in parameters.values():
         parameter.grad = torch.ones_like(parameter)
     try:
-        TorchOptimizer(recipe, parameters, {}).step()
+        TorchOptimizer(training_config, parameters, {}).step()
     except Exception as error:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
@@ -108,9 +110,11 @@ def check_optimizer(recipe: TrainingConfig) -> None:
         ) from None
 
 
-def _is_standard(recipe: TrainingConfig) -> bool:
+def _is_standard(training_config: TrainingConfig) -> bool:
     """Return whether it is SGD, Adam or AdamW, with only arguments that have keys of their own."""
-    return recipe.optimizer in ("sgd", "adam", "adamw") and not recipe.optimizer_args
+    return (
+        training_config.optimizer in ("sgd", "adam", "adamw") and not training_config.optimizer_args
+    )
 
 
 def _check_arguments(cls: type, arguments: Mapping[str, object], where: str) -> None:

@@ -118,7 +118,7 @@ def train_network(
     network: FlatNetwork,
     start: Vector,
     objective: Objective,
-    recipe: TrainingConfig,
+    training_config: TrainingConfig,
     plan: TrainingPlan,
     transfer: Transfer,
     key: TrainingKey,
@@ -157,16 +157,16 @@ def train_network(
         if name in trained
     }
     training = _Training(
-        network, objective, recipe, transfer, key, anchor, distillation, step_shift
+        network, objective, training_config, transfer, key, anchor, distillation, step_shift
     )
     state: FlatOptimizerState = {}
-    if optimizer_state is not None and not recipe.reset_optimizer:
+    if optimizer_state is not None and not training_config.reset_optimizer:
         state = optimizer_state
     torch_seed = derive_seed(seed, objective.random_purpose, twin, round)
     try:
         with use_own_random_state(network.device, torch_seed):
             for phase in plan.phases:
-                last = recipe.reset_optimizer and phase is plan.phases[-1]
+                last = training_config.reset_optimizer and phase is plan.phases[-1]
                 state = training.run_phase(phase, state, last=last)
     finally:  # the next model may be scored with this network, without dropout
         network.set_trainable(())
@@ -178,7 +178,7 @@ def train_network(
         training.samples,
         training.steps,
         tuple(name for name in network.layout.names if name in trained),
-        None if recipe.reset_optimizer else state,
+        None if training_config.reset_optimizer else state,
     )
 
 
@@ -218,7 +218,7 @@ class BatchOrder:
     """
 
     objective: Objective
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     key: TrainingKey
     steps: int = 0
     epochs: int = 0
@@ -226,7 +226,7 @@ class BatchOrder:
     def iterate(self, phase: Phase) -> Iterator[RowIndices]:
         """Yield the samples of each batch of a phase."""
         (seed, twin, round), n, current_epoch = self.key, len(self.objective), -1
-        for epoch, rows in iterate_batches(n, self.recipe, phase):
+        for epoch, rows in iterate_batches(n, self.training_config, phase):
             if epoch != current_epoch:
                 order = make_generator(seed, "order", twin, round, self.epochs).permutation(n)
                 self.objective.begin_epoch(self.epochs)
@@ -249,7 +249,7 @@ class _Training:
 
     network: FlatNetwork
     objective: Objective
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     transfer: Transfer
     key: TrainingKey
     anchor: Mapping[str, Tensor]
@@ -260,7 +260,7 @@ class _Training:
     order: BatchOrder = field(init=False)
 
     def __post_init__(self) -> None:
-        self.order = BatchOrder(self.objective, self.recipe, self.key)
+        self.order = BatchOrder(self.objective, self.training_config, self.key)
 
     @property
     def steps(self) -> int:
@@ -280,7 +280,9 @@ class _Training:
             name: network.parameters[name] for name in phase.trained if name in network.parameters
         }
         start = {name: self.anchor[name] for name in parameters}
-        optimizer = PhaseOptimizer(network, phase, self.recipe, optimizer_state, self.step_shift)
+        optimizer = PhaseOptimizer(
+            network, phase, self.training_config, optimizer_state, self.step_shift
+        )
         frozen = count_frozen_groups(network.layout, phase.trained)
         if self.distillation:
             frozen = self.distillation.common_depth(frozen)
@@ -309,7 +311,7 @@ class _Training:
     def check_finite(self, finite: bool) -> None:
         """Raise TrainingDiverged unless `finite`."""
         if not finite:
-            (_, twin, round), rate = self.key, self.recipe.lr
+            (_, twin, round), rate = self.key, self.training_config.lr
             problem = (
                 f"{twin}, round {round}: training diverged (loss or weights are not finite) at"
                 f" learning rate {rate:g}"

@@ -31,7 +31,7 @@ from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.report.terminal.event_logger import EventLogger
-from p2pftl.reporting.results.evaluation.summary import RunAnswers
+from p2pftl.reporting.results.evaluation.summary import RunPredictionSet
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import RunWithTorch
@@ -117,7 +117,7 @@ class LiveResults:
     ) -> None:
         self.folder, self.summary = folder, RunSummary()
         self._caveats = list_source_caveats(plan) if plan else []
-        self._answers = RunAnswers(describe_test_set(plan)) if plan and plan.shards else None
+        self._answers = RunPredictionSet(describe_test_set(plan)) if plan and plan.shards else None
         self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
         own_sinks.append(EventLogger(self.summary.last_state))
@@ -178,7 +178,7 @@ class LiveResults:
             self.journal(Notice(t=self.summary.last_state.now, text=text))
             return
         answers = self._answers or known  # another twin's test set may have changed meanwhile
-        local = answers.local = answers.local or RunAnswers(answers.test)
+        local = answers.local = answers.local or RunPredictionSet(answers.test)
         answers.at_sites[name], local.at_sites[name] = estimates
         if own:
             local.add(name, own)

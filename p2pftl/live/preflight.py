@@ -49,7 +49,7 @@ LONG_PROBE_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckResult:
     """Result of one check; `verdict` is "ok", "note" or "FAILED"."""
 
     subject: str
@@ -58,7 +58,7 @@ class Finding:
     tables: Sequence[Table] = ()
 
 
-def check_site(admission: Admission) -> Iterator[Finding]:
+def check_site(admission: Admission) -> Iterator[CheckResult]:
     """Run all checks, and yield each result as soon as it is known. No model leaves the site.
 
     Raises:
@@ -66,8 +66,8 @@ def check_site(admission: Admission) -> Iterator[Finding]:
     """
     site = admission.site
     terms = admission.file.terms
-    yield Finding("federation", f"signature, hashes, this site's keys and version {RELEASE}")
-    yield Finding("disk", check_disk(admission))
+    yield CheckResult("federation", f"signature, hashes, this site's keys and version {RELEASE}")
+    yield CheckResult("disk", check_disk(admission))
     message_bytes = 4 * terms.outline.shared
     with closing(admission.lock_folder()):
         if site.config.seats:
@@ -86,7 +86,7 @@ def check_site(admission: Admission) -> Iterator[Finding]:
         if card.url and card.site != site.config.name:
             yield _check_link(admission, card, message_bytes)
     for name in admission.members.pending:
-        yield Finding(name, f"has a new card; to admit it: p2pftl site confirm {name}", "note")
+        yield CheckResult(name, f"has a new card; to admit it: p2pftl site confirm {name}", "note")
 
 
 def check_disk(admission: Admission) -> str:
@@ -112,27 +112,27 @@ def check_disk(admission: Admission) -> str:
     return text
 
 
-def _check_budget(admission: Admission, plan: SitePlan) -> Iterator[Finding]:
+def _check_budget(admission: Admission, plan: SitePlan) -> Iterator[CheckResult]:
     site = admission.site
     exhausted = check_budget(site, plan.twins, admission.file.terms.fingerprint)
     if plan.twins:
         left_out = f"; {exhausted:,} lack the budget for this federation, and are left out"
         text = describe_budget(site) + left_out * bool(exhausted)
-        yield Finding("privacy budget", text, "note" if exhausted else "ok")
+        yield CheckResult("privacy budget", text, "note" if exhausted else "ok")
 
 
-def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding]:
+def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[CheckResult]:
     shard = plan.shards[name]
     classes = plan.catalogue.classes
     if not shard.train:
-        yield Finding(name, "has not received enough labelled studies to train on yet", "note")
+        yield CheckResult(name, "has not received enough labelled studies to train on yet", "note")
         return
     parts = {"training": shard.train, "validation": shard.validation, "test": shard.test}
     counts = ", ".join(f"{len(samples):,} {part}" for part, samples in parts.items())
     groups = len({sample.patient for sample in plan.catalogue.samples})
     owners = f" of {format_count(groups, plan.catalogue.group)}" * (plan.catalogue.group != "image")
-    yield Finding(name, f"{counts} images{owners}; {', '.join(classes)}")
-    yield from (Finding(name, note, "note") for note in plan.catalogue.notes)
+    yield CheckResult(name, f"{counts} images{owners}; {', '.join(classes)}")
+    yield from (CheckResult(name, note, "note") for note in plan.catalogue.notes)
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
     outline = admission.file.terms.outline
     folder = admission.site.folder
@@ -143,19 +143,19 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[Finding
     outcome = twin.train()
     seconds = time.monotonic() - began
     if isinstance(outcome, P2pftlError):
-        yield Finding(name, f"one round of training diverged: {outcome.problem}", "FAILED")
+        yield CheckResult(name, f"one round of training diverged: {outcome.problem}", "FAILED")
         return
     text = f"one round of training takes {format_seconds(seconds)}"
     deadline = admission.file.terms.outline.deadline
     if seconds <= deadline:
-        yield Finding(name, text)
+        yield CheckResult(name, text)
     else:
-        yield Finding(
+        yield CheckResult(
             name, f"{text}; a partner that is over {deadline:g} s faster does not wait", "note"
         )
 
 
-def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[Finding]:
+def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[CheckResult]:
     """Swap data profiles with the nodes that run, and put them beside this site's."""
     site = admission.site
     members = admission.members
@@ -176,13 +176,13 @@ def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[F
         text = f"no profile is shared of {missing}" if missing else "all twins share a profile"
         if any(plan.scenario.privacy for plan in plans.values()):
             text = "with differential privacy, each site sees only its own profile"
-        yield Finding(
+        yield CheckResult(
             "sites' data", text, tables=list_narrow_tables(dict(sorted(profiles.items())))
         )
     is_classifier = any(plan.has_common_classifier for plan in plans.values())
     if is_classifier and (found := assess_sites(count_labels(profiles))):
-        yield Finding("sites", found.describe("is measured by the run"))
-        yield from (Finding("sites", warning, "note") for warning in found.list_warnings())
+        yield CheckResult("sites", found.describe("is measured by the run"))
+        yield from (CheckResult("sites", warning, "note") for warning in found.list_warnings())
 
 
 async def _swap_profiles(
@@ -211,37 +211,37 @@ async def _swap_profiles(
         await remote.close()
 
 
-def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[Finding]:
+def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[CheckResult]:
     if settings is None:
         return
     check_intake(settings, plan.scenario.data.source)
     yield _check_port("DICOM port", settings.bind_address, "the callers", "pacs.listen")
     source = plan.scenario.data.source
     if settings.labels is None and not (source.has_masks or source.has_boxes):
-        yield Finding("labels", "pacs.labels names no table, so nothing is learnt here", "note")
+        yield CheckResult("labels", "pacs.labels names no table, so nothing is learnt here", "note")
     elif settings.labels and not settings.labels.exists():
-        yield Finding("labels", f"{settings.labels} does not exist yet", "note")
+        yield CheckResult("labels", f"{settings.labels} does not exist yet", "note")
     if settings.answers:
         try:
-            yield Finding("answers", check_destination(settings))
+            yield CheckResult("answers", check_destination(settings))
         except P2pftlError as error:
-            yield Finding("answers", error.problem, "FAILED")
+            yield CheckResult("answers", error.problem, "FAILED")
 
 
-def _check_port(subject: str, address: tuple[str | None, int], users: str, key: str) -> Finding:
+def _check_port(subject: str, address: tuple[str | None, int], users: str, key: str) -> CheckResult:
     host, port = address
     family = socket.AF_INET6 if ":" in (host or "") else socket.AF_INET
     try:
         socket.create_server((host or "", port), family=family).close()
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
-        return Finding(
+        return CheckResult(
             subject, f"cannot listen on {port}: {reason}; see {key} in site.yaml", "FAILED"
         )
-    return Finding(subject, f"{port} is free; the firewall must let {users} reach it")
+    return CheckResult(subject, f"{port} is free; the firewall must let {users} reach it")
 
 
-def _check_link(admission: Admission, card: Card, message_bytes: int) -> Finding:
+def _check_link(admission: Admission, card: Card, message_bytes: int) -> CheckResult:
     site = admission.site
     outline = admission.file.terms.outline
     place = f"{card.url}{' through the proxy' if site.config.proxy else ''}"
@@ -249,15 +249,15 @@ def _check_link(admission: Admission, card: Card, message_bytes: int) -> Finding
         rate = asyncio.run(_measure_rate(admission, card))
     except RequestFailed as error:
         hint = "" if error.status or ";" in str(error) else "; is its node running?"
-        return Finding(card.site, f"{place}: {error}{hint}", "FAILED")
+        return CheckResult(card.site, f"{place}: {error}{hint}", "FAILED")
     # All messages of a round share this site's uplink.
     seconds = sum(len(outline.receivers[name]) for name in site.config.seats) * message_bytes / rate
     text = (
         f"{place}: {8 * rate / 1e6:.3g} Mbit/s, a round's messages take {format_seconds(seconds)}"
     )
     if seconds <= outline.deadline:
-        return Finding(card.site, text)
-    return Finding(
+        return CheckResult(card.site, text)
+    return CheckResult(
         card.site, f"{text}, longer than the deadline of {outline.deadline:g} s", "FAILED"
     )
 

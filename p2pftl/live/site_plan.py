@@ -15,7 +15,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.holdout.site import get_declared_classes, list_site_samples
 from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
 from p2pftl.live.membership.descriptions import describe_data
@@ -128,7 +128,7 @@ def build_site_federation(
     classes = get_declared_classes(scenario.data.source)
     federation = Federation(
         scenario=scenario,
-        world=SimulatedNetwork(topology, scenario.links, seed=scenario.seed),
+        simulated_network=SimulatedNetwork(topology, scenario.links, seed=scenario.seed),
         catalogue=catalogue or Catalogue((), classes, synthetic=False, unit="HU"),
         acquired_shards=shards or {},
         acquired_by={name: scenario.build_scanner(name) for name in topology.names},
@@ -271,7 +271,7 @@ def _list_twin(
         fix = "raise max_samples in site.yaml, and send the organiser a new card (p2pftl site card)"
         raise UsageError(codes.INVALID_SITE, problem, fix=fix)
     notes = [
-        str(Finding(codes.TOO_FEW_PATIENTS, one))
+        str(DataWarning(codes.TOO_FEW_PATIENTS, one))
         for one in _judge_split(scenario, catalogue, shard)
     ]
     catalogue = replace(catalogue, notes=(*catalogue.notes, *notes))

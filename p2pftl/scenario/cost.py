@@ -127,7 +127,10 @@ def _list_pairs(federation: Federation) -> list[tuple[str, str]]:
 
 
 def _predict_transit(federation: Federation, a: str, b: str, size: int) -> float:
-    return federation.world.min_latency(a, b) + size / federation.world.link(a, b).bandwidth
+    return (
+        federation.simulated_network.min_latency(a, b)
+        + size / federation.simulated_network.link(a, b).bandwidth
+    )
 
 
 def _measure_message(federation: Federation, layout: ParameterLayout, kind: str) -> tuple[int, int]:

@@ -15,7 +15,7 @@ from p2pftl.core.utils.rng import derive_seed
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, Cohort, ProgressCallback, Sample, Shard
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.sources.profiles import (
     PROFILED_TWINS,
@@ -59,7 +59,7 @@ class Federation:
     """
 
     scenario: Scenario
-    world: SimulatedNetwork
+    simulated_network: SimulatedNetwork
     catalogue: Catalogue
     acquired_shards: Mapping[str, Shard]
     acquired_by: Mapping[str, AcquisitionSettings]
@@ -97,7 +97,7 @@ class Federation:
 
     @property
     def topology(self) -> Topology:
-        return self.world.topology
+        return self.simulated_network.topology
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -165,7 +165,7 @@ class Federation:
             " different people, tell them apart in a column patient of the table"
         )
         return *catalogue.notes, str(
-            Finding(codes.PATIENT_IDENTITY, problem, lost, total, "images")
+            DataWarning(codes.PATIENT_IDENTITY, problem, lost, total, "images")
         )
 
     @property
@@ -220,7 +220,9 @@ class Federation:
         The cloud, and every twin that the scenario lets crash, have a process of their own, because
         a crash ends the whole process.
         """
-        separate = [name for name in self.names if name == CLOUD or self.world.crashes(name)]
+        separate = [
+            name for name in self.names if name == CLOUD or self.simulated_network.crashes(name)
+        ]
         speeds = {
             name: self.scanners[name].speed
             for name in order_by_neighbours(self.topology)
@@ -405,7 +407,9 @@ def build_federation(scenario: Scenario) -> Federation:
     links = (cloud.links or scenario.links) if cloud else None
     federation = Federation(
         scenario=scenario,
-        world=SimulatedNetwork(topology, scenario.links, incidents, links, scenario.seed),
+        simulated_network=SimulatedNetwork(
+            topology, scenario.links, incidents, links, scenario.seed
+        ),
         catalogue=catalogue,
         acquired_shards=shards,
         acquired_by=scanners,

@@ -89,7 +89,7 @@ class ParticipantFactory:
     files: frozenset[PolicyFile]
     scenario: Scenario
     settings: ProtocolSettings
-    world: SimulatedNetwork
+    simulated_network: SimulatedNetwork
     keys: KeyStore
     shards: Mapping[str, Shard]
     scanners: Mapping[str, AcquisitionSettings]
@@ -128,7 +128,7 @@ class ParticipantFactory:
         # Where a minority may disagree, only the initial model tells an inverted one from it.
         if coordinator.forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
-        topology = self.world.topology
+        topology = self.simulated_network.topology
         keys = self.keys.get_keys(CLOUD)
         build = SecureCloud if self.settings.secure_aggregation else Cloud
         return build(coordinator, self.settings, topology, keys, self.layout, task, initial)
@@ -169,7 +169,7 @@ class ParticipantFactory:
             name,
             task,
             self.settings,
-            self.world.topology,
+            self.simulated_network.topology,
             self.keys.get_keys(name),
             exchange=self._build_exchange,
             attack_hooks=partial(self._build_attack_hooks, train=cohorts["train"]),
@@ -229,13 +229,11 @@ class ParticipantFactory:
         Raises:
             ScenarioError: E166 if the task trains in a way of its own
         """
-        from p2pftl.learning.tasks.local_task import LocalTask
+        from p2pftl.learning.tasks.learner import Learner
 
         if name not in self.privacy:
             return None
-        if not isinstance(task, LocalTask) or not task.train_locally.__module__.startswith(
-            "p2pftl."
-        ):
+        if not isinstance(task, Learner) or not task.train_locally.__module__.startswith("p2pftl."):
             problem = "the task has a `training` of its own, to which no noise can be added"
             raise ScenarioError(
                 codes.DP_UNSUPPORTED_TASK,
@@ -248,7 +246,7 @@ class ParticipantFactory:
 
     def _build_exchange(self, twin: Twin) -> Exchange[Any]:
         def bound_round_trip(peer: str) -> float:
-            return self.round_trip or self.world.bound_round_trip(twin.name, peer)
+            return self.round_trip or self.simulated_network.bound_round_trip(twin.name, peer)
 
         if self.settings.secure_aggregation and self.settings.cloud:
             return CloudSum(twin)
@@ -271,7 +269,7 @@ class ParticipantFactory:
             name=name,
             data=DataShape(self.class_names, self.source.size, scenario.model, scenario.transfer),
             cohorts=cohorts,
-            recipe=scenario.training,
+            training_config=scenario.training,
             transfer=scenario.transfer,
             seed=self.settings.seed,
             compute=scenario.compute,
@@ -308,7 +306,7 @@ class ParticipantFactory:
 
         scanner = self.scanners[name]
         seed = self.settings.seed
-        faults = self.world.device_faults(name)
+        faults = self.simulated_network.device_faults(name)
         device = None
         if scenario.device is not None:
             device = SimulatedScanner.new(

@@ -86,7 +86,7 @@ class Plan(Federation):
         """Noise and steps of each twin that trains; empty without DP-SGD."""
         shards = {name: s for name, s in self.shards.items() if name not in self.held_out_twins}
         check_privacy_unit(self.scenario, self.label_unit)
-        return plan_privacy(self.scenario, self.layout, shards, self.world)
+        return plan_privacy(self.scenario, self.layout, shards, self.simulated_network)
 
     @cached_property
     def cost(self) -> Cost:
@@ -112,7 +112,7 @@ class Plan(Federation):
             files=find_policy_files(replace(self.scenario, sinks=())),
             scenario=scenario,
             settings=replace(self.settings, encrypt=encrypt),
-            world=self.world,
+            simulated_network=self.simulated_network,
             keys=keys or KeyStore.generate(self.names),
             shards=self.shards,
             scanners=self.scanners,
@@ -169,7 +169,7 @@ class Plan(Federation):
             },
             "topology": self._describe_topology(),
             "cloud": self._describe_cloud(),
-            "incidents": self.world.timeline(),
+            "incidents": self.simulated_network.timeline(),
             "predicted": self.cost,
             "model": self._describe_model(),
             "policies": {
@@ -351,7 +351,9 @@ class Plan(Federation):
     def _note_late_incidents(self) -> list[str]:
         """Return a note for each incident or attack after the predicted end of the run."""
         end = self.cost["virtual_seconds"]
-        starts = [(incident["kind"], incident["at"]) for incident in self.world.timeline()]
+        starts = [
+            (incident["kind"], incident["at"]) for incident in self.simulated_network.timeline()
+        ]
         starts += [("attack", attack.at) for attack in self.scenario.attacks]
         return [
             f"{codes.AFTER_END_OF_RUN} {kind} at {at:g} s may never happen: the run is"
@@ -371,13 +373,13 @@ class Plan(Federation):
         ]
 
     def _note_invisible_faults(self) -> list[str]:
-        return list_invisible_faults(self.scenario, self.world, self.catalogue)
+        return list_invisible_faults(self.scenario, self.simulated_network, self.catalogue)
 
     def _list_edges(self) -> list[tuple[str, str, dict[str, float]]]:
         return [(a, b, self._describe_link(a, b)) for a, b in sorted(self.topology.graph(0).edges)]
 
     def _describe_link(self, a: str, b: str) -> dict[str, float]:
-        link = self.world.link(a, b)
+        link = self.simulated_network.link(a, b)
         return {"latency": link.latency, "bandwidth": link.bandwidth, "loss": link.loss}
 
 

@@ -61,7 +61,7 @@ def plan_privacy(
     scenario: Scenario,
     layout: ParameterLayout,
     shards: Mapping[str, Shard],
-    world: SimulatedNetwork,
+    simulated_network: SimulatedNetwork,
 ) -> dict[str, TwinPrivacy]:
     """Return the noise and the steps of each twin; empty without DP-SGD.
 
@@ -75,7 +75,7 @@ def plan_privacy(
     for name, shard in shards.items():
         by_round = [count_steps(len(shard.train), scenario.training, plan) for plan in plans]
         per_crash = scenario.checkpoint.every * max(by_round)
-        steps = sum(by_round) + per_crash * len(world.crashes(name))
+        steps = sum(by_round) + per_crash * len(simulated_network.crashes(name))
         mechanism = _choose_mechanism(scenario.privacy, name, shard, scenario.training.batch, steps)
         if not mechanism.allows_steps(by_round[0]):
             first = mechanism.compute_epsilon(by_round[0])

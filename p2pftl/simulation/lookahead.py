@@ -221,19 +221,24 @@ class Reachability:
         return (*twins, CLOUD)
 
 
-def compute_reachability(world: SimulatedNetwork, names: Sequence[str]) -> Reachability:
-    """Return which of the participants `names` can send to which in `world`, at any time."""
-    topology = world.topology
+def compute_reachability(simulated_network: SimulatedNetwork, names: Sequence[str]) -> Reachability:
+    """Return which of the participants `names` can send to which, at any time."""
+    topology = simulated_network.topology
     twins = tuple(name for name in names if name != CLOUD)
-    cloud_latency = world.min_latency(twins[0], CLOUD) if CLOUD in names and twins else None
+    cloud_latency = (
+        simulated_network.min_latency(twins[0], CLOUD) if CLOUD in names and twins else None
+    )
     if not topology.links and len(twins) > 1:  # all links are alike
         pairs = len(twins) * (len(twins) - 1) // 2
         if not topology.period or topology.union_graph().number_of_edges() == pairs:
-            crowd_latency = world.min_latency(twins[0], twins[1])
+            crowd_latency = simulated_network.min_latency(twins[0], twins[1])
             return Reachability(twins, {}, crowd_latency, cloud_latency)
     graph = topology.union_graph()
     links = {
-        name: [(peer, world.min_latency(name, peer)) for peer in sorted(graph.neighbors(name))]
+        name: [
+            (peer, simulated_network.min_latency(name, peer))
+            for peer in sorted(graph.neighbors(name))
+        ]
         for name in twins
     }
     return Reachability(twins, links, None, cloud_latency)

@@ -47,9 +47,11 @@ class SimulatedParticipant:
         ledger: that of the twin; the cloud's stays empty
     """
 
-    def __init__(self, peer: io.Peer, world: SimulatedNetwork, speed: float = 1.0) -> None:
+    def __init__(
+        self, peer: io.Peer, simulated_network: SimulatedNetwork, speed: float = 1.0
+    ) -> None:
         self.peer = peer
-        self.world = world
+        self.simulated_network = simulated_network
         self.speed = speed
         self.twin = twin = peer if isinstance(peer, Twin) else None
         ledger = twin.ledger if twin else SimulatedLedger()
@@ -99,7 +101,7 @@ class SimulatedParticipant:
                 self._feed(t, _open_envelope(content))
             elif self.twin and self.twin.retired:
                 continue
-            elif (up_again := self.world.next_up_time(self.peer.name, t)) == math.inf:
+            elif (up_again := self.simulated_network.next_up_time(self.peer.name, t)) == math.inf:
                 self._feed(t, io.Stop())
             elif up_again is not None:
                 self.event_queue.push(up_again, kind, content)
@@ -169,7 +171,7 @@ class SimulatedParticipant:
 
     def _start_training(self, t: float, work: io.StartTraining) -> None:
         name = self.peer.name
-        slowdown = self.world.slowdown(name, t)
+        slowdown = self.simulated_network.slowdown(name, t)
         nominal = max(self._compute_time(work.samples), MIN_TRAINING_TIME)
         training = max(self._min_training_time, nominal * (work.relative_cost * slowdown))
         until = t + training
@@ -192,7 +194,7 @@ class SimulatedParticipant:
         message = send.message
         # A round has several messages of an exchange's own kinds, each with its own draws.
         draw = header.incarnation if header.kind in ROUND_KINDS else send.number
-        transit = self.world.simulate_transmission(
+        transit = self.simulated_network.simulate_transmission(
             name, header.receiver, header.sent_at, send.size, header.round, draw, send.patience
         )
         sent = events.MessageSent(

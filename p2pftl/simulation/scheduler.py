@@ -63,7 +63,7 @@ class Scheduler:
 
     def __init__(
         self,
-        world: SimulatedNetwork,
+        simulated_network: SimulatedNetwork,
         executor: Executor,
         first_steps: Sequence[StepResult],
         scripted: Sequence[Event] = (),
@@ -73,12 +73,12 @@ class Scheduler:
         pause_every: float = math.inf,
         saved: SchedulerState | None = None,
     ) -> None:
-        self.world = world
+        self.simulated_network = simulated_network
         self.executor = executor
         self.pause_requested = pause_requested
         self.pause_every = pause_every
         self.participants = {
-            step.name: ParticipantState(step, crashes=list(world.crashes(step.name)))
+            step.name: ParticipantState(step, crashes=list(simulated_network.crashes(step.name)))
             for step in first_steps
         }
         self.degraded: list[str] = []
@@ -94,7 +94,7 @@ class Scheduler:
             scripted = [event for event in scripted if event.t >= saved.released_until]
         self.names = tuple(self.participants)
         self._positions = {name: position for position, name in enumerate(self.names)}
-        self._reachability = compute_reachability(world, self.names)
+        self._reachability = compute_reachability(simulated_network, self.names)
         self._safe_times = SafeTimes(self._reachability)
         self._earliest_events = IndexedHeap()  # time of the next event of each participant
         self._changed = dict.fromkeys(self.names)
@@ -163,7 +163,7 @@ class Scheduler:
         """Return what another scheduler needs to continue a paused run."""
         participants = {
             name: SavedParticipant(
-                crashed=len(self.world.crashes(name)) - len(state.crashes),
+                crashed=len(self.simulated_network.crashes(name)) - len(state.crashes),
                 incarnation=state.incarnation,
                 revivals=state.revivals,
                 event_count=state.event_count,
@@ -188,7 +188,7 @@ class Scheduler:
         self.participants = {}
         for name, known in saved.participants.items():
             state = living.get(name) or ParticipantState(make_last_step(name))
-            state.crashes = list(self.world.crashes(name))[known.crashed :]
+            state.crashes = list(self.simulated_network.crashes(name))[known.crashed :]
             state.incarnation, state.revivals = known.incarnation, known.revivals
             state.event_count, state.lost = known.event_count, known.lost
             state.last_event_at = known.last_event_at

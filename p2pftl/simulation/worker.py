@@ -29,7 +29,7 @@ class ParticipantBuilder(Protocol):
     """Factory of the participants of a simulated run."""
 
     @property
-    def world(self) -> SimulatedNetwork: ...
+    def simulated_network(self) -> SimulatedNetwork: ...
 
     def __call__(self, name: str) -> Peer:
         """Build a participant in the process that will run it, with its studies and model."""
@@ -127,7 +127,7 @@ class Worker:
         build = self.build_participant
         peer = build(name)
         self.store.load_privacy(peer)
-        return SimulatedParticipant(peer, build.world, build.get_speed(name))
+        return SimulatedParticipant(peer, build.simulated_network, build.get_speed(name))
 
     def begin(self, names: Iterable[str]) -> list[StepResult]:
         """Build the participants `names`, and return their first steps, at virtual time 0."""
@@ -150,7 +150,7 @@ class Worker:
         content = {
             name: MemberCheckpoint(
                 member=member.save_checkpoint(),
-                revival=self.store.load(name) if member.world.crashes(name) else None,
+                revival=self.store.load(name) if member.simulated_network.crashes(name) else None,
                 unsaved=self._unsaved.get(name, 0),
             )
             for name, member in self.members.items()

@@ -66,9 +66,11 @@ class Drift:
         """Return the drift of a twin that shares other elements of its `size` from now on."""
         return Drift(ranges, gather_ranges(self._expand(size), ranges), self.round)
 
-    def compute_shift(self, recipe: TrainingConfig, round: int, size: int) -> Vector:
+    def compute_shift(self, training_config: TrainingConfig, round: int, size: int) -> Vector:
         """Return what the training of `round` adds to all parameters, float32 [size]."""
-        return self._expand(size) * np.float32(-recipe.at_round(round).lr * self._fade(round))
+        return self._expand(size) * np.float32(
+            -training_config.at_round(round).lr * self._fade(round)
+        )
 
     def count_lagging(self, now: float, merged: Iterable[tuple[float, float]]) -> Drift:
         """Take note of the weight and the age, s, of each model in a merge that did not wait.
@@ -87,17 +89,17 @@ class Drift:
         """Return the drift after the merge of `round` has turned `latest` into `merged`, [P]."""
         latest = self.latest
         previous = self.previous
-        recipe = settings.corrected
+        training_config = settings.corrected
         if latest is None or latest.round != round:  # not trained, or the twin has skipped rounds
             return Drift(self.ranges, self.values, self.round)
-        assert recipe is not None
+        assert training_config is not None
         gap = latest.values - merged
         if previous and self.lagging:
             gap -= np.float32(self.lagging) * (latest.values - previous.values)
         sizes = [stop - start for start, stop in layout.spans]
         is_trained = np.repeat([kind in ("weight", "norm") for kind in layout.kinds], sizes)
         gap *= gather_ranges(is_trained, self.ranges)
-        gap *= np.float32(recipe.drift_correction / recipe.at_round(round).lr)
+        gap *= np.float32(training_config.drift_correction / training_config.at_round(round).lr)
         values = gap + np.float32(self._fade(round + 1)) * self.values
         kept = None if settings.pace.lockstep else latest
         return Drift(self.ranges, values, round + 1, previous=kept)

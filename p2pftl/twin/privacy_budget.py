@@ -12,7 +12,7 @@ from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.learning.privacy.settings import GaussianMechanism, count_steps
 
 if TYPE_CHECKING:
-    from p2pftl.learning.tasks.local_task import LocalTask
+    from p2pftl.learning.tasks.learner import Learner
 
 
 @dataclass
@@ -24,7 +24,7 @@ class PrivacyBudget:
         steps: steps spent; never falls
     """
 
-    task: LocalTask
+    task: Learner
     mechanism: GaussianMechanism
     steps_per_crash: int
     steps: int = field(default=0, init=False)
@@ -51,7 +51,7 @@ class PrivacyBudget:
             ScenarioError: E167
         """
         task = self.task
-        steps = count_steps(task.samples, task.recipe, task.training_plan(round))
+        steps = count_steps(task.samples, task.training_config, task.training_plan(round))
         self._unpaid = steps if self.mechanism.allows_steps(self.steps + steps) else 0
         if not self._unpaid:
             return None

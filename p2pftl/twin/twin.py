@@ -236,8 +236,10 @@ class Twin:
         vector = self.vector
         number = started.round
         data = started.data
-        if self.drift and (recipe := self.settings.corrected):
-            data = replace(data, shift=self.drift.compute_shift(recipe, number, len(vector)))
+        if self.drift and (training_config := self.settings.corrected):
+            data = replace(
+                data, shift=self.drift.compute_shift(training_config, number, len(vector))
+            )
         try:
             if self.privacy:
                 return self.privacy.train_locally(vector, number, data, self.optimizer_state)

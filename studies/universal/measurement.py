@@ -20,7 +20,7 @@ from p2pftl.errors import DataError, codes
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
 from p2pftl.learning.networks.model_file import read_model_file
-from p2pftl.policies.knowledge.regmean import RegMeanTask
+from p2pftl.policies.knowledge.regmean import RegMeanLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from studies.study import Results
@@ -126,13 +126,13 @@ def run_variant(folder: Path, variant: str, seed: int) -> None:
 
 
 def build_members(folder: Path, seed: int) -> dict[str, Any]:
-    """Return the `RegMeanTask` of each member, as a run builds it."""
+    """Return the `RegMeanLearner` of each member, as a run builds it."""
     plan = compile_plan(load_scenario(folder / SCENARIO, [f"seed={seed}"]))
     factory = plan.make_participant_factory(None)
     return {name: factory.build_task(name, factory.read_cohorts(name)) for name in TASKS}
 
 
-def read_encoder(run: Path, member: RegMeanTask) -> Vector:
+def read_encoder(run: Path, member: RegMeanLearner) -> Vector:
     """Return a member's encoder at the end of a run, or the pooled one, under the initial head."""
     task = member.task
     files = sorted((run / "models").glob("*.safetensors"))
@@ -142,7 +142,9 @@ def read_encoder(run: Path, member: RegMeanTask) -> Vector:
     return task.layout.flatten(task.layout.unflatten(task.start) | shared)
 
 
-def list_encoders(folder: Path, members: Mapping[str, RegMeanTask]) -> dict[str, dict[str, Vector]]:
+def list_encoders(
+    folder: Path, members: Mapping[str, RegMeanLearner]
+) -> dict[str, dict[str, Vector]]:
     """Return the model that each task is judged with, for each row of the table."""
     encoders = {"frozen": {name: member.task.start for name, member in members.items()}}
     for variant in VARIANTS:

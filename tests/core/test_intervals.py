@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pftl.core.intervals import average_models, estimate_share
+from p2pftl.core.intervals import average_models, estimate_proportion
 
 
 def test_copies_of_a_model_do_not_differ_from_it() -> None:
-    one = estimate_share(1.0 * (np.arange(70) % 7 > 1), np.ones(70), np.arange(70) // 3)
+    one = estimate_proportion(1.0 * (np.arange(70) % 7 > 1), np.ones(70), np.arange(70) // 3)
     copies = average_models([one] * 6)
     assert one is not None
     assert copies is not None

@@ -80,7 +80,7 @@ def _find_missing_ends(outcome: Outcome, scenario: FaultScenario) -> Iterator[st
             if not (scenario.deaths and end.reason):
                 yield f"{name} is lost without a reason"
             continue
-        has_left = scenario.toy.world.next_up_time(name, end.t) == math.inf
+        has_left = scenario.toy.simulated_network.next_up_time(name, end.t) == math.inf
         if isinstance(end, events.TwinDone) and end.rounds < rounds and not has_left:
             yield f"{name} ends after {end.rounds} of {rounds} rounds"
 
@@ -117,8 +117,8 @@ def _find_cut_crossings(outcome: Outcome, scenario: FaultScenario) -> Iterator[s
         if isinstance(event, events.MessageReceived):
             ends = {event.sender, event.twin}
             # it may have been sent again, but no later than this
-            sent_at = event.t - scenario.toy.world.min_latency(event.sender, event.twin)
-            for incident in scenario.toy.world.incidents:
+            sent_at = event.t - scenario.toy.simulated_network.min_latency(event.sender, event.twin)
+            for incident in scenario.toy.simulated_network.incidents:
                 start, stop = incident.time_span()
                 if sent_at < stop and start <= event.t and _separates(incident, ends):
                     yield f"{event.sender} reaches {event.twin} across a {incident.kind}"
@@ -165,8 +165,8 @@ def _find_unreached_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterato
 
 def _find_split_trees(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find twins that end with different models although nothing has kept them from one tree."""
-    toy, link = scenario.toy, scenario.toy.world.default_link
-    if not toy.settings.exchange or scenario.deaths or toy.world.incidents or link.loss:
+    toy, link = scenario.toy, scenario.toy.simulated_network.default_link
+    if not toy.settings.exchange or scenario.deaths or toy.simulated_network.incidents or link.loss:
         return
     slowest = max(event.until - event.t for event in outcome.of(events.TrainingStarted))
     transits = [event.arrives - event.t for event in outcome.of(events.MessageSent)]
@@ -182,7 +182,7 @@ def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[
     if not toy.settings.exchange:
         return
     deadline = toy.settings.pace.closing_time(0.0, all_received=False)
-    if toy.settings.secure_aggregation and toy.world.default_link.jitter > deadline:
+    if toy.settings.secure_aggregation and toy.simulated_network.default_link.jitter > deadline:
         return  # four passes over the tree, repeated, can take that long on such links
     limit = DEADLINES_PER_TWIN * len(toy.names) * deadline
     trained_at: dict[str, float] = {}

@@ -78,7 +78,7 @@ class FaultScenario:
     @property
     def conserves_mass(self) -> bool:
         """Whether the sum of all push-sum masses never changes: no process dies."""
-        crashes = any(isinstance(one, Crash) for one in self.toy.world.incidents)
+        crashes = any(isinstance(one, Crash) for one in self.toy.simulated_network.incidents)
         return self.toy.settings.aggregator == PushSum() and not crashes and not self.deaths
 
     @property
@@ -88,9 +88,9 @@ class FaultScenario:
 
     def describe(self) -> str:
         """Return the scenario as text, one fact per line."""
-        settings, world = self.toy.settings, self.toy.world
+        settings, simulated_network = self.toy.settings, self.toy.simulated_network
         facts = {
-            "topology": f"{world.topology.kind}, {len(settings.everyone)} twins",
+            "topology": f"{simulated_network.topology.kind}, {len(settings.everyone)} twins",
             "rounds": settings.rounds,
             "exchange": settings.exchange,
             "secure aggregation": settings.secure_aggregation,
@@ -104,7 +104,7 @@ class FaultScenario:
             "evaluate": settings.evaluate,
             "learning rate": self.toy.rate,
             "speeds": {name: round(speed, 3) for name, speed in self.toy.speeds.items()},
-            "link": world.default_link,
+            "link": simulated_network.default_link,
             "processes": " | ".join(" ".join(names) for names in self.processes),
             "saved every": f"{self.saved_every} rounds",
             "unscripted deaths": f"up to {self.deaths}",
@@ -112,7 +112,7 @@ class FaultScenario:
             "cannot be revived": ", ".join(sorted(self.unrevivable)) or None,
         }
         lines = [f"{name}: {fact}" for name, fact in facts.items() if fact is not None]
-        return "\n".join(lines + [f"incident: {one}" for one in world.incidents])
+        return "\n".join(lines + [f"incident: {one}" for one in simulated_network.incidents])
 
 
 def draw_scenario(seed: int) -> FaultScenario:
@@ -165,7 +165,7 @@ def draw_scenario(seed: int) -> FaultScenario:
 
 def _draw_exact(generator: np.random.Generator, toy: Toy) -> Toy:
     """Give some runs a tree and some a drift correction; the other draws stay as they are."""
-    settings, topology = toy.settings, toy.world.topology
+    settings, topology = toy.settings, toy.simulated_network.topology
     is_fixed = topology.static and not topology.directed
     if is_fixed and not settings.cloud and generator.random() < 0.4:
         settings = replace(
@@ -305,7 +305,10 @@ def _overlaps_crash(crash: Crash, incidents: Sequence[Incident]) -> bool:
 
 def _draw_processes(generator: np.random.Generator, toy: Toy) -> tuple[tuple[str, ...], ...]:
     """Return who shares a process; the cloud and twins with scripted crashes have their own."""
-    alone = {CLOUD, *(one.twin for one in toy.world.incidents if isinstance(one, Crash))}
+    alone = {
+        CLOUD,
+        *(one.twin for one in toy.simulated_network.incidents if isinstance(one, Crash)),
+    }
     packed: dict[int, list[str]] = {}
     size = int(generator.integers(1, 4))
     for position, name in enumerate(name for name in toy.names if name not in alone):

@@ -67,8 +67,8 @@ class WatchedBuilder:
     sums: SumLog
 
     @property
-    def world(self) -> SimulatedNetwork:
-        return self.toy.world
+    def simulated_network(self) -> SimulatedNetwork:
+        return self.toy.simulated_network
 
     def get_speed(self, name: str) -> float:
         return self.toy.get_speed(name)
@@ -141,10 +141,10 @@ class Simulation:
             checkpoint,
         )
         self._scheduler = Scheduler(
-            toy.world,
+            toy.simulated_network,
             self._swarm,
             first_steps,
-            incident_events(toy.world.timeline()),
+            incident_events(toy.simulated_network.timeline()),
             max_held=self._max_held_events,
             pause_every=toy.settings.evaluate / 2 if self.scenario.stop else math.inf,
             saved=checkpoint.scheduler if checkpoint else None,

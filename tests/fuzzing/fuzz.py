@@ -85,10 +85,10 @@ class FuzzedRun:
     sent: int = 0
 
     def build_member(
-        self, peer: Any, world: SimulatedNetwork, speed: float
+        self, peer: Any, simulated_network: SimulatedNetwork, speed: float
     ) -> SimulatedParticipant:
         """Return a participant that counts bad messages and, as the attacker, sends them."""
-        member: Any = SimulatedParticipant(peer, world, speed)
+        member: Any = SimulatedParticipant(peer, simulated_network, speed)
         send, receive = peer.endpoint.send, peer.endpoint.receive
         transmit, pop = member._transmit, member.event_queue.pop
         payloads: dict[int, Payload] = {}  # not encrypted, by message number
@@ -174,7 +174,9 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
     ):
         warnings.simplefilter("error")
         first = swarm.start(toy, [toy.names], MemoryStore(Path()))
-        scheduler = Scheduler(toy.world, swarm, first, incident_events(toy.world.timeline()))
+        scheduler = Scheduler(
+            toy.simulated_network, swarm, first, incident_events(toy.simulated_network.timeline())
+        )
         outcome = make_outcome(list(scheduler), scheduler)
     for name, member in swarm.worker.members.items():
         if name != run.attacker:
@@ -223,6 +225,6 @@ def _find_harm(told: list[events.Event], run: FuzzedRun) -> Iterator[str]:
             reached = max(reached, event.round)
     for name in set(settings.everyone) - {run.attacker}:
         end = ends.get(name)
-        has_left = end and run.toy.world.next_up_time(name, end.t) == math.inf
+        has_left = end and run.toy.simulated_network.next_up_time(name, end.t) == math.inf
         if end is None or (end.rounds < settings.rounds and not has_left):
             yield f"{name} does not end its rounds"

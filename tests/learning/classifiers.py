@@ -19,16 +19,16 @@ from p2pftl.learning.metrics import Score, iterate_logits, score_logits
 from p2pftl.learning.networks.build import NetworkBuilder
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.tasks.classification.policy import Classification
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.training_loop import TrainingKey, TrainingResult, train_network
 from p2pftl.learning.transfer import Full, TrainingPlan, Transfer
 
 
-def build_classifier(*fields: Any, **more: Any) -> ClassificationTask:
+def build_classifier(*fields: Any, **more: Any) -> ClassificationLearner:
     """Return the learner; `features`, `knowledge` and `peer_model` may follow `classes`."""
     more |= dict(zip(("features", "knowledge", "peer_model"), fields[8:], strict=False))
-    return ClassificationTask(*fields[:8], policy=Classification(), **more)
+    return ClassificationLearner(*fields[:8], policy=Classification(), **more)
 
 
 def flatten_module(module: nn.Module, example: Tensor, layers: Sequence[str] = ()) -> FlatModule:
@@ -46,11 +46,13 @@ def uncached(model: FlatModule) -> CachedFeatures:
 def make_objective(
     model: FlatModule,
     cohort: Cohort,
-    recipe: TrainingConfig,
+    training_config: TrainingConfig,
     key: TrainingKey,
     features: CachedFeatures | None = None,
 ) -> NetworkObjective:
-    return NetworkObjective(features or uncached(model), Classification(), cohort, recipe, key)
+    return NetworkObjective(
+        features or uncached(model), Classification(), cohort, training_config, key
+    )
 
 
 def build_student(
@@ -58,12 +60,14 @@ def build_student(
     peer: FlatModule,
     vector: Vector,
     cohort: Cohort,
-    recipe: TrainingConfig,
+    training_config: TrainingConfig,
     key: TrainingKey,
     features: CachedFeatures | None = None,
 ) -> Student:
     seed, twin, round = key
-    task = build_classifier(twin, model, vector, {"train": cohort}, recipe, Full(), seed, 0)
+    task = build_classifier(
+        twin, model, vector, {"train": cohort}, training_config, Full(), seed, 0
+    )
     return replace(task, features=features).make_student(vector, round, CurrentData(), peer)
 
 
@@ -71,7 +75,7 @@ def fit_model(
     model: FlatModule,
     start: Vector,
     cohort: Cohort,
-    recipe: TrainingConfig,
+    training_config: TrainingConfig,
     plan: TrainingPlan,
     transfer: Transfer,
     *,
@@ -82,8 +86,8 @@ def fit_model(
     **more: Any,
 ) -> TrainingResult:
     key = seed, twin, round
-    objective = make_objective(model, cohort, recipe, key, features)
-    return train_network(model, start, objective, recipe, plan, transfer, key, **more)
+    objective = make_objective(model, cohort, training_config, key, features)
+    return train_network(model, start, objective, training_config, plan, transfer, key, **more)
 
 
 def score_model(

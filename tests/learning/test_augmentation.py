@@ -37,13 +37,13 @@ def test_every_image_is_one_of_the_shifts_and_mirrors_the_recipe_allows() -> Non
 
 
 def test_the_same_key_gives_the_same_images_and_another_key_others() -> None:
-    recipe = TrainingConfig(shift=3)
-    first = augment_images(IMAGES, recipe, make_generator(1, "augment", "ct-01", 0, 0))
+    training_config = TrainingConfig(shift=3)
+    first = augment_images(IMAGES, training_config, make_generator(1, "augment", "ct-01", 0, 0))
     assert np.array_equal(
-        first, augment_images(IMAGES, recipe, make_generator(1, "augment", "ct-01", 0, 0))
+        first, augment_images(IMAGES, training_config, make_generator(1, "augment", "ct-01", 0, 0))
     )
     assert not np.array_equal(
-        first, augment_images(IMAGES, recipe, make_generator(1, "augment", "ct-01", 0, 1))
+        first, augment_images(IMAGES, training_config, make_generator(1, "augment", "ct-01", 0, 1))
     )
 
 
@@ -53,7 +53,7 @@ def test_a_shift_alone_never_mirrors() -> None:
     assert (np.diff(seen, axis=3) >= 0).all()
 
 
-def trained(recipe: TrainingConfig, *, round: int, moved: int | None = None) -> Vector:
+def trained(training_config: TrainingConfig, *, round: int, moved: int | None = None) -> Vector:
     """What a local training makes of the blobs
 
     Args:
@@ -71,7 +71,7 @@ def trained(recipe: TrainingConfig, *, round: int, moved: int | None = None) -> 
         model,
         model.to_vector(),
         cohort,
-        recipe,
+        training_config,
         Full().plan(round, model.layout),
         Full(),
         seed=7,

@@ -30,7 +30,7 @@ from tests.runs import keep_fast
 
 prepare_torch()
 COHORT = blobs(21)
-RECIPE = TrainingConfig(lr=0.02, batch=8, epochs=2)
+TRAINING_CONFIG = TrainingConfig(lr=0.02, batch=8, epochs=2)
 OFF = FeatureCache(cache=False)
 START = build_model(ModelSpec(), 2, 1).to_vector()
 
@@ -49,7 +49,7 @@ def study(
     model: FlatModule,
     features: CachedFeatures | None,
     *,
-    recipe: TrainingConfig = RECIPE,
+    training_config: TrainingConfig = TRAINING_CONFIG,
     policy: Transfer | None = None,
     round: int = 0,
     cohort: Cohort = COHORT,
@@ -63,7 +63,7 @@ def study(
         model,
         begin,
         cohort,
-        recipe,
+        training_config,
         lesson,
         policy,
         seed=7,
@@ -129,13 +129,27 @@ def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
         CachedFeatures(model, FeatureCache(memory=0)),
         CachedFeatures(model, FeatureCache()),
     ]
-    recipe = replace(RECIPE, epochs=1)
+    training_config = replace(TRAINING_CONFIG, epochs=1)
     for round in (0, 1):
         ends = [
-            study(model, store, policy=policy, recipe=recipe, round=round, start=start)
+            study(
+                model,
+                store,
+                policy=policy,
+                training_config=training_config,
+                round=round,
+                start=start,
+            )
             for store in stores
         ]
-        again = study(model, stores[-1], policy=policy, recipe=recipe, round=round, start=start)
+        again = study(
+            model,
+            stores[-1],
+            policy=policy,
+            training_config=training_config,
+            round=round,
+            start=start,
+        )
         assert len({end.vector.tobytes() for end in (*ends, again)}) == 1
         assert len({end.loss for end in (*ends, again)}) == 1
         start = ends[0].vector
@@ -186,7 +200,12 @@ def test_memory_stays_within_its_bounds_and_who_was_not_used_for_longest_goes(
     features = CachedFeatures(model, FeatureCache(memory=60 * row / 1e6))
     for k, hit in ((0, 0), (1, 0), (2, 0), (0, 1), (3, 0), (0, 1), (1, 0)):
         before = features.stats.computed
-        study(model, features, cohort=blobs(20, seed=k), recipe=replace(RECIPE, epochs=1))
+        study(
+            model,
+            features,
+            cohort=blobs(20, seed=k),
+            training_config=replace(TRAINING_CONFIG, epochs=1),
+        )
         assert features.stats.computed - before == (0 if hit else 20)
         assert features.stats.memory_bytes <= 60 * row
     ends = [study(model, store, cohort=blobs(70)).vector.tobytes() for store in (features, None)]
@@ -239,26 +258,35 @@ def test_a_folder_that_cannot_be_written_is_one_error(tmp_path: Path) -> None:
 
 
 def test_images_that_move_anew_each_time_are_never_kept(model: FlatModule) -> None:
-    features, recipe = CachedFeatures(model, FeatureCache()), replace(RECIPE, shift=2, flip=True)
-    moved = study(model, features, recipe=recipe)
-    assert moved.vector.tobytes() == study(model, None, recipe=recipe).vector.tobytes()
+    features, training_config = (
+        CachedFeatures(model, FeatureCache()),
+        replace(TRAINING_CONFIG, shift=2, flip=True),
+    )
+    moved = study(model, features, training_config=training_config)
+    assert (
+        moved.vector.tobytes()
+        == study(model, None, training_config=training_config).vector.tobytes()
+    )
     assert (features.stats.computed, features.stats.memory_bytes) == (0, 0)
 
 
 def test_fixed_views_are_kept_each_and_change_no_byte(model: FlatModule) -> None:
-    features, recipe = (
+    features, training_config = (
         CachedFeatures(model, FeatureCache()),
-        replace(RECIPE, shift=2, flip=True, views=3, epochs=2),
+        replace(TRAINING_CONFIG, shift=2, flip=True, views=3, epochs=2),
     )
     for round in range(4):
-        kept = study(model, features, recipe=recipe, round=round)
+        kept = study(model, features, training_config=training_config, round=round)
         assert (
-            kept.vector.tobytes() == study(model, None, recipe=recipe, round=round).vector.tobytes()
+            kept.vector.tobytes()
+            == study(model, None, training_config=training_config, round=round).vector.tobytes()
         )
     assert 2 * 21 < features.stats.computed <= 3 * 21
     assert (
         kept.vector.tobytes()
-        != study(model, None, recipe=replace(recipe, views=2), round=round).vector.tobytes()
+        != study(
+            model, None, training_config=replace(training_config, views=2), round=round
+        ).vector.tobytes()
     )
 
 
@@ -283,7 +311,7 @@ def test_the_frozen_depth_is_the_lowest_group_with_a_trained_entry(model: FlatMo
 def test_probe_images_pass_a_frozen_body_once_and_a_changed_one_again() -> None:
     model = build_model(ModelSpec(), 2, 1)
     features = CachedFeatures(model, FeatureCache())
-    task = build_classifier("ct-01", model, START, {}, RECIPE, Head(), 1, 2, features)
+    task = build_classifier("ct-01", model, START, {}, TRAINING_CONFIG, Head(), 1, 2, features)
     images, passes = torch.from_numpy(COHORT.images())[:3], []
     first = next(part for part in model.module.modules() if isinstance(part, torch.nn.Conv2d))
     first.register_forward_hook(lambda *_: passes.append(1))

@@ -26,7 +26,7 @@ from p2pftl.learning.lda.key_slices import PASSES, measure_offsets, select_key_s
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
+from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner, PrivateLdaLearner
 from tests.learning.classifiers import build_classifier, flatten_module
 
 SLICES, SIDE = 20, 4
@@ -54,12 +54,12 @@ def build_learner(cohort: Cohort, *layers: nn.Module) -> Any:
     return build_classifier("ct-01", *fields)
 
 
-def build_task(cohort: Cohort, policy: LdaHead, **fields: Any) -> LdaTask:
-    learner, kind = build_learner(cohort), PrivateLdaTask if policy.privacy else LdaTask
+def build_task(cohort: Cohort, policy: LdaHead, **fields: Any) -> LdaLearner:
+    learner, kind = build_learner(cohort), PrivateLdaLearner if policy.privacy else LdaLearner
     return kind(learner, policy, extend_layout(learner.layout, ModelSpec(), policy), **fields)
 
 
-def choose_rows(task: LdaTask, cohort: Cohort) -> tuple[Vector, np.ndarray]:
+def choose_rows(task: LdaLearner, cohort: Cohort) -> tuple[Vector, np.ndarray]:
     """Return a twin's vector after its first round's training, and the images that it sends."""
     vector = task.train_locally(task.initial_parameters(), 0, DATA, None).vector
     marked = task.mark_key_slices(task.split_vector(vector)[0], cohort, 0)
@@ -163,7 +163,7 @@ def test_batch_of_a_patient_does_not_depend_on_others_and_its_loss_is_pooled() -
         assert cohort.bags is not None
         cohort = replace(cohort, bags=replace(cohort.bags, pooling=Pooling(0.3, negative=0)))
         learner = build_learner(cohort)
-        objective = learner.make_objective(cohort, learner.recipe, (1, "ct-01", 1))
+        objective = learner.make_objective(cohort, learner.training_config, (1, "ct-01", 1))
         objective.begin_phase(Phase(()), 0)
         objective.begin_epoch(0)
         batches.append(objective.make_batch(np.flatnonzero(cohort.get_patients() == 5)[:6], 0))
@@ -180,16 +180,18 @@ def test_layer_that_mixes_its_batch_lets_no_patient_choose_the_key_slices_of_oth
         cohort.pixels[: SLICES // 2, 2:] += finding
         norm = nn.BatchNorm1d(SIDE**2, track_running_stats=False)
         learner = build_learner(cohort, norm, nn.ReLU())
-        objective = learner.make_objective(cohort, learner.recipe, (1, "ct-01", 1))
+        objective = learner.make_objective(cohort, learner.training_config, (1, "ct-01", 1))
         objective.begin_phase(Phase(()), 0)
         objective.begin_epoch(0)
         inputs.append(objective.make_batch(np.array([1, 2, 3]) * SLICES, 0).inputs)
     assert torch.equal(*inputs)
 
 
-def compute_first_loss(cohort: Cohort, recipe: TrainingConfig, outputs: list[float]) -> float:
+def compute_first_loss(
+    cohort: Cohort, training_config: TrainingConfig, outputs: list[float]
+) -> float:
     """Return the loss of a batch from the first bag, if the network gives these outputs."""
-    objective = build_learner(cohort).make_objective(cohort, recipe, (1, "ct-01", 1))
+    objective = build_learner(cohort).make_objective(cohort, training_config, (1, "ct-01", 1))
     objective.begin_phase(Phase(()), 0)
     objective.begin_epoch(0)
     targets = objective.make_batch(np.arange(4), 0).targets

@@ -63,8 +63,10 @@ def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
     assert all("lora_" in name for name in model.layout.names[:-2])
     frozen = {name: tensor.clone() for name, tensor in model.list_constants().items()}
     start, plan = model.to_vector(), policy.plan(0, model.layout)
-    recipe = TrainingConfig("adam", lr=0.02, batch=4, epochs=2)
-    end = fit_model(model, start, COHORT, recipe, plan, policy, seed=1, twin="a", round=0).vector
+    training_config = TrainingConfig("adam", lr=0.02, batch=4, epochs=2)
+    end = fit_model(
+        model, start, COHORT, training_config, plan, policy, seed=1, twin="a", round=0
+    ).vector
     before, after = model.layout.unflatten(start), model.layout.unflatten(end)
     assert not [name for name in before if (before[name] == after[name]).all()]
     assert all(map(torch.equal, frozen.values(), model.list_constants().values()))

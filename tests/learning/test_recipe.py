@@ -92,18 +92,20 @@ def test_rounds_with_saved_state_are_a_plain_torch_loop(
 ) -> None:
     """The convolution joins in the second round, and pauses in the third."""
     network, plain = make_networks()
-    recipe = TrainingConfig(
+    training_config = TrainingConfig(
         name.upper(), 0.01, steps=2, reset_optimizer=False, max_gradient_norm=0.7
     )
-    recipe = replace(recipe, optimizer_args=arguments, **keys)
-    check_optimizer(recipe)
+    training_config = replace(training_config, optimizer_args=arguments, **keys)
+    check_optimizer(training_config)
     optimizers = make_torch_optimizers(name, plain, keys | arguments)
     vector, state = network.to_vector(), None
     for round in range(4):
         trained = network.layout.names if round % 2 else ("3.weight", "3.bias")
         plan = TrainingPlan((Phase(trained),), ())
         objective = Regression(network)
-        result = train_network(network, vector, objective, recipe, plan, Full(), KEY, state)
+        result = train_network(
+            network, vector, objective, training_config, plan, Full(), KEY, state
+        )
         assert all(part.dtype == np.float32 for part in result.optimizer_state.values())
         vector, state = result.vector, unpack_state(join_pieces(pack_state(result.optimizer_state)))
         plain[0].requires_grad_(bool(round % 2))
@@ -128,8 +130,8 @@ def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
         return Limited(network)
 
     network, peer = make_networks()[0], make_networks()[0]
-    start, recipe = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=given)
-    student = Student(network, peer, start, None, recipe, KEY, make_objective)
+    start, training_config = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=given)
+    student = Student(network, peer, start, None, training_config, KEY, make_objective)
     loss = PeerModel(student, start, 1.0, keep_peer=False)
     result = train_with_distillation(student, loss, Full().plan(0, network.layout), Full())
     for vector in (result.vector, peer.to_vector()):
@@ -138,10 +140,10 @@ def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
 
 def test_dp_sgd_clips_the_gradient_with_its_noise() -> None:
     network, _ = make_networks()
-    start, recipe = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=0.5)
+    start, training_config = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=0.5)
     mechanism = GaussianMechanism(Privacy(noise=100.0), ((0, 1, 2), (3, 4, 5)), 1.0, 100.0)
     training = PrivateTraining(
-        network, Regression(network), recipe, Full(), KEY, mechanism, NoiseSource(KEY)
+        network, Regression(network), training_config, Full(), KEY, mechanism, NoiseSource(KEY)
     )
     result = training.run(start, Full().plan(0, network.layout))
     assert np.linalg.norm(result.vector - start) == pytest.approx(0.5, rel=1e-4)
@@ -154,7 +156,7 @@ def load(folder: Path, training: str, *overrides: str, **keys: str) -> Any:
 
 @pytest.mark.parametrize("after", ["schedule: cosine", "decay: 0.5"])
 def test_the_schedule_is_that_of_torch(after: str, tmp_path: Path) -> None:
-    recipe = load(tmp_path, f"{{lr: 0.1, warmup: 3, {after}}}", "rounds=10").training
+    training_config = load(tmp_path, f"{{lr: 0.1, warmup: 3, {after}}}", "rounds=10").training
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], 0.1)
     parts = [
         lr_scheduler.LinearLR(optimizer, 1 / 4, total_iters=3),
@@ -164,7 +166,7 @@ def test_the_schedule_is_that_of_torch(after: str, tmp_path: Path) -> None:
     ]
     scheduler = lr_scheduler.SequentialLR(optimizer, parts, [3])
     for round in range(10):
-        assert recipe.at_round(round).lr == pytest.approx(scheduler.get_last_lr()[0])
+        assert training_config.at_round(round).lr == pytest.approx(scheduler.get_last_lr()[0])
         optimizer.step()
         scheduler.step()
 
@@ -204,7 +206,7 @@ def test_keys_that_would_be_ignored_or_mislead_are_refused(
 
 
 @pytest.mark.parametrize(
-    ("recipe", "code"),
+    ("training_config", "code"),
     [
         (TrainingConfig("LBFGS"), "E126"),
         (TrainingConfig("SparseAdam"), "E126"),
@@ -217,9 +219,11 @@ def test_keys_that_would_be_ignored_or_mislead_are_refused(
         (TrainingConfig("adam", optimizer_args={"differentiable": True}), "E118"),
     ],
 )
-def test_an_optimizer_that_cannot_work_is_refused(recipe: TrainingConfig, code: str) -> None:
+def test_an_optimizer_that_cannot_work_is_refused(
+    training_config: TrainingConfig, code: str
+) -> None:
     with pytest.raises(ScenarioError) as caught:
-        check_optimizer(recipe)
+        check_optimizer(training_config)
     assert caught.value.code == code
 
 
@@ -233,5 +237,5 @@ def test_switching_to_scaffold_drops_the_arguments_of_the_optimizer_it_replaces(
     tmp_path: Path,
 ) -> None:
     load(tmp_path, "{optimizer: nadam, optimizer_args: {eps: 1e-6}}")
-    recipe = load_scenario(tmp_path / "s.yaml", method="scaffold").training
-    assert (recipe.optimizer, recipe.optimizer_args) == ("sgd", {})
+    training_config = load_scenario(tmp_path / "s.yaml", method="scaffold").training
+    assert (training_config.optimizer, training_config.optimizer_args) == ("sgd", {})

@@ -26,8 +26,8 @@ from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
 
 prepare_torch()
 COHORT = blobs(20)
-RECIPE = TrainingConfig(lr=0.02, batch=8)
-ADAM = replace(RECIPE, optimizer="adam", lr=0.003)
+TRAINING_CONFIG = TrainingConfig(lr=0.02, batch=8)
+ADAM = replace(TRAINING_CONFIG, optimizer="adam", lr=0.003)
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ def study(
     model: FlatModule,
     start: Vector,
     cohort: Cohort = COHORT,
-    recipe: TrainingConfig = RECIPE,
+    training_config: TrainingConfig = TRAINING_CONFIG,
     policy: Transfer | None = None,
     *,
     twin: str = "ct-01",
@@ -54,7 +54,16 @@ def study(
     policy = policy or Full()
     lesson = policy.plan(round, model.layout)
     return fit_model(
-        model, start, cohort, recipe, lesson, policy, seed=7, twin=twin, round=round, **more
+        model,
+        start,
+        cohort,
+        training_config,
+        lesson,
+        policy,
+        seed=7,
+        twin=twin,
+        round=round,
+        **more,
     )  # type: ignore[arg-type]
 
 
@@ -64,7 +73,7 @@ def test_it_learns(model: FlatModule, start: Vector) -> None:
     vector = start
     for round in range(4):
         vector = study(
-            model, vector, cohort, replace(RECIPE, epochs=2, lr=0.05), round=round
+            model, vector, cohort, replace(TRAINING_CONFIG, epochs=2, lr=0.05), round=round
         ).vector
     after = score_model(model, vector, unseen, 2)
     assert before["auroc"] < 0.8 < 0.95 < after["auroc"]  # type: ignore[operator]
@@ -72,10 +81,12 @@ def test_it_learns(model: FlatModule, start: Vector) -> None:
 
 
 @pytest.mark.parametrize(
-    "recipe", [replace(RECIPE, epochs=2, weight_decay=0.01), ADAM], ids=["sgd", "adam"]
+    "training_config",
+    [replace(TRAINING_CONFIG, epochs=2, weight_decay=0.01), ADAM],
+    ids=["sgd", "adam"],
 )
 def test_it_equals_the_plain_torch_loop_bit_for_bit(
-    model: FlatModule, start: Vector, recipe: TrainingConfig
+    model: FlatModule, start: Vector, training_config: TrainingConfig
 ) -> None:
     """Adam to the last bits only: it takes torch's fused step, which rounds in another order."""
     network = BACKBONES["compact"](2)
@@ -85,11 +96,13 @@ def test_it_equals_the_plain_torch_loop_bit_for_bit(
     )
     network.train().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     optimizer: torch.optim.Optimizer
-    if recipe.optimizer == "adam":
-        optimizer = torch.optim.Adam(network.parameters(), recipe.lr)
+    if training_config.optimizer == "adam":
+        optimizer = torch.optim.Adam(network.parameters(), training_config.lr)
     else:
-        optimizer = torch.optim.SGD(network.parameters(), recipe.lr, 0.9, weight_decay=0.01)
-    for epoch in range(recipe.epochs):
+        optimizer = torch.optim.SGD(
+            network.parameters(), training_config.lr, 0.9, weight_decay=0.01
+        )
+    for epoch in range(training_config.epochs):
         order = make_generator(7, "order", "ct-01", 0, epoch).permutation(20)
         for rows in (order[:8], order[8:16], order[16:]):
             optimizer.zero_grad()
@@ -101,8 +114,8 @@ def test_it_equals_the_plain_torch_loop_bit_for_bit(
     expected = model.layout.flatten(
         {name: network.state_dict()[name].numpy() for name in model.layout.names}
     )
-    found = study(model, start, recipe=recipe).vector
-    if recipe.optimizer == "adam":
+    found = study(model, start, training_config=training_config).vector
+    if training_config.optimizer == "adam":
         np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
     else:
         assert found.tobytes() == expected.tobytes()
@@ -134,29 +147,29 @@ def test_nothing_given_is_changed(model: FlatModule, start: Vector) -> None:
     keep = replace(ADAM, reset_optimizer=False)
     given = start.copy()
     given.flags.writeable = False
-    memory = study(model, given, recipe=keep).optimizer_state
+    memory = study(model, given, training_config=keep).optimizer_state
     assert memory is not None
     before = {name: values.copy() for name, values in memory.items()}
-    study(model, given, recipe=keep, optimizer_state=memory, round=1)
+    study(model, given, training_config=keep, optimizer_state=memory, round=1)
     assert np.array_equal(given, start)
     assert all(np.array_equal(memory[name], before[name]) for name in before)
 
 
-@pytest.mark.parametrize("recipe", [RECIPE, ADAM], ids=["sgd", "adam"])
+@pytest.mark.parametrize("training_config", [TRAINING_CONFIG, ADAM], ids=["sgd", "adam"])
 def test_kept_memory_makes_two_rounds_one_long_fit(
-    model: FlatModule, start: Vector, recipe: TrainingConfig
+    model: FlatModule, start: Vector, training_config: TrainingConfig
 ) -> None:
     """Full-batch steps: with the whole cohort in a batch the order of the images hardly matters."""
-    keep = replace(recipe, batch=20, reset_optimizer=False, steps=2)
-    long = study(model, start, recipe=replace(keep, steps=4)).vector
-    first = study(model, start, recipe=keep)
+    keep = replace(training_config, batch=20, reset_optimizer=False, steps=2)
+    long = study(model, start, training_config=replace(keep, steps=4)).vector
+    first = study(model, start, training_config=keep)
     second = study(
-        model, first.vector, recipe=keep, optimizer_state=first.optimizer_state, round=1
+        model, first.vector, training_config=keep, optimizer_state=first.optimizer_state, round=1
     ).vector
     forgetful = study(
         model,
         first.vector,
-        recipe=replace(keep, reset_optimizer=True),
+        training_config=replace(keep, reset_optimizer=True),
         optimizer_state=first.optimizer_state,
         round=1,
     )
@@ -166,11 +179,11 @@ def test_kept_memory_makes_two_rounds_one_long_fit(
 
 def test_optimizer_state_survives_unfreezing(model: FlatModule, start: Vector) -> None:
     policy, keep = GradualUnfreezing(every=1), replace(ADAM, reset_optimizer=False)
-    first = study(model, start, recipe=keep, policy=policy, round=0)
+    first = study(model, start, training_config=keep, policy=policy, round=0)
     second = study(
         model,
         first.vector,
-        recipe=keep,
+        training_config=keep,
         policy=policy,
         round=1,
         optimizer_state=first.optimizer_state,
@@ -192,26 +205,36 @@ def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
     backbone: str, n: int, batch: int, steps: int
 ) -> None:
     model = build_model(ModelSpec(backbone), 2, 0)  # type: ignore[arg-type]
-    after = study(model, model.to_vector(), blobs(n), replace(RECIPE, batch=batch))
+    after = study(model, model.to_vector(), blobs(n), replace(TRAINING_CONFIG, batch=batch))
     assert (after.samples, after.steps) == (n, steps)
     assert np.isfinite(after.vector).all()
 
 
 @pytest.mark.parametrize(
-    "recipe",
-    [RECIPE, replace(RECIPE, epochs=3), replace(RECIPE, steps=1), replace(RECIPE, steps=7)],
+    "training_config",
+    [
+        TRAINING_CONFIG,
+        replace(TRAINING_CONFIG, epochs=3),
+        replace(TRAINING_CONFIG, steps=1),
+        replace(TRAINING_CONFIG, steps=7),
+    ],
 )
 @pytest.mark.parametrize("policy", [Full(), HeadThenBody(head_epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
 def test_the_images_seen_are_those_predicted(
-    model: FlatModule, start: Vector, recipe: TrainingConfig, policy: Transfer, n: int
+    model: FlatModule, start: Vector, training_config: TrainingConfig, policy: Transfer, n: int
 ) -> None:
     lesson = policy.plan(0, model.layout)
-    assert samples_seen(recipe, lesson, n) == study(model, start, blobs(n), recipe, policy).samples
+    assert (
+        samples_seen(training_config, lesson, n)
+        == study(model, start, blobs(n), training_config, policy).samples
+    )
 
 
 def test_steps_take_the_place_of_epochs(model: FlatModule, start: Vector) -> None:
-    assert study(model, start, recipe=replace(RECIPE, epochs=9, steps=4)).steps == 4
+    assert (
+        study(model, start, training_config=replace(TRAINING_CONFIG, epochs=9, steps=4)).steps == 4
+    )
 
 
 def test_a_lesson_without_phases_changes_nothing(model: FlatModule, start: Vector) -> None:
@@ -219,7 +242,7 @@ def test_a_lesson_without_phases_changes_nothing(model: FlatModule, start: Vecto
         model,
         start,
         COHORT,
-        RECIPE,
+        TRAINING_CONFIG,
         TrainingPlan((), model.layout.names),
         Full(),
         seed=1,
@@ -235,7 +258,12 @@ def test_local_training_that_diverges_says_so(model: FlatModule, start: Vector) 
         TrainingDiverged,
         match=r"E340 ct-01, round 3: .* 100;.* 10",
     ) as caught:
-        study(model, start * np.float32(1e30), recipe=replace(RECIPE, lr=100.0, epochs=3), round=3)
+        study(
+            model,
+            start * np.float32(1e30),
+            training_config=replace(TRAINING_CONFIG, lr=100.0, epochs=3),
+            round=3,
+        )
     assert caught.value.code == "E340"
 
 
@@ -252,7 +280,7 @@ def test_the_balanced_loss_is_that_of_logits_plus_log_shares(
         [np.flatnonzero(COHORT.labels == 1)[:10], np.flatnonzero(COHORT.labels == 0)[:5]]
     )
     cohort = replace(COHORT, pixels=COHORT.pixels[rows], labels=COHORT.labels[rows])
-    recipe = TrainingConfig(lr=0.02, momentum=0.0, batch=15, loss="balanced")
+    training_config = TrainingConfig(lr=0.02, momentum=0.0, batch=15, loss="balanced")
     network = BACKBONES["compact"](2)
     network.load_state_dict(
         {name: torch.from_numpy(values) for name, values in model.layout.unflatten(start).items()},
@@ -274,7 +302,7 @@ def test_the_balanced_loss_is_that_of_logits_plus_log_shares(
         {name: network.state_dict()[name].numpy() for name in model.layout.names}
     )
     np.testing.assert_allclose(
-        study(model, start, cohort, recipe).vector, expected, rtol=1e-5, atol=1e-7
+        study(model, start, cohort, training_config).vector, expected, rtol=1e-5, atol=1e-7
     )
 
 
@@ -285,7 +313,7 @@ def test_a_class_that_no_image_has_is_not_impossible() -> None:
 
 
 def test_the_learning_rate_decays_from_round_to_round(model: FlatModule, start: Vector) -> None:
-    falling = replace(RECIPE, decay=0.5)
-    assert falling.at_round(0).lr == RECIPE.lr
-    assert falling.at_round(3).lr == RECIPE.lr / 8
-    assert RECIPE.at_round(3) is RECIPE
+    falling = replace(TRAINING_CONFIG, decay=0.5)
+    assert falling.at_round(0).lr == TRAINING_CONFIG.lr
+    assert falling.at_round(3).lr == TRAINING_CONFIG.lr / 8
+    assert TRAINING_CONFIG.at_round(3) is TRAINING_CONFIG

@@ -157,14 +157,16 @@ def test_fedprox_without_a_pull_is_full_bit_for_bit(model: FlatModule, start: np
 
 
 def test_a_stronger_pull_ends_nearer_to_the_start(model: FlatModule, start: np.ndarray) -> None:
-    weights, recipe = (
+    weights, training_config = (
         model.layout.ranges(model.parameters),
         TrainingConfig(lr=0.01, epochs=4, momentum=0),
     )
     lesson = Full().plan(0, model.layout)
     pulls = [FedProx(mu=mu) for mu in (0.0, 1.0, 5.0, 20.0)]
     moved = [
-        fit_model(model, start, COHORT, recipe, lesson, pull, seed=1, twin="a", round=0).vector
+        fit_model(
+            model, start, COHORT, training_config, lesson, pull, seed=1, twin="a", round=0
+        ).vector
         - start
         for pull in pulls
     ]

@@ -89,7 +89,7 @@ class Sites:
         confirmed = [card.fingerprint for card in cards]
         return Members(FINGERPRINT, cards[0].key, self.sign(names or [*self.by_name]), confirmed)
 
-    def make_station(self, name: str, members: Members | None = None) -> TransportState:
+    def make_transport(self, name: str, members: Members | None = None) -> TransportState:
         site, members = self.by_name[name], members or self.list_members()
         board = StatusBoard(name, site.keys.signing, members, PATIENCE, dict)
         inbox = Spool(site.folder / "inbox", MESSAGE_BYTES)
@@ -101,7 +101,7 @@ class Sites:
     ) -> AsyncIterator[TransportState]:
         """Run the gateway of a site."""
         transport_state, address = (
-            self.make_station(name, members),
+            self.make_transport(name, members),
             self.by_name[name].config.bind_address,
         )
         assert address is not None

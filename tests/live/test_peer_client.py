@@ -48,13 +48,13 @@ class BreakingProxy:
 
 @asynccontextmanager
 async def run_client(
-    station: TransportState, proxy: BreakingProxy | None = None
+    transport: TransportState, proxy: BreakingProxy | None = None
 ) -> AsyncIterator[PeerClient]:
     server = await asyncio.start_server(proxy.serve if proxy else print, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" if proxy else None
     async with server, asyncio.TaskGroup() as tasks:
         client = PeerClient(
-            station, Spool(station.inbox.folder.with_name("out"), MESSAGE_BYTES), url, tasks
+            transport, Spool(transport.inbox.folder.with_name("out"), MESSAGE_BYTES), url, tasks
         )
         client.connect_members()
         yield client
@@ -65,7 +65,7 @@ async def run_client(
 def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, "abc", via={"b": "a", "c": "a"})
     message, up, down = make_id("c", "b"), BreakingProxy(), BreakingProxy()
-    sender, receiver = sites.make_station("b"), sites.make_station("c")
+    sender, receiver = sites.make_transport("b"), sites.make_transport("c")
 
     async def check() -> None:
         async with (
@@ -89,7 +89,11 @@ def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_second_relay_carries_a_message_when_the_first_is_down(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, "abcd", via={"c": "a,b", "d": "a,b"})
-    message, sender, receiver = make_id("d", "c"), sites.make_station("c"), sites.make_station("d")
+    message, sender, receiver = (
+        make_id("d", "c"),
+        sites.make_transport("c"),
+        sites.make_transport("d"),
+    )
 
     async def check() -> None:
         async with sites.serve("b"), run_client(sender) as client, run_client(receiver):

@@ -75,7 +75,7 @@ def test_a_stranger_a_forged_certificate_and_a_removed_site_are_refused(
     forge_identity(sites, tmp_path / "forged.pem")
 
     async def check() -> None:
-        async with sites.serve("a", sites.list_members(MEMBERS)) as station:
+        async with sites.serve("a", sites.list_members(MEMBERS)) as transport:
             async with sites.dial("stranger", "a") as stranger:
                 assert await ask(stranger, "POST", "/probe") == 0  # in the handshake
             forger = Remote(sites.get_card("a"), tmp_path / "forged.pem", FINGERPRINT, None)
@@ -83,10 +83,10 @@ def test_a_stranger_a_forged_certificate_and_a_removed_site_are_refused(
             await forger.close()
             async with sites.dial("c", "a") as member:
                 assert await ask(member, "POST", "/probe", b"abc") == b"3"
-                assert station.members.update(sites.sign(["a", "b"], version=2))
+                assert transport.members.update(sites.sign(["a", "b"], version=2))
                 assert await put(member, make_id("a", "c"), b"abc") == 403  # on the open connection
-                assert not station.members.update(sites.sign(MEMBERS, version=1))  # a replay
-            assert not station.inbox.list_messages()
+                assert not transport.members.update(sites.sign(MEMBERS, version=1))  # a replay
+            assert not transport.inbox.list_messages()
 
     asyncio.run(check())
 
@@ -142,14 +142,14 @@ def test_a_transfer_resumes_at_its_offset_and_is_not_repeated(sites: Sites) -> N
     message = make_id("a", "b")
 
     async def check() -> None:
-        async with sites.serve("a") as station, sites.dial("b", "a") as b:
+        async with sites.serve("a") as transport, sites.dial("b", "a") as b:
             assert await put(b, message, b"abc", size=6) == b"3"
             assert await put(b, message, b"", size=6) == b"3"
             assert await put(b, message, b"x", size=6, offset=5) == b"3"
-            assert not station.inbox.list_messages()
+            assert not transport.inbox.list_messages()
             assert await put(b, message, b"def", size=6, offset=3) == b"6"
-            assert station.inbox.get_path(message).read_bytes() == b"abcdef"
-            station.inbox.remove(message)
+            assert transport.inbox.get_path(message).read_bytes() == b"abcdef"
+            transport.inbox.remove(message)
             assert await put(b, message, b"", size=6) == b"6"
 
     asyncio.run(check())
@@ -159,19 +159,19 @@ def test_sizes_and_disk_are_limited(sites: Sites) -> None:
     largest = bytes(MESSAGE_BYTES)
 
     async def check() -> None:
-        async with sites.serve("a") as station, sites.dial("c", "a") as c:
+        async with sites.serve("a") as transport, sites.dial("c", "a") as c:
             assert await put(c, make_id("b", "c"), b"", size=MESSAGE_BYTES + 1) == 413
             assert await put(c, make_id("b", "c"), b"abc", size=2) == 413
             replies = [await put(c, make_id("b", "c", number), largest) for number in range(6)]
             assert replies == [str(MESSAGE_BYTES).encode()] * QUOTA_MESSAGES + [429] * 2
             await put(c, make_id("b", "c", 6, round=1), largest)
-            assert [message.number for message in station.inbox.list_messages()] == [1, 2, 3, 6]
+            assert [message.number for message in transport.inbox.list_messages()] == [1, 2, 3, 6]
             await put(c, make_id("b", "c", 7, round=2), b"x")
-            assert [message.number for message in station.inbox.list_messages()] == [6, 7]
+            assert [message.number for message in transport.inbox.list_messages()] == [6, 7]
             for number in range(8, 100):
                 await put(c, make_id("b", "c", number, round=2), b"x", size=1 + number % 2)
                 await put(c, make_id("b", "c", 100 + number, round=2), b"x")
-            files = [file for file in station.inbox.folder.rglob("*") if file.is_file()]
+            files = [file for file in transport.inbox.folder.rglob("*") if file.is_file()]
             assert len(files) <= MAX_FILES_PER_PAIR + 1
 
     asyncio.run(check())
@@ -184,13 +184,13 @@ def test_a_body_that_is_too_large_is_refused_before_it_is_read(
     sites: Sites, path: str, limit: int
 ) -> None:
     async def check() -> None:
-        async with sites.serve("a") as station:
+        async with sites.serve("a") as transport:
             for header, status in (
                 (f"Content-Length: {limit + 1}", 413),
                 ("Transfer-Encoding: chunked", 411),
             ):
                 reader, writer = await connect(sites, "b")
-                writer.write(make_head(station, f"POST {path}", header))
+                writer.write(make_head(transport, f"POST {path}", header))
                 assert int((await reader.readline()).split()[1]) == status
                 writer.transport.abort()
 
@@ -212,7 +212,7 @@ def test_a_member_cannot_hold_more_connections_than_its_share(sites: Sites) -> N
 
 
 def test_a_relay_cannot_forge_or_replay_a_status(sites: Sites) -> None:
-    a, b, c = (sites.make_station(name).board for name in MEMBERS)
+    a, b, c = (sites.make_transport(name).board for name in MEMBERS)
     old, new = b.make_swap(1), b.make_swap(1)
     status = SiteStatus(version=(9, 9), process=b"", leaving=True, twins={})
     forged = Signed.sign(status, sites.by_name["a"].keys.signing, FINGERPRINT)
@@ -228,7 +228,7 @@ def test_a_relay_cannot_forge_or_replay_a_status(sites: Sites) -> None:
 
 
 def test_a_member_cannot_make_another_look_absent(sites: Sites) -> None:
-    a, b = (sites.make_station(name).board for name in "ab")
+    a, b = (sites.make_transport(name).board for name in "ab")
     direct, polled = a.make_swap(1), a.make_swap(1)
     aged = polled.model_copy(
         update={"statuses": {"a": polled.statuses["a"].model_copy(update={"age": 1e6})}}
@@ -241,7 +241,7 @@ def test_a_member_cannot_make_another_look_absent(sites: Sites) -> None:
 
 
 def test_a_restored_site_continues_above_its_newest_status(sites: Sites) -> None:
-    a, before, restored = (sites.make_station(name).board for name in "abb")
+    a, before, restored = (sites.make_transport(name).board for name in "abb")
     a.take_swap([before.make_swap(1) for _ in range(5)][-1])
     restored.take_swap(a.make_swap(1))
     a.take_swap(restored.make_swap(1))
@@ -249,8 +249,13 @@ def test_a_restored_site_continues_above_its_newest_status(sites: Sites) -> None
     assert a.get_status("b").version == (2, 1)
 
 
-def make_head(station: TransportState, line: str, *headers: str) -> bytes:
-    lines = [f"{line} HTTP/1.1", "Host: a", f"{FEDERATION_HEADER}: {station.federation}", *headers]
+def make_head(transport: TransportState, line: str, *headers: str) -> bytes:
+    lines = [
+        f"{line} HTTP/1.1",
+        "Host: a",
+        f"{FEDERATION_HEADER}: {transport.federation}",
+        *headers,
+    ]
     return "\r\n".join([*lines, "", ""]).encode()
 
 
@@ -286,7 +291,7 @@ def mutate(data: bytes, generator: np.random.Generator) -> bytes:
 
 
 def make_request(
-    station: TransportState, sites: Sites, swap: bytes, generator: np.random.Generator
+    transport: TransportState, sites: Sites, swap: bytes, generator: np.random.Generator
 ) -> bytes:
     """Return a valid request of b for one of the routes, with one part of it mutated."""
     number = generator.integers(20)
@@ -311,7 +316,7 @@ def make_request(
         content["statuses"]["b"]["status"] = json.loads(signed.model_dump_json())
         body = json.dumps(content).encode()
     body = mutate(body, generator) if part == 0 else body
-    head = make_head(station, target, header, f"Content-Length: {len(body)}", "Connection: close")
+    head = make_head(transport, target, header, f"Content-Length: {len(body)}", "Connection: close")
     if part == 1:
         head = head.replace(
             line, line[: len(line) // 3] + mutate(line[len(line) // 3 :], generator)
@@ -335,7 +340,7 @@ def test_no_mutated_request_causes_a_server_error_or_a_stray_file(
     sites: Sites, requests: int
 ) -> None:
     generator, statuses = np.random.default_rng(requests), []
-    swap = sites.make_station("b").board.make_swap(0).model_dump_json().encode()
+    swap = sites.make_transport("b").board.make_swap(0).model_dump_json().encode()
     folder = sites.by_name["a"].folder
     before = {*folder.parent.rglob("*")}
 
@@ -349,10 +354,10 @@ def test_no_mutated_request_causes_a_server_error_or_a_stray_file(
         writer.transport.abort()
 
     async def check() -> None:
-        async with sites.serve("a") as station, sites.dial("c", "a") as c:
+        async with sites.serve("a") as transport, sites.dial("c", "a") as c:
             await put(c, make_id("b", "c"), b"content")
             for _ in range(requests // 20):
-                batch = [make_request(station, sites, swap, generator) for _ in range(20)]
+                batch = [make_request(transport, sites, swap, generator) for _ in range(20)]
                 await asyncio.gather(*map(send, batch))
             assert await ask(c, "POST", "/probe", b"alive") == b"5"
 

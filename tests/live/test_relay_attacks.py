@@ -99,7 +99,7 @@ def test_a_relay_that_closes_no_connection_holds_few_files_and_none_at_the_end(
 
 
 def test_a_relay_that_is_removed_during_an_upload_ends_no_node(sites: Sites) -> None:
-    sender, message = sites.make_station("c"), make_id("d", "c")
+    sender, message = sites.make_transport("c"), make_id("d", "c")
 
     async def check(requests: list[str]) -> None:
         async with sites.serve("b") as second, run_client(sender) as client:
@@ -118,7 +118,7 @@ def test_a_relay_that_is_removed_during_an_upload_ends_no_node(sites: Sites) -> 
 def test_a_relay_neither_replaces_nor_displaces_what_came_another_way(
     sites: Sites, forged: MessageId
 ) -> None:
-    receiver = sites.make_station("c")
+    receiver = sites.make_transport("c")
 
     async def hand_over(name: str, message: MessageId, content: bytes) -> None:
         async with sites.serve(name) as relay:
@@ -136,7 +136,7 @@ def measure_load(sites: Sites, seconds: float) -> float:
     """Run the client of c, and return the share of the time in which it computed."""
 
     async def run() -> float:
-        async with run_client(sites.make_station("c")):
+        async with run_client(sites.make_transport("c")):
             began, computed = time.monotonic(), time.thread_time()
             await asyncio.sleep(seconds)
             return (time.thread_time() - computed) / (time.monotonic() - began)
@@ -156,7 +156,7 @@ def test_replies_with_many_statuses_keep_no_node_busy(sites: Sites) -> None:
     swap = {"statuses": {f"s{n}": junk for n in range(20_000)}, "members_version": 1}
 
     async def hurry(requests: list[str]) -> None:
-        async with run_client(sites.make_station("c")) as client:
+        async with run_client(sites.make_transport("c")) as client:
             await wait_until(lambda: "POST /status" in requests)
             for _ in range(20):
                 client.urgent.notify()  # as a working twin does
@@ -175,7 +175,7 @@ def test_a_relay_that_confirms_single_bytes_does_not_hold_up_a_message(sites: Si
         return b"%d" % (int(offset) + 1) if is_piece else {"POST /status": EMPTY_SWAP}.get(request)
 
     async def check(requests: list[str]) -> None:
-        async with sites.serve("b") as second, run_client(sites.make_station("c")) as client:
+        async with sites.serve("b") as second, run_client(sites.make_transport("c")) as client:
             client.outbox.get_path(message).write_bytes(bytes(100_000))
             client.send(message)
             await wait_until(lambda: second.inbox.list_messages() or len(requests) > 20)
@@ -186,7 +186,7 @@ def test_a_relay_that_confirms_single_bytes_does_not_hold_up_a_message(sites: Si
 
 
 def test_a_relay_cannot_keep_a_silent_site_present(sites: Sites) -> None:
-    c, d = (sites.make_station(name).board for name in "cd")
+    c, d = (sites.make_transport(name).board for name in "cd")
     c.absent_after = 0.05
     older, last = d.make_swap(1), d.make_swap(1)
     c.take_swap(last)

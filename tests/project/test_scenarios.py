@@ -64,7 +64,7 @@ def test_the_drifting_scanner_of_the_night_shift_is_found_and_serviced_in_time()
     section = plan.scenario.device
     assert section is not None
     scanner = plan.scanners["ct-07"]
-    befalls = convert_device_faults(plan.world.device_faults("ct-07"), section)
+    befalls = convert_device_faults(plan.simulated_network.device_faults("ct-07"), section)
     device = SimulatedScanner.new(
         "ct-07",
         seed=plan.scenario.seed,
@@ -91,7 +91,7 @@ def test_the_drifting_scanner_of_the_night_shift_is_found_and_serviced_in_time()
 
 def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     plan = compile_plan(load_scenario(ROOT / "scenarios" / "quickstart.yaml"))
-    kinds = {(row["kind"], row["twins"][0]) for row in plan.world.timeline()}
+    kinds = {(row["kind"], row["twins"][0]) for row in plan.simulated_network.timeline()}
     assert len(plan.topology.names) == 6
     assert plan.scenario.local_baseline
     assert plan.scenario.source is not None

@@ -320,7 +320,7 @@ def test_everybody_has_one_process_and_who_may_crash_has_it_alone(
     topology = Complete(twins=twins).build(1)
     plan = Federation(
         scenario=Packed(packing),  # type: ignore[arg-type]
-        world=Crashing(topology, crashing),  # type: ignore[arg-type]
+        simulated_network=Crashing(topology, crashing),  # type: ignore[arg-type]
         catalogue=Catalogue((), (), True, "HU"),
         acquired_shards={},
         acquired_by=defaultdict(AcquisitionSettings),
@@ -330,7 +330,7 @@ def test_everybody_has_one_process_and_who_may_crash_has_it_alone(
     assert all(
         len(crew) == 1
         for crew in crews
-        if any(name == CLOUD or plan.world.crashes(name) for name in crew)
+        if any(name == CLOUD or plan.simulated_network.crashes(name) for name in crew)
     )
     assert packing == "auto" or max(map(len, crews)) <= packing
 
@@ -393,7 +393,7 @@ def test_packing_gives_up_to_16_twins_their_own_actors_while_memory_allows(
     model = PretrainedSpec("owner/name", weights=file.name)
     plan = Federation(
         scenario=Packed("auto", False, model=model),  # type: ignore[arg-type]
-        world=Crashing(Ring(twins=twins).build(1), set()),  # type: ignore[arg-type]
+        simulated_network=Crashing(Ring(twins=twins).build(1), set()),  # type: ignore[arg-type]
         catalogue=Catalogue((), (), True, "HU"),
         acquired_shards={},
         acquired_by=defaultdict(AcquisitionSettings),

@@ -234,7 +234,9 @@ def begun() -> Callable[[], Twin]:
 def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
     make = begun()
     whole, first, second = make(), make(), make()
-    members = {twin: SimulatedParticipant(twin, toy().world) for twin in (whole, first, second)}
+    members = {
+        twin: SimulatedParticipant(twin, toy().simulated_network) for twin in (whole, first, second)
+    }
     for twin in (whole, first):
         members[twin].begin(0.0)
     for _ in range(rounds):
@@ -299,7 +301,7 @@ def test_a_crash_costs_the_rounds_since_the_last_saved_state(every: int, tmp_pat
     run = toy(rounds=8, rate=0.1, pace=Asynchronous(), incidents=[Crash("ct-03", 2.7, 1.0)])
     executor = LocalExecutor()
     first = executor.start(run, [run.names], CheckpointStore(tmp_path, every))
-    events = list(Scheduler(run.world, executor, first))
+    events = list(Scheduler(run.simulated_network, executor, first))
     (revived,) = [event for event in events if isinstance(event, facts.Revived)]
     assert revived.round == (5 if every == 1 else 3)
     rounds = [

@@ -187,11 +187,11 @@ def test_everybody_reaches_exactly_those_the_topology_allows_at_the_links_latenc
     policy: Any, cloud: bool
 ) -> None:
     topology = policy.build(1)
-    world = SimulatedNetwork(
+    simulated_network = SimulatedNetwork(
         topology, Link(latency=0.3), cloud_link=Link(latency=0.7) if cloud else None
     )
     names = (*topology.names, CLOUD) if cloud else topology.names
-    links = spelt_out(compute_reachability(world, names))
+    links = spelt_out(compute_reachability(simulated_network, names))
     assert links.keys() == set(names)
     for name in names:
         peers = (
@@ -199,8 +199,10 @@ def test_everybody_reaches_exactly_those_the_topology_allows_at_the_links_latenc
             if name == CLOUD
             else {*topology.union_graph()[name], *([CLOUD] if cloud else [])}
         )
-        assert dict(links[name]) == {peer: world.min_latency(name, peer) for peer in peers}
-        assert sorted(compute_reachability(world, names).senders(name)) == sorted(
+        assert dict(links[name]) == {
+            peer: simulated_network.min_latency(name, peer) for peer in peers
+        }
+        assert sorted(compute_reachability(simulated_network, names).senders(name)) == sorted(
             other for other in names if name in dict(links[other])
         )
 

@@ -38,7 +38,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
     """Run a toy, and start it anew from a checkpoint after every `steps` reports."""
     events: list[Event] = []
     history = CheckpointHistory(folder / "checkpoints")
-    scripted = incident_events(run.world.timeline())
+    scripted = incident_events(run.simulated_network.timeline())
     while True:
         draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
         executor = LocalExecutor(shuffle=draw)
@@ -47,7 +47,7 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
         first = executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
         asked = iter(range(steps))
         scheduler = Scheduler(
-            run.world,
+            run.simulated_network,
             executor,
             first,
             scripted,

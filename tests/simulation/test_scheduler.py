@@ -171,7 +171,7 @@ def test_who_can_never_go_on_is_named() -> None:
         for name in ("a", "b")
     ]
     with pytest.raises(RuntimeError, match="a, b wait"):
-        list(Scheduler(run.world, LocalExecutor(), stuck))
+        list(Scheduler(run.simulated_network, LocalExecutor(), stuck))
 
 
 # ---------------------------------------------------------------------- the stream of events
@@ -191,7 +191,7 @@ def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: P
     run = toy(rounds=10, pace=pace)
     executor = LocalExecutor()
     scheduler = Scheduler(
-        run.world, executor, executor.start(run, [run.names], CheckpointStore(tmp_path))
+        run.simulated_network, executor, executor.start(run, [run.names], CheckpointStore(tmp_path))
     )
     held = [len(scheduler._held) for _ in scheduler]
     assert max(held[: len(held) // 2]) < len(held) / 4
@@ -215,10 +215,10 @@ def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
     whole = play(run, tmp_path).events
     executor = Interrupted()
     scheduler = Scheduler(
-        run.world,
+        run.simulated_network,
         executor,
         executor.start(run, [run.names], CheckpointStore(tmp_path)),
-        incident_events(run.world.timeline()),
+        incident_events(run.simulated_network.timeline()),
     )
     with pytest.raises(KeyboardInterrupt):
         told.extend(scheduler)  # keeps what was told before the interruption
@@ -246,7 +246,7 @@ def test_incidents_are_told_when_they_begin_and_end_and_not_after_the_run(tmp_pa
 
 def test_the_timeline_becomes_events_of_plain_sentences() -> None:
     run = toy(incidents=[Outage("ct-02", 1.0, 2.0), Crash("ct-03", 4.0)])
-    told = incident_events(run.world.timeline())
+    told = incident_events(run.simulated_network.timeline())
     assert [(type(event).__name__, event.t) for event in told] == [
         ("IncidentBegan", 1.0),
         ("IncidentEnded", 2.0),
@@ -431,7 +431,11 @@ def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
         first = executor.start(run, [run.names], CheckpointStore(tmp_path))
         scheduler, most, events = (
             Scheduler(
-                run.world, executor, first, incident_events(run.world.timeline()), max_held=held
+                run.simulated_network,
+                executor,
+                first,
+                incident_events(run.simulated_network.timeline()),
+                max_held=held,
             ),
             0,
             list[Event](),
@@ -482,7 +486,7 @@ def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
 
         executor = LocalExecutor()
         scheduler = Scheduler(
-            run.world,
+            run.simulated_network,
             executor,
             executor.start(run, [run.names], CheckpointStore(tmp_path / str(twins), every=3)),
         )

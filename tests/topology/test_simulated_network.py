@@ -34,7 +34,7 @@ PLAIN = Link(latency=1.0, bandwidth=100.0, timeout=0)
 A, B, C, D = FOUR.names
 
 
-def world(
+def simulated_network(
     *incidents: Incident, link: Link = PLAIN, cloud: Link | None = None, seed: int = 7
 ) -> SimulatedNetwork:
     return SimulatedNetwork(FOUR, link, incidents, cloud, seed)
@@ -74,7 +74,7 @@ links = st.builds(
 def test_no_message_is_earlier_than_fastest_and_no_second_earlier_than_the_first(
     link: Link, sent: float, size: int, round: int, seq: int, factor: float, at: float
 ) -> None:
-    w = world(SlowLink((A, B), at, None, factor), link=link)
+    w = simulated_network(SlowLink((A, B), at, None, factor), link=link)
     transit = w.simulate_transmission(A, B, sent, size, round, seq)
     assert w.min_latency(A, B) >= MIN_LATENCY
     if transit.arrives is None:
@@ -95,23 +95,25 @@ def test_no_message_is_earlier_than_fastest_and_no_second_earlier_than_the_first
 
 def test_draws_depend_on_their_message_alone() -> None:
     jittery = Link(latency=1, jitter=1, duplication=0.3)
-    w = world(link=jittery)
+    w = simulated_network(link=jittery)
     alone = w.simulate_transmission(A, B, 5.0, 100, 3, 1)
     for seq in range(20):
         w.simulate_transmission(B, A, 5.0, 100, 3, seq)
     assert (
         w.simulate_transmission(A, B, 5.0, 100, 3, 1)
         == alone
-        == world(link=jittery).simulate_transmission(A, B, 5.0, 100, 3, 1)
+        == simulated_network(link=jittery).simulate_transmission(A, B, 5.0, 100, 3, 1)
     )
     others = {w.simulate_transmission(A, B, 5.0, 100, 3, seq).arrives for seq in range(2, 9)} | {
-        world(link=jittery, seed=8).simulate_transmission(A, B, 5.0, 100, 3, 1).arrives
+        simulated_network(link=jittery, seed=8).simulate_transmission(A, B, 5.0, 100, 3, 1).arrives
     }
     assert len(others) == 8
 
 
 def test_loss_and_duplication_have_the_stated_rates_and_jitter_is_uniform() -> None:
-    w = world(link=Link(latency=1, bandwidth=1e9, jitter=2, loss=0.2, duplication=0.1, timeout=0))
+    w = simulated_network(
+        link=Link(latency=1, bandwidth=1e9, jitter=2, loss=0.2, duplication=0.1, timeout=0)
+    )
     got = [w.simulate_transmission(A, B, 0.0, 1, 0, seq) for seq in range(4000)]
     came = [transit.arrives for transit in got if transit.arrives is not None]
     assert sum(transit.lost == "loss" for transit in got) / 4000 == pytest.approx(0.2, abs=0.025)
@@ -122,38 +124,38 @@ def test_loss_and_duplication_have_the_stated_rates_and_jitter_is_uniform() -> N
 
 
 def test_transit_is_latency_plus_size_over_bandwidth() -> None:
-    assert send(world(), 10.0, size=50) == 11.5
+    assert send(simulated_network(), 10.0, size=50) == 11.5
 
 
 def test_a_slow_link_takes_its_factor_both_ways_while_it_lasts() -> None:
-    w = world(SlowLink((A, B), 10, 20, 3), SlowLink((B, A), 15, 30, 2))
+    w = simulated_network(SlowLink((A, B), 10, 20, 3), SlowLink((B, A), 15, 30, 2))
     assert [send(w, t) for t in (9.0, 10.0, 15.0, 20.0, 30.0)] == [11.0, 16.0, 27.0, 24.0, 32.0]
     assert send(w, 12.0, B, A) == 18.0
     assert send(w, 12.0, A, C) == 14.0
 
 
 def test_nothing_crosses_a_cut_link_at_any_moment_of_its_flight() -> None:
-    w = world(CutLink((A, B), 10, 20))
+    w = simulated_network(CutLink((A, B), 10, 20))
     assert [send(w, t) for t in (7.9, 8.0, 9.0, 19.9, 20.0)] == [9.9, "cut", "cut", "cut", 22.0]
     assert send(w, 12.0, B, A) == "cut"
     assert send(w, 12.0, A, C) == 14.0
 
 
 def test_a_partition_separates_groups_the_unnamed_and_the_cloud() -> None:
-    w = world(Partition(((A,), (B,)), 10, 20), cloud=PLAIN)
+    w = simulated_network(Partition(((A,), (B,)), 10, 20), cloud=PLAIN)
     assert send(w, 12.0, A, B) == "partition"
     assert send(w, 12.0, A, C) == "partition"
     assert send(w, 12.0, C, D) == 14.0
     assert send(w, 12.0, A, "cloud") == 14.0
     assert send(w, 12.0, "cloud", D) == "partition"
     assert send(w, 20.0, A, B) == 22.0
-    named = world(Partition(((A,), (B, "cloud")), 10, None), cloud=PLAIN)
+    named = simulated_network(Partition(((A,), (B, "cloud")), 10, None), cloud=PLAIN)
     assert send(named, 12.0, B, "cloud") == 14.0
     assert send(named, 1e6, A, "cloud") == "partition"
 
 
 def test_an_outage_loses_what_arrives_in_it() -> None:
-    w = world(Outage(B, 10, 20))
+    w = simulated_network(Outage(B, 10, 20))
     assert [send(w, t) for t in (7.9, 8.0, 17.9, 18.0)] == [
         9.9,
         "receiver down",
@@ -164,14 +166,14 @@ def test_an_outage_loses_what_arrives_in_it() -> None:
 
 
 def test_a_crash_loses_what_is_in_flight_and_what_arrives_before_the_revival() -> None:
-    w = world(Crash(B, 10, revive_after=0.5))
+    w = simulated_network(Crash(B, 10, revive_after=0.5))
     assert [send(w, t) for t in (7.9, 8.0, 9.5, 10.0)] == [
         9.9,
         "receiver crashed",
         "receiver crashed",
         12.0,
     ]
-    slow = world(Crash(B, 10, revive_after=5.0))
+    slow = simulated_network(Crash(B, 10, revive_after=5.0))
     assert [send(slow, t) for t in (10.0, 12.9, 13.0)] == [
         "receiver crashed",
         "receiver crashed",
@@ -180,42 +182,42 @@ def test_a_crash_loses_what_is_in_flight_and_what_arrives_before_the_revival() -
 
 
 def test_who_left_or_has_not_joined_hears_nothing() -> None:
-    w = world(Leave(B, 10), Join(C, 10))
+    w = simulated_network(Leave(B, 10), Join(C, 10))
     assert (send(w, 8.0), send(w, 1e6)) == ("left", "left")
     assert (send(w, 7.0, A, C), send(w, 8.0, A, C)) == ("receiver down", 10.0)
 
 
 def test_a_duplicate_may_come_where_the_first_was_lost() -> None:
     twice = Link(latency=1, bandwidth=1e9, duplication=0.999, timeout=0)
-    w = world(Outage(B, 0.5, 1.2), link=twice)
+    w = simulated_network(Outage(B, 0.5, 1.2), link=twice)
     got = [w.simulate_transmission(A, B, 0.0, 1, 0, seq) for seq in range(50)]
     assert any(transit.arrives is not None and transit.copies == 1 for transit in got)
     assert all(transit.arrives is None or transit.arrives >= 1.2 for transit in got)
 
 
 def test_what_does_not_get_through_is_sent_again_after_1_2_4_seconds() -> None:
-    w = world(Outage(B, 10, 15), link=Link(latency=0.25, bandwidth=1e9))
+    w = simulated_network(Outage(B, 10, 15), link=Link(latency=0.25, bandwidth=1e9))
     # sent at 10, 11, 13 and 17 s
     assert send(w, 10.0, size=0) == 17.25
     assert send(w, 14.0, size=0) == 15.25
 
 
 def test_a_sender_waits_for_a_round_trip_at_least_before_it_sends_again() -> None:
-    w = world(CutLink((A, B), 10, 12), link=Link(latency=5, bandwidth=1e9))
+    w = simulated_network(CutLink((A, B), 10, 12), link=Link(latency=5, bandwidth=1e9))
     assert send(w, 8.0, size=0) == 8 + 10 + 5
 
 
 def test_a_sender_gives_up_after_the_timeout_or_when_it_goes_down() -> None:
     link = Link(latency=0.25, bandwidth=1e9, timeout=8)
-    w = world(Partition(((A,),), 10, 16.5), Outage(C, 11.5, 12), link=link)
+    w = simulated_network(Partition(((A,),), 10, 16.5), Outage(C, 11.5, 12), link=link)
     assert send(w, 10.0, size=0) == 17.25
     assert send(w, 9.0, size=0) == 9.25
     assert send(w, 10.0, C, A, size=0) == "partition"
-    assert send(world(CutLink((A, B), 10, 18), link=link), 10.0) == "cut"
+    assert send(simulated_network(CutLink((A, B), 10, 18), link=link), 10.0) == "cut"
 
 
 def test_a_lossy_link_delays_messages_and_loses_none() -> None:
-    w = world(link=Link(latency=0.25, bandwidth=1e9, loss=0.2))
+    w = simulated_network(link=Link(latency=0.25, bandwidth=1e9, loss=0.2))
     delays = [send(w, 0.0, size=0, seq=seq) for seq in range(4000)]
     shares = [delays.count(0.25 + late) / 4000 for late in (0, 1, 3)]
     assert shares == pytest.approx([0.8, 0.16, 0.032], abs=0.02)
@@ -232,7 +234,7 @@ def test_links_come_from_the_topology_the_cloud_or_the_common_one() -> None:
 
 
 def test_time_away_chains_over_outage_crash_and_join() -> None:
-    w = world(
+    w = simulated_network(
         Outage(A, 10, 20),
         Crash(A, 18, 5),
         Outage(A, 23, 30),
@@ -262,7 +264,7 @@ def test_back_agrees_with_walking_from_window_to_window(
     outages: list[tuple[float, float]], crashes: list[tuple[float, float]], t: float
 ) -> None:
     windows = [(at, at + long) for at, long in outages + crashes]
-    w = world(
+    w = simulated_network(
         *(Outage(A, at, at + long) for at, long in outages),
         *(Crash(A, at, long) for at, long in crashes),
     )
@@ -276,13 +278,15 @@ def test_back_agrees_with_walking_from_window_to_window(
 
 
 def test_scanners_slow_down() -> None:
-    w = world(SlowScanner(A, 10, 20, 4), SlowScanner(A, 15, 30, 2))
+    w = simulated_network(SlowScanner(A, 10, 20, 4), SlowScanner(A, 15, 30, 2))
     assert [w.slowdown(A, t) for t in (9, 10, 15, 20, 30)] == [1, 4, 8, 2, 1]
     assert w.slowdown(D, 12) == 1
 
 
 def test_what_befalls_a_scanner_is_told_in_the_order_of_the_scenario() -> None:
-    w = world(HuDrift(B, 100, 300, rate=0.5), TubeFailure(C, 7), DoseChange(B, 5, factor=0.5))
+    w = simulated_network(
+        HuDrift(B, 100, 300, rate=0.5), TubeFailure(C, 7), DoseChange(B, 5, factor=0.5)
+    )
     assert w.device_faults(B) == (
         DeviceFault(B, "hu_drift", 100, 300, {"rate": 0.5}),
         DeviceFault(B, "dose_change", 5, math.inf, {"factor": 0.5, "qa": False}),
@@ -299,7 +303,7 @@ def test_changes_are_told_once_by_the_first_named() -> None:
         Join(A, 1),
         Leave(D, 90),
     )
-    w = world(cut, split, crash, join, leave)
+    w = simulated_network(cut, split, crash, join, leave)
     assert w.crashes(A) == (crash,)
     rows = w.timeline()
     assert [row["at"] for row in rows] == [1, 3, 5, 7, 90]
@@ -313,7 +317,7 @@ def test_changes_are_told_once_by_the_first_named() -> None:
 
 
 def test_the_world_travels_without_what_it_remembers() -> None:
-    w = world(Outage(A, 10, 20), SlowLink((A, B), 0, None, 3))
+    w = simulated_network(Outage(A, 10, 20), SlowLink((A, B), 0, None, 3))
     fresh = len(pickle.dumps(w))
     assert send(w, 1.0) == 7.0
     again: SimulatedNetwork = pickle.loads(pickle.dumps(w))
@@ -338,7 +342,7 @@ def test_an_incident_of_ones_own_needs_only_the_four_methods() -> None:
         def effects(self) -> tuple[Effect, ...]:
             return tuple(ParticipantDown(name, 10.0, 20.0, "holiday") for name in (A, B))
 
-    w = world(Holiday())
+    w = simulated_network(Holiday())
     assert send(w, 10.0) == "holiday"
     assert w.next_up_time(B, 12) == 20
 

@@ -151,7 +151,9 @@ def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
     sender = everywhere.simulate("ct-03")
     sender.begin(0.0)
     sender.advance(1e9)  # training has begun
-    receiver = replace(everywhere, world=toy(Ring(twins=4).build(1)).world).simulate("ct-01")
+    receiver = replace(
+        everywhere, simulated_network=toy(Ring(twins=4).build(1)).simulated_network
+    ).simulate("ct-01")
     receiver.post(sender.advance(1e9).envelopes[0])
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E422"]
 

@@ -25,7 +25,7 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
 from tests.toys import LAYOUT, Pull, Toy, play, toy
 
-RECIPE = TrainingConfig(lr=0.03, drift_correction=0.5)
+TRAINING_CONFIG = TrainingConfig(lr=0.03, drift_correction=0.5)
 EXCHANGES: dict[str, dict[str, Any]] = {
     "tree": {"exchange": SpanningTree()},
     "fedavg": {"partners": NoPartners(), "cloud": CloudSettings(1, 5.0, 2.0)},
@@ -52,7 +52,7 @@ class Bowl(Pull):
     def train_locally(self, vector: Vector, round: int, data: CurrentData, state: Any) -> Any:
         bottom, steepness = self.describe_loss()
         for _ in range(5):
-            vector = vector - np.float32(RECIPE.lr) * steepness * (vector - bottom)
+            vector = vector - np.float32(TRAINING_CONFIG.lr) * steepness * (vector - bottom)
             vector += 0 if data.shift is None else data.shift / 5
         return LocalTrainingResult(vector, 0.0, self.samples, 5, 1.0, is_shifted=True)
 
@@ -72,14 +72,14 @@ def test_the_correction_removes_most_of_the_error_of_local_steps(
 ) -> None:
     options = {"rounds": 16, "task": Bowl, **EXCHANGES[exchange]}
     plain = measure_error(toy(Ring(4).build(1), **options), tmp_path)
-    corrected = measure_error(toy(Ring(4).build(1), corrected=RECIPE, **options), tmp_path)
+    corrected = measure_error(toy(Ring(4).build(1), corrected=TRAINING_CONFIG, **options), tmp_path)
     assert corrected < plain / 3
 
 
 def test_the_share_of_a_twin_that_left_fades(tmp_path: Path) -> None:
     def run(rounds: int) -> float:
         played = toy(
-            Complete(3).build(1), rounds=rounds, task=Bowl, corrected=RECIPE,
+            Complete(3).build(1), rounds=rounds, task=Bowl, corrected=TRAINING_CONFIG,
             incidents=[Leave("ct-03", 5.0)],
         )  # fmt: skip
         return measure_error(played, tmp_path, ("ct-01", "ct-02"))
@@ -94,15 +94,15 @@ def test_corrections_add_up_to_zero_and_leave_statistics_and_sums_alone() -> Non
         ("weight", "norm", "statistic", "sum"),
         (0, 0, 0, 0),
     )
-    recipe, samples = replace(RECIPE, decay=0.5), [1, 5, 20]
-    settings = toy(corrected=recipe).settings
+    training_config, samples = replace(TRAINING_CONFIG, decay=0.5), [1, 5, 20]
+    settings = toy(corrected=training_config).settings
     models = make_generator(1, "models").normal(size=(3, 8)).astype(np.float32)
     mean = np.average(models, 0, samples).astype(np.float32)
     start = Drift((), np.empty(0, np.float32)).realign(((0, 8),), 8)
     shifts = [
         replace(start, latest=Trained(model, 2, 0.0))
         .learn(mean, 2, settings, layout)
-        .compute_shift(recipe, 3, 8)
+        .compute_shift(training_config, 3, 8)
         for model in models
     ]
     np.testing.assert_allclose(np.average(shifts, 0, samples), 0, atol=1e-7)
@@ -112,19 +112,21 @@ def test_corrections_add_up_to_zero_and_leave_statistics_and_sums_alone() -> Non
 
 
 def test_the_correction_survives_a_crash() -> None:
-    run = toy(corrected=RECIPE)
+    run = toy(corrected=TRAINING_CONFIG)
     before, after = run("ct-01"), run("ct-01")
     assert isinstance(before, Twin)
     assert isinstance(after, Twin)
     before.drift = Drift(((0, 3),), np.arange(3, dtype=np.float32), 4)
     after.restore(before.snapshot(), 2)
     assert after.drift is not None
-    shifts = [one.compute_shift(RECIPE, 6, LAYOUT.size) for one in (before.drift, after.drift)]
+    shifts = [
+        one.compute_shift(TRAINING_CONFIG, 6, LAYOUT.size) for one in (before.drift, after.drift)
+    ]
     assert shifts[0].any()
     np.testing.assert_array_equal(*shifts)
 
 
 def test_a_task_that_ignores_the_correction_is_refused(tmp_path: Path) -> None:
     with pytest.raises(P2pftlError) as raised:
-        play(toy(corrected=RECIPE, task=Pull), tmp_path)
+        play(toy(corrected=TRAINING_CONFIG, task=Pull), tmp_path)
     assert raised.value.code == codes.CONFLICTING_SETTINGS

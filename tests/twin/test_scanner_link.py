@@ -360,7 +360,9 @@ def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: P
     )
     swarm = LocalExecutor()
     events = list(
-        Scheduler(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
+        Scheduler(
+            run.simulated_network, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path))
+        )
     )
     twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
     assert len([event for event in events if isinstance(event, facts.UpdateWithheld)]) > 3
@@ -612,7 +614,9 @@ class Wiretap(LocalExecutor):
 def test_peers_get_four_signs_of_a_device_and_nothing_else_of_it(tmp_path: Path) -> None:
     run, swarm = felt(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
     events = list(
-        Scheduler(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path)))
+        Scheduler(
+            run.simulated_network, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path))
+        )
     )
     assert len(swarm.heads) > 80
     entries = [

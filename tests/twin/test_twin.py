@@ -119,7 +119,7 @@ def test_synchronous_averaging_is_x_becomes_w_x(
     graph: Any, mixing: Metropolis, tmp_path: Path
 ) -> None:
     run = toy(graph.build(1), rounds=4, mixing=mixing)
-    weights = build_mixing_matrix(run.world.topology.graph(), mixing).toarray()
+    weights = build_mixing_matrix(run.simulated_network.topology.graph(), mixing).toarray()
     assert (
         np.abs(end(run, tmp_path) - np.linalg.matrix_power(weights, 4) @ start(run)).max() < FLOAT
     )
@@ -324,7 +324,11 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     """Gossip was over at its deadline, which the other end counts with."""
     with_cloud = replace(run.settings, cloud=CloudSettings(every=1, wait=wait, deadline=1.0))
     keeps_the_mean(
-        replace(run, settings=with_cloud, world=replace(run.world, cloud_link=Link(latency=1000.0)))
+        replace(
+            run,
+            settings=with_cloud,
+            simulated_network=replace(run.simulated_network, cloud_link=Link(latency=1000.0)),
+        )
     )
 
 
@@ -409,7 +413,9 @@ def mass_and_sum(run: Toy, folder: Path) -> tuple[float, Matrix, Matrix]:
     """
     swarm = Tapped()
     events = list(
-        Scheduler(run.world, swarm, swarm.start(run, [run.names], CheckpointStore(folder)))
+        Scheduler(
+            run.simulated_network, swarm, swarm.start(run, [run.names], CheckpointStore(folder))
+        )
     )
     twins: Sequence[Any] = [swarm.worker.members[name].twin for name in run.settings.everyone]
     shares = [

@@ -21,7 +21,7 @@ from p2pftl.data.dicom.dicom_file import (
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import NotASliceError, Reason
-from p2pftl.data.slice_geometry import Turn
+from p2pftl.data.slice_geometry import SliceOrientation
 
 Stored = npt.NDArray[np.integer[Any]]
 
@@ -65,7 +65,7 @@ def can_decode(syntax: str) -> bool:
 def read_hounsfield(
     header: SliceHeader, data: BinaryIO, where: str
 ) -> tuple[npt.NDArray[np.float32], list[Reason]]:
-    """Read the pixels of a slice in HU, an axial one in patient order (see `Turn`).
+    """Read the pixels of a slice in HU, an axial one in patient order (see `SliceOrientation`).
 
     HU = slope x stored + intercept (PS3.3 C.11.1), at least PADDING_HU, which padding gets too.
 
@@ -118,7 +118,7 @@ def _rescale(
     if header.slope != 1:
         hu *= header.slope
     hu += header.intercept
-    reasons = [_TURNED] if header.turn != Turn() else []
+    reasons = [_TURNED] if header.turn != SliceOrientation() else []
     padding = None
     if header.padding is not None:
         padding = (stored >= header.padding[0]) & (stored <= header.padding[1])

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from p2pftl.data.dicom.kernels import KernelGroup, Vendor
 from p2pftl.data.findings import Reason
-from p2pftl.data.slice_geometry import Turn
+from p2pftl.data.slice_geometry import SliceOrientation
 
 
 @dataclass(frozen=True)
@@ -85,9 +85,9 @@ class SliceHeader:
     oddities: tuple[Reason, ...]
 
     @property
-    def turn(self) -> Turn:
+    def turn(self) -> SliceOrientation:
         """What brings the slice into patient order."""
-        return Turn.from_orientation(self.orientation)
+        return SliceOrientation.from_orientation(self.orientation)
 
     @property
     def extent(self) -> tuple[float, float]:

@@ -11,7 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Identity, Sample, Shard, SiteSource
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_part_each
 from p2pftl.data.patients import merge_keys
 from p2pftl.data.split import group_by_patient, majority_label
@@ -75,7 +75,9 @@ def list_site_samples(source: DataSource, seed: int) -> Catalogue:
         raise DataError(codes.INVALID_LABEL, problem, where=f"data.{source.classes_key}", fix=fix)
     present = source.find_present_classes(catalogue.samples)
     if missing := [name for number, name in enumerate(declared) if number not in present]:
-        note = Finding(codes.TOO_FEW_CLASSES, f"this site has no example of {', '.join(missing)}")
+        note = DataWarning(
+            codes.TOO_FEW_CLASSES, f"this site has no example of {', '.join(missing)}"
+        )
         return replace(catalogue, notes=(*catalogue.notes, str(note)))
     return catalogue
 

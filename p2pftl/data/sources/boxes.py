@@ -31,7 +31,7 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import ManifestRow, parse_split
 from p2pftl.data.patients import hash_samples
-from p2pftl.data.slice_geometry import Turn, place_in_square
+from p2pftl.data.slice_geometry import SliceOrientation, place_in_square
 from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageFacts
@@ -221,7 +221,7 @@ class CocoBoxes(_BoxSource):
                 picture = unwrap(result)
                 _check_boxes(image, file.where, notes)
                 turn = self._find_box_turn(image, picture, file.where)
-                if picture.turn != Turn() and image.kinds:
+                if picture.turn != SliceOrientation() and image.kinds:
                     notes.reasons["images"].append(self._explain_box_turn(turn))
                 items.append(_make_item(image, file, picture.fingerprint))
                 facts.append(picture)
@@ -251,7 +251,7 @@ class CocoBoxes(_BoxSource):
         for image, file, picture in zip(images, files, facts, strict=True):
             turn = self._find_box_turn(image, picture, file.where)
             edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
-            edges = edges if turn == Turn() else turn.turn_boxes(edges / side) * side
+            edges = edges if turn == SliceOrientation() else turn.turn_boxes(edges / side) * side
             signed = np.array(image.kinds, np.float32)
             boxes.append(edges[signed > 0])
             ignored.append(np.column_stack((edges, -signed))[signed < 0])
@@ -271,7 +271,7 @@ class CocoBoxes(_BoxSource):
             for image in images
         ]
 
-    def _find_box_turn(self, image: CocoImage, picture: ImageFacts, where: str) -> Turn:
+    def _find_box_turn(self, image: CocoImage, picture: ImageFacts, where: str) -> SliceOrientation:
         """Return what brings the boxes of an image onto its upright picture.
 
         COCO does not say whether boxes heed the EXIF tag, and tools differ.
@@ -280,28 +280,28 @@ class CocoBoxes(_BoxSource):
             DataError: E333 if that is not known, or if width and height do not fit the picture
         """
         if not image.kinds:
-            return Turn()
+            return SliceOrientation()
         aspect = image.width / image.height
         upright = picture.size[0] / picture.size[1]
         is_swapped = not picture.is_square and math.isclose(aspect * upright, 1, rel_tol=0.005)
         is_same = not picture.is_square and math.isclose(aspect, upright, rel_tol=0.005)
         is_told = picture.turn.transpose and (is_same or is_swapped)
-        if self.exif == "auto" and picture.turn != Turn() and not is_told:
+        if self.exif == "auto" and picture.turn != SliceOrientation() and not is_told:
             problem = "has an EXIF turn, and its boxes may be of the upright or the stored picture"
             fix = (
                 "set exif: upright if the tool that drew them showed it upright, else exif: stored"
             )
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         is_stored = is_swapped if self.exif == "auto" else self.exif == "stored"
-        turn = picture.turn if is_stored else Turn()
+        turn = picture.turn if is_stored else SliceOrientation()
         if is_same if turn.transpose else is_swapped:
             problem = "width and height in the COCO file are swapped against those of the picture"
             fix = "use the pictures that the boxes were drawn on, or check the key exif"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         return turn
 
-    def _explain_box_turn(self, turn: Turn) -> Reason:
-        side = "upright" if turn == Turn() else "stored"
+    def _explain_box_turn(self, turn: SliceOrientation) -> Reason:
+        side = "upright" if turn == SliceOrientation() else "stored"
         basis = "guessed from width and height" if self.exif == "auto" else "as exif says"
         return Reason(
             codes.IMAGE_CONVERTED, f"have an EXIF turn and boxes of the {side} picture, {basis}"

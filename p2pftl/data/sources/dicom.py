@@ -26,8 +26,8 @@ from p2pftl.data.dicom.patient_ids import SHARED_ID, drop_institution, identify_
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.findings import (
+    DataWarning,
     Fault,
-    Finding,
     Notes,
     Reason,
     count_reasons,
@@ -393,4 +393,4 @@ def _divide_into_blocks(
             for item in own:
                 item.patient, item.names = item.patient + suffix, ()  # divided on purpose
     problem = f"blocks of {block} slice positions are split, not patients: scores are optimistic"
-    notes.findings.append(Finding(codes.PATIENT_IDENTITY, problem))
+    notes.findings.append(DataWarning(codes.PATIENT_IDENTITY, problem))

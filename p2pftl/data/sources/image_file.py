@@ -20,7 +20,7 @@ from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, Reason
 from p2pftl.data.patients import hash_pixels
-from p2pftl.data.slice_geometry import Turn, fit_into_square
+from p2pftl.data.slice_geometry import SliceOrientation, fit_into_square
 
 FORMATS = {
     ".png": "PNG",
@@ -39,13 +39,13 @@ _OPAQUE_MODES = frozenset({"1", "L", "RGB"})
 _TRANSPARENT_MODES = frozenset({"LA", "La", "PA", "P", "RGBA", "RGBa"})
 _EXIF_ORIENTATION = 0x0112
 _EXIF_TURNS = {
-    2: Turn(flip_columns=True),
-    3: Turn(flip_rows=True, flip_columns=True),
-    4: Turn(flip_rows=True),
-    5: Turn(transpose=True),
-    6: Turn(transpose=True, flip_columns=True),
-    7: Turn(transpose=True, flip_rows=True, flip_columns=True),
-    8: Turn(transpose=True, flip_rows=True),
+    2: SliceOrientation(flip_columns=True),
+    3: SliceOrientation(flip_rows=True, flip_columns=True),
+    4: SliceOrientation(flip_rows=True),
+    5: SliceOrientation(transpose=True),
+    6: SliceOrientation(transpose=True, flip_columns=True),
+    7: SliceOrientation(transpose=True, flip_rows=True, flip_columns=True),
+    8: SliceOrientation(transpose=True, flip_rows=True),
 }
 _TURNED = Reason(codes.IMAGE_CONVERTED, "turned, as their EXIF tag says")
 _COLOURED = Reason(codes.IMAGE_CONVERTED, "have colours, which become grey")
@@ -67,7 +67,7 @@ class ImageFacts:
     deep_range: tuple[int, int] | None
     reasons: tuple[Reason, ...]
     size: tuple[int, int]
-    turn: Turn
+    turn: SliceOrientation
 
     @property
     def is_square(self) -> bool:
@@ -90,7 +90,7 @@ class PictureDecoder(FileDecoder[ImageFacts]):
     deep_range: tuple[float, float] = (0, 2**16 - 1)
     stretch: bool = True
     task: ClassVar[str] = "images"
-    types: ClassVar[tuple[type, ...]] = (ImageFacts, Turn)
+    types: ClassVar[tuple[type, ...]] = (ImageFacts, SliceOrientation)
 
     def decode(self, item: ListedFile) -> Decoded[ImageFacts]:
         stored, reasons, turn = _decode_image(item.path, item.where)
@@ -111,11 +111,11 @@ class PictureDecoder(FileDecoder[ImageFacts]):
 
 def _decode_image(
     path: Path, where: str
-) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason], Turn]:
+) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason], SliceOrientation]:
     """Return the upright grey values (int32 if of 16 bits), what was changed, and the turn."""
     stored = None
     with _open_image(path, where) as image, suppress(Exception):
-        turn = _EXIF_TURNS.get(image.getexif().get(_EXIF_ORIENTATION, 1), Turn())
+        turn = _EXIF_TURNS.get(image.getexif().get(_EXIF_ORIENTATION, 1), SliceOrientation())
         stored, reasons = _to_grey_values(image)
     if stored is None:
         fix = "export the image again, or set broken: skip"
@@ -124,7 +124,7 @@ def _decode_image(
         raise NotASliceError(
             codes.CONSTANT_IMAGE, "every pixel has the same value", where=where, fix="remove it"
         )
-    return stored, [_TURNED] * (turn != Turn()) + reasons, turn
+    return stored, [_TURNED] * (turn != SliceOrientation()) + reasons, turn
 
 
 def _to_grey_values(image: Image.Image) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason]]:

@@ -37,7 +37,7 @@ from p2pftl.data.cohort import (
 )
 from p2pftl.data.files import name_file_by_rank, natural_sort_key
 from p2pftl.data.findings import (
-    Finding,
+    DataWarning,
     Notes,
     Reason,
     unwrap,
@@ -313,13 +313,13 @@ class Images(SiteSource):
             return "block", _group_image_blocks(rows, self.block)
         return "image", [str(i) for i in range(len(rows))]
 
-    def _explain_missing_patients(self, group: Group) -> Finding:
+    def _explain_missing_patients(self, group: Group) -> DataWarning:
         if group == "image":
             return explain_missing_patients(
                 "set data.block, or name the patients in a table or as the third item of a dataset"
             )
         blocks = f"blocks of {self.block} files" if self.block else "studies or series, as blocks,"
-        return Finding(
+        return DataWarning(
             codes.PATIENT_IDENTITY,
             f"no patients are named, so {blocks} are split; if a patient is in"
             " several blocks, scores are optimistic: name the patients in a table",

@@ -12,7 +12,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.bags import BagPlace, Unit, group_rows, number_keys
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
-from p2pftl.data.findings import Finding, Reason
+from p2pftl.data.findings import DataWarning, Reason
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
 
@@ -54,7 +54,9 @@ class ListedItem:
     slice_mm: float = 0.0
 
 
-def unify_labels(items: Sequence[ListedItem], source: SiteSource, unit: str) -> tuple[Finding, ...]:
+def unify_labels(
+    items: Sequence[ListedItem], source: SiteSource, unit: str
+) -> tuple[DataWarning, ...]:
     """Give each class one spelling, and return the notes; `unit` is a plural such as "slices"."""
     if source.targets:
         return ()
@@ -132,7 +134,7 @@ def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) ->
 
 def group_into_bags(
     items: Sequence[ListedItem], manifest: Manifest, lines: Sequence[str], *, has_blocks: bool
-) -> tuple[Finding, ...]:
+) -> tuple[DataWarning, ...]:
     """Set the places of images that have their labels and pseudonyms, and return the notes.
 
     A bag is the images of one patient that one line of the table names, or that have one value in
@@ -156,7 +158,7 @@ def group_into_bags(
             "block divides studies, so each image is learnt and scored with the label of its"
             " study; for a finding in few slices remove data.block"
         )
-        return (Finding(codes.INVALID_LABEL, problem),)
+        return (DataWarning(codes.INVALID_LABEL, problem),)
     unit = _name_unit([[items[row].series for row in rows] for rows in groups], manifest, column)
     bags = number_keys(keys).tolist()
     series = number_keys(item.series for item in items).tolist()
@@ -220,9 +222,9 @@ def build_catalogue(
     )
 
 
-def explain_missing_patients(advice: str) -> Finding:
+def explain_missing_patients(advice: str) -> DataWarning:
     """Return the note for data whose single images are split."""
-    return Finding(
+    return DataWarning(
         codes.PATIENT_IDENTITY,
         "no patients are named, so single images are split; if several are of one patient, scores"
         f" are optimistic: {advice}",

@@ -21,11 +21,11 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import Decoded, FileDecoder, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
-from p2pftl.data.findings import Finding, unwrap
+from p2pftl.data.findings import DataWarning, unwrap
 from p2pftl.data.sources.npz import MEMBER_CAP, Npz
 
 _SUFFIXES = {28: "", 64: "_64", 128: "_128", 224: "_224"}  # of file names and keys, by resolution
-_NO_PATIENTS = Finding(
+_NO_PATIENTS = DataWarning(
     codes.PATIENT_IDENTITY,
     "MedMNIST has no patient ids: its own split is kept, but one patient can be with several twins",
 )

@@ -16,7 +16,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.class_names import check_missing_names
 from p2pftl.data.cohort import Catalogue, Sample, Window
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import name_by_path
 from p2pftl.data.sources.listing import ListedItem
@@ -26,7 +26,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSource,
     build_volume_catalogue,
 )
-from p2pftl.data.volumes.accounts import Fate, explain_accounts, format_counts
+from p2pftl.data.volumes.accounts import VoxelOutcome, explain_accounts, format_counts
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, find_case_files
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
@@ -129,7 +129,7 @@ class Volumes(VolumeSource):
         volumes = [own.files for own in cases]
         nested = _find_nesting(cases, tuple(patterns))
         finder.notes.findings += (
-            Finding(codes.MASK_CHANGED, f"answers for {outer} include {', '.join(inner)}")
+            DataWarning(codes.MASK_CHANGED, f"answers for {outer} include {', '.join(inner)}")
             for outer, inner in nested.items()
         )
         make_sample = partial(_CaseSample, decoder=decoder, nested=nested)
@@ -222,7 +222,7 @@ class Volumes(VolumeSource):
                 results.append(facts)
                 continue
             # what only a program has drawn is there, so it must not count as absent
-            automatic = facts.account.get(Fate.AUTOMATIC.name, {})
+            automatic = facts.account.get(VoxelOutcome.AUTOMATIC.name, {})
             known = {*facts.boxes, *complete.difference(automatic)}
             known &= set(case.structures or decoder.patterns)
             contoured = tuple(name for name in decoder.patterns if name in known)
@@ -322,13 +322,13 @@ def _make_automatic_error(where: str) -> DataError:
 
 def _explain_missing_structures(
     cases: Sequence[_ListedCase], names: Sequence[str]
-) -> list[Finding]:
+) -> list[DataWarning]:
     """Return notes on the structures that no mask has, and on those that some masks lack."""
     findings = []
     present = {name for own in cases for name in own.present}
     if nowhere := [name for name in names if name not in present]:
         problem = f"no mask has a voxel of {', '.join(nowhere)}; check data.structures"
-        findings.append(Finding(codes.INVALID_LABEL, problem))
+        findings.append(DataWarning(codes.INVALID_LABEL, problem))
     lacking = [
         [name for name in own.case.structures or names if name not in (*own.contoured, *nowhere)]
         for own in cases
@@ -339,7 +339,9 @@ def _explain_missing_structures(
             f" (if they are absent, set data.complete): {format_counts(counts)}"
         )
         volumes = sum(map(bool, lacking))
-        findings.append(Finding(codes.PARTIAL_CONTOURS, problem, volumes, len(cases), "volumes"))
+        findings.append(
+            DataWarning(codes.PARTIAL_CONTOURS, problem, volumes, len(cases), "volumes")
+        )
     return findings
 
 

@@ -11,12 +11,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 
 from p2pftl.core import codes
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 
 MAX_LISTED_VALUES = 20
 
 
-class Fate(StrEnum):
+class VoxelOutcome(StrEnum):
     """What became of voxels, contours or masks, in the words after "3 of 12 volumes"."""
 
     IN_FILE = "have voxels in their masks"
@@ -46,19 +46,19 @@ class Fate(StrEnum):
 
 
 LOSSES = (
-    Fate.UNCHECKED,
-    Fate.FAINT,
-    Fate.OUTSIDE,
-    Fate.REPEATED,
-    Fate.COVERED,
-    Fate.CUT_OFF,
-    Fate.RESAMPLED,
+    VoxelOutcome.UNCHECKED,
+    VoxelOutcome.FAINT,
+    VoxelOutcome.OUTSIDE,
+    VoxelOutcome.REPEATED,
+    VoxelOutcome.COVERED,
+    VoxelOutcome.CUT_OFF,
+    VoxelOutcome.RESAMPLED,
 )
 Account = Mapping[str, Mapping[str, int]]
-"""Name of a `Fate` -> structure, label value or "" -> how many, in one volume."""
+"""Name of a `VoxelOutcome` -> structure, label value or "" -> how many, in one volume."""
 
 
-def add_accounts(accounts: Iterable[Account], fate: Fate) -> Counter[str]:
+def add_accounts(accounts: Iterable[Account], fate: VoxelOutcome) -> Counter[str]:
     """Return how many voxels, contours or masks of each structure have a fate, in all volumes."""
     total: Counter[str] = Counter()
     for account in accounts:
@@ -66,25 +66,27 @@ def add_accounts(accounts: Iterable[Account], fate: Fate) -> Counter[str]:
     return total
 
 
-def explain_accounts(accounts: Sequence[Account]) -> list[Finding]:
+def explain_accounts(accounts: Sequence[Account]) -> list[DataWarning]:
     """Return a note for each loss or change in some volumes, with its count by structure."""
-    in_file = add_accounts(accounts, Fate.IN_FILE)
+    in_file = add_accounts(accounts, VoxelOutcome.IN_FILE)
     findings = []
-    for fate in Fate:
+    for fate in VoxelOutcome:
         counts = add_accounts(accounts, fate)
-        if fate in (Fate.IN_FILE, Fate.KEPT) or not counts:
+        if fate in (VoxelOutcome.IN_FILE, VoxelOutcome.KEPT) or not counts:
             continue
         if fate in LOSSES:
             text = ", ".join(
                 f"{name} {n:,} of {in_file[name]:,}" for name, n in counts.most_common()
             )
-        elif fate is Fate.UNMATCHED:  # their names are header text
+        elif fate is VoxelOutcome.UNMATCHED:  # their names are header text
             text = f"{counts.total():,}"
         else:
-            text = format_counts(counts, MAX_LISTED_VALUES if fate is Fate.UNLISTED else None)
+            text = format_counts(
+                counts, MAX_LISTED_VALUES if fate is VoxelOutcome.UNLISTED else None
+            )
         volumes = sum(fate.name in account for account in accounts)
         problem = f"{fate}: {text}"
-        findings.append(Finding(codes.MASK_CHANGED, problem, volumes, len(accounts), "volumes"))
+        findings.append(DataWarning(codes.MASK_CHANGED, problem, volumes, len(accounts), "volumes"))
     return findings
 
 

@@ -15,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Window
-from p2pftl.data.volumes.accounts import Account, Fate
+from p2pftl.data.volumes.accounts import Account, VoxelOutcome
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case
 from p2pftl.data.volumes.cohort import OriginalMasks
 from p2pftl.data.volumes.dicom_masks import check_references, read_contours, read_segments
@@ -151,7 +151,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         arrays["labels"] = _resample_structures(found, geometry, grid)
         account = {fate: dict(counts) for fate, counts in found.account.items()}
         sizes = {name: region.size for name, region in found.regions.items()}
-        has_overlaps = Fate.COVERED.name in account
+        has_overlaps = VoxelOutcome.COVERED.name in account
         overlaps = tuple(count_overlaps(found.number_regions()) if has_overlaps else ())
         facts = CaseFacts(volume, grid, boxes, sizes, overlaps, account, checksum.digest())
         return Decoded(facts, arrays)
@@ -193,7 +193,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
             read = read_segments if item.masks[path] == "SEG" else read_contours
             read(path, geometry, found, choice)
         for name in [own for own in found.regions if own not in (item.structures or self.patterns)]:
-            found.count(Fate.UNCHECKED, [name], found.regions.pop(name).size)
+            found.count(VoxelOutcome.UNCHECKED, [name], found.regions.pop(name).size)
         return found
 
     def _read_nifti(
@@ -209,7 +209,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         stem = get_stem(path)  # one of digits is a patient's number, not a label's
         by_file = [] if self.labels or stem.isdigit() else found.match(stem)
         if not by_file and not has_numbers:
-            found.count(Fate.UNMATCHED, [""])
+            found.count(VoxelOutcome.UNMATCHED, [""])
             return
         stored, affine, values, is_placed = read_nifti_mask(path, found.where)
         voxels = reorient(stored, affine, geometry.affine, geometry.shape)
@@ -225,8 +225,8 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
             for name in structures:
                 parts.setdefault(name, []).append(region)
             if not structures:
-                found.count(Fate.UNLISTED, [f"value {value}"], region.size)
-        found.count(Fate.MANY_VALUES, [name for name in by_file if len(parts[name]) > 1])
+                found.count(VoxelOutcome.UNLISTED, [f"value {value}"], region.size)
+        found.count(VoxelOutcome.MANY_VALUES, [name for name in by_file if len(parts[name]) > 1])
         for name, regions in parts.items():
             found.add([name], regions)
 
@@ -267,9 +267,9 @@ def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid)
         visible = np.count_nonzero(own)
         within = np.count_nonzero(labels[intersect_boxes(region.box, grid.box)] == numbers[name])
         kept = np.count_nonzero(own & (restored[region.box] == numbers[name]))
-        found.count(Fate.COVERED, [name], region.size - visible)
-        found.count(Fate.CUT_OFF, [name], visible - within)
-        found.count(Fate.RESAMPLED, [name], within - kept)
-        found.count(Fate.KEPT, [name], kept)
-        found.count(Fate.VANISHED, [name], region.size > 0 and not kept)
+        found.count(VoxelOutcome.COVERED, [name], region.size - visible)
+        found.count(VoxelOutcome.CUT_OFF, [name], visible - within)
+        found.count(VoxelOutcome.RESAMPLED, [name], within - kept)
+        found.count(VoxelOutcome.KEPT, [name], kept)
+        found.count(VoxelOutcome.VANISHED, [name], region.size > 0 and not kept)
     return resampled

@@ -15,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
 from p2pftl.data.files import list_files, natural_sort_key
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
@@ -76,7 +76,7 @@ class CaseList:
 
     cases: tuple[Case, ...]
     labels: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[DataWarning, ...] = ()
     names_patients: bool = False
     complete: bool = False
     structures: tuple[str, ...] = ()
@@ -104,13 +104,15 @@ class CaseList:
         notes = []
         if others := len(self.cases) - len(chosen.cases):
             problem = "left out: their site is not in data.sites"
-            notes.append(Finding(codes.SCANNER_MISMATCH, problem, others, len(self.cases), "cases"))
+            notes.append(
+                DataWarning(codes.SCANNER_MISMATCH, problem, others, len(self.cases), "cases")
+            )
         if self.structures and (small := chosen.find_small_sites()):
             problem = (
                 f"sites with fewer than {MIN_SITE_CASES} training cases: {', '.join(small)};"
                 " for a split by site, name the others in data.sites"
             )
-            notes.append(Finding(codes.TOO_FEW_PATIENTS, problem))
+            notes.append(DataWarning(codes.TOO_FEW_PATIENTS, problem))
         return replace(chosen, findings=(*self.findings, *notes))
 
 
@@ -215,7 +217,9 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
             cases.append(Case(where, file, root / masks / name, name, split=split, channel=part))
         if lost := sum(not name.startswith(".") for name in named - files.keys()):
             problem = f"in {masks} are left out: they have no image"
-            findings += (Finding(codes.INVALID_VOLUME, problem, lost, len(named), "label maps"),)
+            findings += (
+                DataWarning(codes.INVALID_VOLUME, problem, lost, len(named), "label maps"),
+            )
     if not cases:
         raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
     return CaseList(tuple(cases), labels, findings, complete=True, channel=channel)
@@ -227,7 +231,7 @@ def is_other_channel(file: Path, channel: int | None) -> bool:
     return channel is not None and found is not None and int(found[1]) != channel
 
 
-def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[Finding, ...]]:
+def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWarning, ...]]:
     """Return the number of the CT among several channels or else None, and what is in doubt.
 
     Raises:
@@ -241,14 +245,14 @@ def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[Findin
     found = [number for number in sorted(texts) if _CT_NAME.search(texts[number])]
     found.sort(key=lambda number: texts[number].upper() != "CT")  # before "PET of PET/CT"
     if len(names) == 1:
-        doubt = Finding(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
+        doubt = DataWarning(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
         return None, () if found else (doubt,)
     if not found:
         problem = f"none of its {len(names)} channels is called CT"
         fix = "give that name to the CT"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in {found[0]} is read"
-    return found[0], (Finding(codes.NOT_A_CT_SLICE, problem),)
+    return found[0], (DataWarning(codes.NOT_A_CT_SLICE, problem),)
 
 
 def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]:
@@ -320,7 +324,7 @@ def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
     notes = [*table.findings, *_explain_gaps(table, cases, len(folders))]
     if site_by == "institute" and {*_SITE_COLUMNS["scanner"]} <= {*table.columns}:
         problem = "sites are institutes, also for split: scanner; see data.site_by"
-        notes.append(Finding(codes.SCANNER_MISMATCH, problem))
+        notes.append(DataWarning(codes.SCANNER_MISMATCH, problem))
     masks_by_case = [_list_masks(case) for case in cases.values()]
     structures = set[str]().union(*masks_by_case)
     return CaseList(
@@ -342,15 +346,15 @@ def _list_masks(case: Case) -> set[str]:
     return {get_stem(file) for file in files if get_stem(file) != file.name}
 
 
-def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: int) -> list[Finding]:
+def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: int) -> list[DataWarning]:
     """Return notes on lines without a volume, volumes without a line, and unknown sites."""
     lines = len(table.lines)
     used = len(cases)
     code = codes.INVALID_MANIFEST
     unknown = sum(case.site == UNKNOWN_SITE for case in cases.values())
     findings = [
-        Finding(code, f"of {META_FILE} have no {IMAGE_FILE}", lines - used, lines, "lines"),
-        Finding(code, f"left out: not in {META_FILE}", folders - used, folders, "folders"),
-        Finding(code, f"have no site, and get the site {UNKNOWN_SITE}", unknown, used, "cases"),
+        DataWarning(code, f"of {META_FILE} have no {IMAGE_FILE}", lines - used, lines, "lines"),
+        DataWarning(code, f"left out: not in {META_FILE}", folders - used, folders, "folders"),
+        DataWarning(code, f"have no site, and get the site {UNKNOWN_SITE}", unknown, used, "cases"),
     ]
     return [finding for finding in findings if finding.count]

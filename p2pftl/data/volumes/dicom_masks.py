@@ -18,7 +18,7 @@ from pydicom.errors import InvalidDicomError
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import MULTI_FRAME_FILE_CAP, open_dicom_file, read_elements
-from p2pftl.data.volumes.accounts import Fate
+from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.data.volumes.dicom_series import identify_dicom_file
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.mask_choice import Drawing, MaskChoice
@@ -164,12 +164,12 @@ def _sort_contours(
         kind = contour.ContourGeometricType
         points = _find_indices(np.array(contour.ContourData, np.float64).reshape(-1, 3), geometry)
         if kind not in ("CLOSED_PLANAR", XOR) or np.ptp(points[:, 0]) > 0.5:
-            found.count(Fate.NO_AREA, structures)
+            found.count(VoxelOutcome.NO_AREA, structures)
             continue
         if not np.ptp(points, axis=0).max() <= 2 * SIDE_CAP:
             raise ValueError
         position = float(points[:, 0].mean())
-        found.count(Fate.BETWEEN, structures, abs(position - round(position)) > TOLERANCE)
+        found.count(VoxelOutcome.BETWEEN, structures, abs(position - round(position)) > TOLERANCE)
         plane = next((own for own in planes if abs(own - position) < TOLERANCE), position)
         planes[plane].append((points, kind == XOR))
     return planes
@@ -192,7 +192,7 @@ def _fill_planes(
         parts.append(_combine_areas(areas, structures, found))
         for (points, _), (area, _) in zip(contours, areas, strict=True):
             if not area.size:
-                found.count(Fate.TINY, structures)
+                found.count(VoxelOutcome.TINY, structures)
                 centre = np.rint(points[:, 1:].mean(0))
                 parts.append(Region.from_mask(np.ones((1, 1, 1), np.bool_), (k, *centre)))
     boxes = sorted((part.box for part in parts if part.size), key=lambda box: box[0].start)
@@ -200,7 +200,7 @@ def _fill_planes(
         below[0].stop < above[0].start and all(measure_box(intersect_boxes(below[1:], above[1:])))
         for below, above in pairwise(boxes)
     )
-    found.count(Fate.SPARSE, structures, any(skips))
+    found.count(VoxelOutcome.SPARSE, structures, any(skips))
     return parts
 
 
@@ -217,13 +217,13 @@ def _combine_areas(
     seen = set()
     for area, is_xor in sorted(areas, key=lambda pair: -pair[0].size):
         if (key := (repr(area.box), area.bits.tobytes())) in seen:
-            for fate in (Fate.IN_FILE, Fate.REPEATED):
+            for fate in (VoxelOutcome.IN_FILE, VoxelOutcome.REPEATED):
                 found.count(fate, structures, area.size)
             continue
         seen.add(key)
         inside = area.unpack(box)
         is_crossing = not is_xor and 0 < np.count_nonzero(filled & inside) < area.size
-        found.count(Fate.CROSSING, structures, is_crossing)
+        found.count(VoxelOutcome.CROSSING, structures, is_crossing)
         filled = filled | inside if is_crossing else filled ^ inside
     return Region.from_mask(filled, [side.start for side in box])
 

@@ -16,7 +16,7 @@ from pydicom.dataset import Dataset
 
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import Elements
-from p2pftl.data.volumes.accounts import Fate
+from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.data.volumes.structures import FoundStructures
 
 # In a de-identified copy, different names may have become one. Its descriptions keep them apart.
@@ -99,14 +99,14 @@ class MaskChoice:
         is_turn_of_programs = self._by_people is not None
         structures = found.match(drawing.name)
         if not is_turn_of_programs:
-            found.count(Fate.UNMATCHED, [""], not structures)
+            found.count(VoxelOutcome.UNMATCHED, [""], not structures)
             is_unasked = drawing.is_automatic and not self._takes_automatic
-            found.count(Fate.AUTOMATIC, structures, is_unasked)
+            found.count(VoxelOutcome.AUTOMATIC, structures, is_unasked)
         if drawing.is_automatic != is_turn_of_programs:
             return []
         is_old = self._ages.get(drawing.key, self._age) > self._age
         replaced = [name for name in structures if is_old or name in (self._by_people or ())]
-        found.count(Fate.REPLACED, replaced)
+        found.count(VoxelOutcome.REPLACED, replaced)
         return [name for name in structures if name not in replaced]
 
     def note_drawn(self, drawing: Drawing) -> None:

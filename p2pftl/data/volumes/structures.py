@@ -10,7 +10,7 @@ from typing import SupportsInt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.volumes.accounts import Fate
+from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.data.volumes.geometry import Shape
 from p2pftl.data.volumes.regions import Region, join_regions
 
@@ -39,7 +39,7 @@ class FoundStructures:
         numbers = {name: number for number, name in enumerate(self.patterns, 1)}
         return {numbers[name]: region for name, region in self.regions.items()}
 
-    def count(self, fate: Fate, structures: Iterable[str], number: SupportsInt = 1) -> None:
+    def count(self, fate: VoxelOutcome, structures: Iterable[str], number: SupportsInt = 1) -> None:
         """Add `number` to the account of each structure."""
         for name in structures if number else ():
             self.account[fate.name][name] += int(number)
@@ -64,11 +64,13 @@ class FoundStructures:
                 where=self.where,
                 fix="export it as a binary mask on the voxels of its volume",
             )
-        self.count(Fate.IN_FILE, structures, drawn + faint)
-        self.count(Fate.FAINT, structures, faint)
-        self.count(Fate.OUTSIDE, structures, drawn - size)
+        self.count(VoxelOutcome.IN_FILE, structures, drawn + faint)
+        self.count(VoxelOutcome.FAINT, structures, faint)
+        self.count(VoxelOutcome.OUTSIDE, structures, drawn - size)
         for name in structures:
             earlier = [self.regions[name]] if name in self.regions else []
             self.regions[name] = joined = join_regions([*earlier, *inside])
-            self.count(Fate.JOINED, [name], len(earlier))
-            self.count(Fate.REPEATED, [name], size + sum(r.size for r in earlier) - joined.size)
+            self.count(VoxelOutcome.JOINED, [name], len(earlier))
+            self.count(
+                VoxelOutcome.REPEATED, [name], size + sum(r.size for r in earlier) - joined.size
+            )

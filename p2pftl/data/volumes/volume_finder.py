@@ -18,7 +18,7 @@ from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files
-from p2pftl.data.findings import Finding, Reason, Unit, unwrap
+from p2pftl.data.findings import DataWarning, Reason, Unit, unwrap
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.odd_slices import select_stack
@@ -171,11 +171,11 @@ class VolumeFinder(FolderReader):
         """Return all that was left out, changed, guessed or is in doubt."""
         return self.notes.format(self._count_volumes(*own) for own in sorted(self._doubts.items()))
 
-    def _count_volumes(self, reason: Reason, numbers: Sequence[int]) -> Finding:
+    def _count_volumes(self, reason: Reason, numbers: Sequence[int]) -> DataWarning:
         """Return a note on some volumes; it tells where to look without naming a file."""
         total = self.volume_count
         first = f" (the first is number {numbers[0]})" * (len(numbers) < total)
-        return Finding(reason.code, reason.text + first, len(numbers), total, "volumes")
+        return DataWarning(reason.code, reason.text + first, len(numbers), total, "volumes")
 
     def _identify(self, files: Sequence[ListedFile]) -> dict[Path, FileKind]:
         """Return the kind of the files that are NIfTI or DICOM, and keep the DICOM headers."""

@@ -14,7 +14,7 @@ from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining
 from p2pftl.learning.privacy.settings import GaussianMechanism, UnitRows
-from p2pftl.learning.tasks.local_task import LocalTask
+from p2pftl.learning.tasks.learner import Learner
 from p2pftl.learning.training_loop import (
     Objective,
     RowIndices,
@@ -41,7 +41,7 @@ class Candidates:
         draws: batches per image, for tasks that cut random patches
     """
 
-    task: LocalTask
+    task: Learner
     patients: UnitRows
     is_member: Flags
     labels: npt.NDArray[np.int64]
@@ -59,8 +59,12 @@ class Candidates:
         """
         task = self.task
         network = self.task.model
-        recipe = replace(task.recipe, shift=0, flip=False, augment=None, views=None)
-        objective = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, 0))
+        training_config = replace(
+            task.training_config, shift=0, flip=False, augment=None, views=None
+        )
+        objective = task.make_objective(
+            task.cohorts["train"], training_config, (task.seed, task.name, 0)
+        )
         phases = task.training_plan(round).phases
         frozen = count_frozen_groups(task.layout, (n for phase in phases for n in phase.trained))
         losses = np.zeros((len(objective), self.draws))
@@ -93,27 +97,29 @@ class Candidates:
         """
         task = self.task
         key = (seed, self.task.name, round)
-        recipe = task.recipe.at_round(round)
+        training_config = task.training_config.at_round(round)
         plan = task.training_plan(round)
         patients = [rows for rows, chosen in zip(self.patients, inside, strict=True) if chosen]
         rows = np.concatenate(patients)
-        whole = task.make_objective(task.cohorts["train"], recipe, (task.seed, task.name, round))
+        whole = task.make_objective(
+            task.cohorts["train"], training_config, (task.seed, task.name, round)
+        )
         part = _ObjectivePart(whole, rows)
         with task.use_model():
             if self.mechanism is None:
                 return train_network(
-                    task.model, vector, part, recipe, plan, task.transfer, key, state
+                    task.model, vector, part, training_config, plan, task.transfer, key, state
                 )
             by_patient = self.mechanism.privacy.unit == "patient"
             ends = np.cumsum(list(map(len, patients)) if by_patient else [1] * len(rows))
             mechanism = replace(
                 self.mechanism,
                 units=tuple(map(tuple, np.split(np.arange(len(rows)), ends[:-1]))),
-                sampling_rate=min(1.0, recipe.batch / len(rows)),
+                sampling_rate=min(1.0, training_config.batch / len(rows)),
             )
             source = NoiseSource(key)
             training = PrivateTraining(
-                task.model, part, recipe, task.transfer, key, mechanism, source
+                task.model, part, training_config, task.transfer, key, mechanism, source
             )
             return training.run(vector, plan, state)
 

@@ -14,7 +14,7 @@ from p2pftl.experiments.audit.senders import Patients, Sender
 from p2pftl.experiments.audit.statistics import Outcome, Scores
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.policies.knowledge.lda import PrivateLdaTask
+from p2pftl.policies.knowledge.lda import PrivateLdaLearner
 from p2pftl.scenario.plan import Plan
 from p2pftl.twin.secure_aggregation.masking import Roster, compute_noise_share, count_colluders
 from p2pftl.twin.security.keys import KeyStore
@@ -198,21 +198,21 @@ def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
 
 
 def _shuffle(sender: Sender, rows: RowMask) -> Patients:
-    generator = make_generator(0, "audit", "patients", sender.task.task.name)
+    generator = make_generator(0, "audit", "patients", sender.task.base.name)
     return generator.permutation(sender.list_patients(rows))
 
 
 def _seed_noise(sender: Sender) -> Sender:
     """Return the twin with noise from the seed; the secret sampler needs 0.2 s for one release."""
     task = sender.task
-    assert isinstance(task, PrivateLdaTask)
+    assert isinstance(task, PrivateLdaLearner)
     policy = replace(task.policy, privacy=replace(task.privacy, randomness="seed"))
     return replace(sender, task=replace(task, policy=policy))
 
 
 def _list_units(sender: Sender) -> Iterator[tuple[Sender, RowMask]]:
     """Yield the training images of each protected unit."""
-    assert isinstance(sender.task, PrivateLdaTask)
+    assert isinstance(sender.task, PrivateLdaLearner)
     by_image = sender.task.privacy.unit == "image"
     owners = np.arange(len(sender.cohort)) if by_image else sender.cohort.get_patients()
     return ((sender, owners == owner) for owner in np.unique(owners[sender.is_training]))

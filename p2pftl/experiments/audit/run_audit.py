@@ -43,7 +43,7 @@ from p2pftl.experiments.audit.statistics import (
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.learning.privacy.settings import Privacy, group_privacy_units
-from p2pftl.learning.tasks.local_task import LocalTask
+from p2pftl.learning.tasks.learner import Learner
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.results.audit import AUDIT_FILE
 from p2pftl.reporting.results.finished_run import load_run
@@ -129,7 +129,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
             continue
         samples = (*shard.train, *shard.validation)
         task = factory.build_task(name, {"train": factory.read_samples(name, samples)})
-        if not isinstance(task, LocalTask):
+        if not isinstance(task, Learner):
             problem = "the task has no loss for one image"
             fix = "derive it from NetworkTask"
             raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)
@@ -141,7 +141,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         yield name, Candidates(task, patients, is_member, labels, mechanism, draws)
 
 
-def _load_vector(task: LocalTask, file: Path) -> Vector:
+def _load_vector(task: Learner, file: Path) -> Vector:
     """Return all parameters of a model; those that the file lacks were never trained."""
     layout = task.layout
     initial = layout.unflatten(task.initial_parameters())

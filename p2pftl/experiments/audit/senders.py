@@ -17,14 +17,14 @@ from p2pftl.learning.lda.class_statistics import unpack_statistics
 from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_release
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask, SimulatedLedger
-from p2pftl.policies.knowledge.lda import LdaTask, PrivateLdaTask
+from p2pftl.policies.knowledge.lda import LdaLearner, PrivateLdaLearner
 from p2pftl.scenario.plan import Plan
 
 Patients = npt.NDArray[np.int64]
 """Numbers of `Cohort.patients`."""
 
 
-class _EmbeddedTask:
+class _EmbeddedLearner:
     """A classification task that has embedded its training images once, for many releases."""
 
     def __init__(self, task: Any, embeddings: Floats) -> None:
@@ -49,7 +49,7 @@ class Sender:
         usual_leverage: log leverage under the test images, which the attacker is given, [images]
     """
 
-    task: LdaTask
+    task: LdaLearner
     vector: Vector
     cohort: Cohort
     is_training: RowMask
@@ -87,8 +87,8 @@ class Sender:
 
     def unpack_products(self, total: npt.NDArray[np.floating]) -> Floats:
         """Return the sum of the outer products of `features` in a sum of releases."""
-        classes = self.task.task.classes
-        if isinstance(self.task, PrivateLdaTask):
+        classes = self.task.base.classes
+        if isinstance(self.task, PrivateLdaLearner):
             return unpack_release(total.astype(np.float64), classes, self.features.shape[1])[1]
         return unpack_statistics(total, classes)[1]
 
@@ -105,7 +105,7 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
         shard = plan.shards[name]
         samples = (*shard.train, *shard.validation)
         cohort = replace(factory.read_samples(name, samples), patients=number_patients(samples))
-        task = cast(LdaTask, factory.build_task(name, {"train": cohort}))
+        task = cast(LdaLearner, factory.build_task(name, {"train": cohort}))
         vector = task.initial_parameters()
         embeddings = task.embed_split(vector, "train", 0, CurrentData())[0]
         if shard.test not in references:
@@ -116,7 +116,7 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
         usual = compute_log_leverage(features, references[shard.test])
         model = task.split_vector(task.start_key_slices(vector, 0, CurrentData()))[0]
         cohort = task.mark_key_slices(model, cohort, 0)
-        task = replace(task, task=cast(Any, _EmbeddedTask(task.task, embeddings)))
+        task = replace(task, base=cast(Any, _EmbeddedLearner(task.base, embeddings)))
         is_training = np.arange(len(samples)) < len(shard.train)
         sender = Sender(task, vector, cohort, is_training, features, usual)
         if sender.with_new_ledger().select_batch(is_training).any():

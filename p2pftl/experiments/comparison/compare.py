@@ -37,7 +37,7 @@ from p2pftl.experiments.comparison.process_pool import (
 )
 from p2pftl.experiments.comparison.run_matrix import (
     DEFAULT_SEED_COUNT,
-    Cell,
+    RunSpec,
     Variant,
     build_cells,
     choose_seeds,
@@ -123,16 +123,16 @@ class ComparisonOptions:
 class ComparisonDisplay(Protocol):
     """Shows the progress of some runs within a `with` block, as `ComparisonProgress` does."""
 
-    def mark_finished_before(self, cell: Cell) -> None: ...
+    def mark_finished_before(self, cell: RunSpec) -> None: ...
 
-    def __call__(self, running: Sequence[Cell], ended: FinishedProcess | None) -> None: ...
+    def __call__(self, running: Sequence[RunSpec], ended: FinishedProcess | None) -> None: ...
 
     def __enter__(self) -> object: ...
 
     def __exit__(self, *_: object) -> None: ...
 
 
-DisplayFactory = Callable[[Sequence[Cell], int, str], ComparisonDisplay]
+DisplayFactory = Callable[[Sequence[RunSpec], int, str], ComparisonDisplay]
 
 
 def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> RunOutcome:
@@ -265,7 +265,7 @@ class _Comparison:
     interrupts: InterruptHandler
     make_display: DisplayFactory
     log: LogFile
-    all_cells: list[Cell] = field(default_factory=list)
+    all_cells: list[RunSpec] = field(default_factory=list)
     fairness_notes: dict[str, list[str]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
     trials: Sequence[TrialResult] = ()
@@ -303,7 +303,7 @@ class _Comparison:
 
     def collect_results(self, twins: TwinSelection) -> list[RunResult]:
         """Return the result of each variant and seed whose runs are all finished."""
-        groups: dict[tuple[str, int], list[Cell]] = {}
+        groups: dict[tuple[str, int], list[RunSpec]] = {}
         for cell in self.all_cells:
             groups.setdefault((cell.variant, cell.seed), []).append(cell)
         finished = (
@@ -314,7 +314,7 @@ class _Comparison:
         sites = ALL_TWINS if self.options.folds == "sites" else twins
         return [join_folds(runs, sites) if self.options.folds else runs[0] for runs in finished]
 
-    def _run_missing(self, cells: Sequence[Cell], split: str = "test") -> None:
+    def _run_missing(self, cells: Sequence[RunSpec], split: str = "test") -> None:
         """Run those of `cells` that are not finished, after their source tasks.
 
         Args:
@@ -336,7 +336,7 @@ class _Comparison:
             if cell not in missing:
                 progress.mark_finished_before(cell)
 
-        def update(running: Sequence[Cell], ended: FinishedProcess | None) -> None:
+        def update(running: Sequence[RunSpec], ended: FinishedProcess | None) -> None:
             if ended is not None:
                 _log_run(ended)
             if ended is not None and ended.cell.summary is None:
@@ -368,7 +368,7 @@ class _Comparison:
             ):
                 notes.append("is not tuned: none of its trials finished")
 
-    def _source_failed(self, cell: Cell) -> bool:
+    def _source_failed(self, cell: RunSpec) -> bool:
         """Return whether the source task of `cell` failed, and record that as its reason."""
         if cell.source is None or cell.source.summary is not None:
             return False

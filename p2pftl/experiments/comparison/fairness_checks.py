@@ -14,7 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.cohort import Sample
-from p2pftl.experiments.comparison.run_matrix import Cell
+from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.reporting.results.formatting import format_count
@@ -156,7 +156,7 @@ def describe_differences(conditions: FairnessConditions, baseline: FairnessCondi
 
 
 def check_fairness(
-    cells: Iterable[Cell], baseline: str, bounds: Mapping[str, str]
+    cells: Iterable[RunSpec], baseline: str, bounds: Mapping[str, str]
 ) -> dict[str, list[str]]:
     """Compare the conditions of every variant with those of the baseline, for every seed.
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.experiments.comparison.bounds import BOUNDS, make_bound
-from p2pftl.experiments.comparison.run_matrix import Variant, load_point
+from p2pftl.experiments.comparison.run_matrix import Variant, load_variant
 from p2pftl.scenario.methods import METHODS, find_method, list_unequal_settings
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
@@ -55,15 +55,15 @@ def _load_method(file: Path, settings: Sequence[str], name: str) -> Scenario:
 
     With the closed-form head it would be the same classifier, and with its few rounds a weak one.
     """
-    scenario = load_point(file, settings, method=name)
+    scenario = load_variant(file, settings, method=name)
     is_rival = name not in (*BOUNDS, "gossip_lda") and scenario.transfer.trains_only_head
     if not is_rival or "knowledge=lda" in settings:
         return scenario
-    if not load_point(file, settings).sends_statistics_once:
+    if not load_variant(file, settings).sends_statistics_once:
         return scenario
     keys: dict[str, object] = {} if "knowledge" in METHODS[name].keys else {"knowledge": None}
     if scenario.training.loss == "cross_entropy" and not scenario.privacy:
         keys["training"] = {"loss": "balanced"}  # equal priors, as those of the closed-form head
     can_stop = not (scenario.privacy or scenario.fine_tune)
     keys |= UNTIL_CONVERGED if can_stop else {"rounds": max(scenario.rounds, FIXED_ROUNDS)}
-    return load_point(file, settings, method=name, **keys)
+    return load_variant(file, settings, method=name, **keys)

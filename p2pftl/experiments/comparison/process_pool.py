@@ -19,7 +19,7 @@ from pathlib import Path
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
-from p2pftl.experiments.comparison.run_matrix import Cell
+from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.simulation.reaper import start_reaper
@@ -39,7 +39,7 @@ class FinishedProcess:
         seconds: wall time
     """
 
-    cell: Cell
+    cell: RunSpec
     status: str
     reason: str
     seconds: float
@@ -63,9 +63,9 @@ class RunProcessPool:
 
     def run_cells(
         self,
-        cells: Sequence[Cell],
+        cells: Sequence[RunSpec],
         interrupts: InterruptHandler,
-        on_progress: Callable[[Sequence[Cell], FinishedProcess | None], None],
+        on_progress: Callable[[Sequence[RunSpec], FinishedProcess | None], None],
     ) -> None:
         """Run `cells` and wait for all of them.
 
@@ -123,10 +123,10 @@ class RunProcessPool:
             _end_worker(run.process)
 
     @property
-    def _running_cells(self) -> list[Cell]:
+    def _running_cells(self) -> list[RunSpec]:
         return [run.cell for run in self.running]
 
-    def _start_process(self, cell: Cell) -> _RunProcess:
+    def _start_process(self, cell: RunSpec) -> _RunProcess:
         command = ["run", "--executor", self.executor, "--quiet", "--no-report"]
         if cell.can_resume:
             command += ["--resume", str(cell.scenario_file), "--out", str(cell.folder)]
@@ -178,9 +178,9 @@ class InProcessPool:
 
     def run_cells(
         self,
-        cells: Sequence[Cell],
+        cells: Sequence[RunSpec],
         interrupts: InterruptHandler,
-        on_progress: Callable[[Sequence[Cell], FinishedProcess | None], None],
+        on_progress: Callable[[Sequence[RunSpec], FinishedProcess | None], None],
     ) -> None:
         """Run `cells`, as `RunProcessPool.run_cells` does."""
         for cell in cells:
@@ -191,7 +191,7 @@ class InProcessPool:
             on_progress([], FinishedProcess(cell, status, reason, time.monotonic() - started_at))
 
 
-def _run_here(cell: Cell, interrupts: InterruptHandler) -> tuple[str, str]:
+def _run_here(cell: RunSpec, interrupts: InterruptHandler) -> tuple[str, str]:
     """Run a cell with its output in its log file, and return its status and why it failed."""
     from p2pftl.experiments.runner.run import run_scenario
 
@@ -221,7 +221,7 @@ def _run_here(cell: Cell, interrupts: InterruptHandler) -> tuple[str, str]:
 
 @dataclass
 class _RunProcess:
-    cell: Cell
+    cell: RunSpec
     process: subprocess.Popen[bytes]
     started_at: float
     stop_requested: bool = False

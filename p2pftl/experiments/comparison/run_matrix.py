@@ -79,7 +79,7 @@ class Variant:
 
 
 @dataclass(frozen=True)
-class Cell:
+class RunSpec:
     """One run of a comparison: a variant with a seed.
 
     Attributes:
@@ -92,7 +92,7 @@ class Cell:
     scenario: Scenario
     scenario_text: str
     folder: Path
-    source: Cell | None = None
+    source: RunSpec | None = None
     fold: int = 0
 
     @property
@@ -201,7 +201,7 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     return variants
 
 
-def load_point(
+def load_variant(
     file: Path, settings: Sequence[str], method: str | None = None, **keys: object
 ) -> Scenario:
     """Return the scenario of one row of a comparison, without the variants of the file.
@@ -277,7 +277,7 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     for point in product(*parsed_axes):
         changes = format_grid_settings(point)
         method = dict(chain(*point)).get("method")
-        scenario = load_point(file, [*settings, *_drop_method(changes)], method)
+        scenario = load_variant(file, [*settings, *_drop_method(changes)], method)
         name = _check_variant_name(name_grid_point(point))
         stem = scenario.name.removesuffix(f"-{method}")
         scenario = replace(scenario, name=f"{stem}-{name}"[:MAX_NAME_LENGTH])
@@ -382,7 +382,7 @@ def build_cells(
     out: Path,
     apply_seed: Callable[[Variant, int], Scenario],
     folds: int = 0,
-) -> list[Cell]:
+) -> list[RunSpec]:
     """Return all runs, seed by seed, so that an interrupted comparison has whole seeds.
 
     Args:
@@ -400,18 +400,18 @@ def build_cells(
                 scenario = replace(scenario, source=task)
             folder = out / row.name / (f"seed-{seed}" + f"-fold-{fold}" * bool(fold))
             text = dump_scenario(scenario)
-            cells.append(Cell(row.name, seed, scenario, text, folder, source, fold))
+            cells.append(RunSpec(row.name, seed, scenario, text, folder, source, fold))
     return cells
 
 
-def list_source_cells(cells: Iterable[Cell]) -> list[Cell]:
+def list_source_cells(cells: Iterable[RunSpec]) -> list[RunSpec]:
     """Return the runs of source tasks that `cells` need, each once, in the order of first need."""
     return list(
         {cell.source.folder: cell.source for cell in cells if cell.source is not None}.values()
     )
 
 
-def _build_source_cell(scenario: Scenario, out: Path) -> Cell | None:
+def _build_source_cell(scenario: Scenario, out: Path) -> RunSpec | None:
     """Return the run of the source task, the same for all variants with the same source task.
 
     None if the scenario has no source task, or names the folder of a finished one.
@@ -423,7 +423,7 @@ def _build_source_cell(scenario: Scenario, out: Path) -> Cell | None:
     content = f"{scenario.source.overlap} {dump_scenario(replace(task, seed=0))}"
     name = f"{task.name}-{hashlib.sha256(content.encode()).hexdigest()[:8]}"
     folder = out / SOURCE_FOLDER / name / f"seed-{scenario.seed}"
-    return Cell(f"{SOURCE_FOLDER}/{name}", scenario.seed, task, dump_scenario(task), folder)
+    return RunSpec(f"{SOURCE_FOLDER}/{name}", scenario.seed, task, dump_scenario(task), folder)
 
 
 def _prepare_cell_scenario(scenario: Scenario, file: Path, settings: Sequence[str]) -> Scenario:

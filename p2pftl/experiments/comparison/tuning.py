@@ -16,7 +16,7 @@ from p2pftl.core.metrics import Metric
 from p2pftl.core.plugins.policy_files import copy_policy_files
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.grid_points import format_grid_point
-from p2pftl.experiments.comparison.run_matrix import Cell, Variant
+from p2pftl.experiments.comparison.run_matrix import RunSpec, Variant
 from p2pftl.reporting.results.table import Table
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.sections import TuningSection
@@ -75,7 +75,7 @@ def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[T
 
 
 def choose_settings(
-    variants: Sequence[Variant], trials: Sequence[Trial], cells: Sequence[Cell]
+    variants: Sequence[Variant], trials: Sequence[Trial], cells: Sequence[RunSpec]
 ) -> tuple[list[Variant], list[TrialResult]]:
     """Return the variants with the settings of their best trial, and the results of all trials.
 
@@ -137,7 +137,7 @@ def average_validation_scores(summary: Mapping[str, Any], key: str) -> float | N
     return fmean(known) if known else None
 
 
-def _read_result(trial: Trial, cell: Cell) -> TrialResult:
+def _read_result(trial: Trial, cell: RunSpec) -> TrialResult:
     summary = cell.summary
     if summary is None:
         return TrialResult(trial, None)

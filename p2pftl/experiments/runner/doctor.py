@@ -139,7 +139,7 @@ def _train_one_step(device: Device) -> tuple[tuple[float, float], Vector]:
         cohorts=dict.fromkeys(
             ("train", "validation", "test"), Cohort(pixels, np.arange(count) % 2, "grey")
         ),
-        recipe=TrainingConfig(batch=count, steps=1),
+        training_config=TrainingConfig(batch=count, steps=1),
         transfer=Full(),
         seed=0,
         compute=Compute("fp32", device),

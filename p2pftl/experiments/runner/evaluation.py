@@ -17,19 +17,23 @@ from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.data.cohort import Cohort, Sample, number_patients, stack_targets
 from p2pftl.data.columns import name_subgroups
-from p2pftl.learning.interfaces import CurrentData, WrappingTask
+from p2pftl.learning.interfaces import CurrentData, WrappingLearner
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
 from p2pftl.learning.tasks.box_metrics import (
     build_coco_dataset,
     list_coco_annotations,
     list_coco_results,
 )
-from p2pftl.learning.tasks.estimates import AnsweredCases
+from p2pftl.learning.tasks.estimates import PredictedCases
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
-from p2pftl.policies.knowledge.lda import LdaTask
-from p2pftl.reporting.results.evaluation.detections import DetectorAnswers, ScoredDetections
-from p2pftl.reporting.results.evaluation.summary import HeldOutSet, RunAnswers, TwinAnswers
+from p2pftl.policies.knowledge.lda import LdaLearner
+from p2pftl.reporting.results.evaluation.detections import DetectorPredictions, ScoredDetections
+from p2pftl.reporting.results.evaluation.summary import (
+    HeldOutSet,
+    RunPredictionSet,
+    TwinPredictions,
+)
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import ModelSource
@@ -40,9 +44,9 @@ BASELINE_SHRINK = 0.01  # the inputs of a category add up to 1, so their covaria
 
 def collect_answers(
     plan: Plan, twins: Sequence[str], models: ModelSource, state: RunState
-) -> RunAnswers:
+) -> RunPredictionSet:
     """Return the test set of a simulated run, and the answers of those `twins` that are honest."""
-    answers = RunAnswers(describe_test_set(plan))
+    answers = RunPredictionSet(describe_test_set(plan))
     known = dict[str, str]()
     for name in (
         twins if plan.scenario.local_baseline and not plan.catalogue.classes_by_twin else ()
@@ -67,7 +71,7 @@ def collect_answers(
     return answers
 
 
-def save_detections(answers: RunAnswers, classes: Sequence[str], folder: Path) -> None:
+def save_detections(answers: RunPredictionSet, classes: Sequence[str], folder: Path) -> None:
     """Write the test set as a COCO file, and each twin's boxes as COCO results, if it has any.
 
     Images and patients are only numbered.
@@ -90,11 +94,11 @@ def is_evaluated(name: str, state: RunState) -> bool:
     return name not in state.attackers and "test" in state.rows[name].metrics
 
 
-def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinAnswers | DetectorAnswers:
+def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinPredictions | DetectorPredictions:
     """Return the answers of a twin's last model, which must be a classifier or a detector."""
     answer = partial(_answer_test_images, plan.threshold_rule, plan.last_round)
     answers = models.query_models(name, ModelQuery(answer, False))[0]
-    if isinstance(answers, DetectorAnswers) or not _compares_heads(plan):
+    if isinstance(answers, DetectorPredictions) or not _compares_heads(plan):
         return answers
     query = ModelQuery(partial(_compare_heads, plan.last_round), False)
     return replace(answers, heads=models.query_models(name, query)[0])
@@ -111,7 +115,7 @@ def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | N
     if task.is_classifier or not (samples and isinstance(task, NetworkTask)):
         return None
     listed = plan.list_cases(samples)
-    cases = AnsweredCases(
+    cases = PredictedCases(
         np.empty(0), stack_targets(listed), number_patients(listed), plan.catalogue.classes
     )
     query = ModelQuery(partial(_estimate_leading_metric, cases, split, plan.last_round), False)
@@ -119,13 +123,13 @@ def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | N
 
 
 def _estimate_leading_metric(
-    cases: AnsweredCases, split: str, round: int, task: Any, vector: Vector, data: CurrentData
+    cases: PredictedCases, split: str, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> Estimate | None:
     from p2pftl.learning.metrics import pool_outputs
     from p2pftl.learning.tasks.image_network import compute_answers
 
-    if isinstance(task, WrappingTask):
-        task, vector = task.task, task.split_vector(vector)[0]
+    if isinstance(task, WrappingLearner):
+        task, vector = task.base, task.split_vector(vector)[0]
     policy = task.policy
     cohort = task.cohort(split, data)
     key = task.policy.metrics.leading.key
@@ -154,7 +158,7 @@ def _compares_heads(plan: Plan) -> bool:
 
 
 def _compare_heads(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, Floats]:
-    return task.compare_heads(vector, "test", round, data) if isinstance(task, LdaTask) else {}
+    return task.compare_heads(vector, "test", round, data) if isinstance(task, LdaLearner) else {}
 
 
 def choose_threshold(
@@ -181,31 +185,31 @@ def describe_threshold(
 
 def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, object]:
     """Return the entry `pooling` of a model's card; nothing unless it has learnt from bags."""
-    from p2pftl.learning.tasks.local_task import LocalTask  # it brings torch
+    from p2pftl.learning.tasks.learner import Learner  # it brings torch
 
-    learner = task.task if isinstance(task, WrappingTask) else task
-    if isinstance(task, LdaTask):
+    learner = task.base if isinstance(task, WrappingLearner) else task
+    if isinstance(task, LdaLearner):
         bags = task.find_bags(vector, data, round)
     else:
-        cohort = learner.cohort("train", data) if isinstance(learner, LocalTask) else None
+        cohort = learner.cohort("train", data) if isinstance(learner, Learner) else None
         bags = cohort.bags if isinstance(cohort, Cohort) else None
     return {"pooling": {"unit": bags.unit, **asdict(bags.pooling)}} if bags else {}
 
 
 def _find_detector(task: Any) -> Any:
-    learner = task.task if isinstance(task, WrappingTask) else task
+    learner = task.base if isinstance(task, WrappingLearner) else task
     return learner if hasattr(learner, "detect") else None
 
 
 def _answer_test_images(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
-) -> TwinAnswers | DetectorAnswers:
+) -> TwinPredictions | DetectorPredictions:
     if rule and (detector := _find_detector(task)):
         test = detector.cohort("test", data)
         threshold = detector.choose_threshold(rule, vector, data)
-        return DetectorAnswers(detector.detect(vector, test), test.without_pixels(), threshold)
+        return DetectorPredictions(detector.detect(vector, test), test.without_pixels(), threshold)
     probabilities, labels = _compute_probabilities(task, vector, "test", data, round)
-    return TwinAnswers(probabilities, labels, choose_threshold(rule, round, task, vector, data))
+    return TwinPredictions(probabilities, labels, choose_threshold(rule, round, task, vector, data))
 
 
 def _compute_probabilities(

@@ -40,7 +40,7 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results import event_log, summary
-from p2pftl.reporting.results.evaluation.summary import RunAnswers
+from p2pftl.reporting.results.evaluation.summary import RunPredictionSet
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.cost import predict_evaluation_interval
 from p2pftl.scenario.plan import Plan
@@ -75,7 +75,7 @@ class PassOutcome:
     notes: list[str] = field(default_factory=list)
     error: Exception | None = None
     earlier_seconds: float = 0.0
-    answers: RunAnswers | None = None
+    answers: RunPredictionSet | None = None
 
     @property
     def ran_to_end(self) -> bool:
@@ -199,10 +199,10 @@ class RunPass:
             checkpoint,
         )
         return Scheduler(
-            plan.world,
+            plan.simulated_network,
             self.executor,
             first_steps,
-            incident_events(plan.world.timeline()),
+            incident_events(plan.simulated_network.timeline()),
             pause_requested=saver.is_due,
             pause_every=predict_evaluation_interval(plan, plan.layout)
             if plan.scenario.stop
@@ -217,7 +217,7 @@ class RunPass:
         saver: RunSaver,
         early_stopping: EarlyStopping | None,
         flaws: RunFlaws,
-    ) -> tuple[float | None, RunAnswers]:
+    ) -> tuple[float | None, RunPredictionSet]:
         """Run to the end, save the run now and then, and the models at the end.
 
         These name the digest that the run will have with the last event from `flaws`.
@@ -293,7 +293,7 @@ class RunFlaws:
         self._diverged = DivergedRounds()
         self._exchange = ExchangeCheck(
             lockstep=plan.settings.pace.lockstep,
-            incidents=plan.world.incidents,
+            incidents=plan.simulated_network.incidents,
             attackers=list_attackers(scenario.attacks),
         )
         self._attacks = AttackImpactCheck(

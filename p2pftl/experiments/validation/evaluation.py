@@ -19,15 +19,15 @@ from p2pftl.experiments.inference.prediction import check_dataset_range
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.evaluation import list_subgroups
 from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
-from p2pftl.experiments.validation.scorers import Answers
+from p2pftl.experiments.validation.scorers import PredictionScorer
 from p2pftl.learning.tasks.estimates import Scores
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
-from p2pftl.reporting.results.evaluation.detections import DetectorAnswers
+from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, list_largest_subgroups
 from p2pftl.reporting.results.evaluation.summary import (
     HeldOutSet,
-    RunAnswers,
-    TwinAnswers,
+    RunPredictionSet,
+    TwinPredictions,
     summarize_classifier,
     summarize_detector,
 )
@@ -59,7 +59,7 @@ def evaluate_model(
     caveats = [*model.card["caveats"], *check_dataset_range(model)]
     with tempfile.TemporaryDirectory() as scratch:
         data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
-        answers = Answers(data)
+        answers = PredictionScorer(data)
         score = _score_detector if model.task.answer_kind == "boxes" else _score_task
         scores = (_score_classifier if model.is_classifier else score)(data, answers)
     pooling = data.bags.pooling.describe(model.data.classes) if data.bags else ""
@@ -89,7 +89,7 @@ def _describe_data(data: LabelledData) -> dict[str, object]:
     }
 
 
-def _list_warnings(data: LabelledData, answers: Answers) -> Iterator[str]:
+def _list_warnings(data: LabelledData, answers: PredictionScorer) -> Iterator[str]:
     if answers.unfamiliar:
         yield f"{answers.unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
     if (data.unit == "image") != ((learnt := data.model.label_unit) == "image"):
@@ -106,7 +106,7 @@ def _describe_cases(data: LabelledData) -> HeldOutSet:
     return HeldOutSet({}, data.patients, groups, has_patients=named, unit=data.unit, columns=order)
 
 
-def _score_classifier(data: LabelledData, answers: Answers) -> dict[str, object]:
+def _score_classifier(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
     card = data.model.card
     classes = data.model.data.classes
     positive = None
@@ -118,25 +118,25 @@ def _score_classifier(data: LabelledData, answers: Answers) -> dict[str, object]
         positive = find_positive_class(classes, None)[0]
         threshold = Threshold(DEFAULT_THRESHOLD, "fixed")
     test = replace(_describe_cases(data), positive=positive)
-    own = TwinAnswers(answers.compute_probabilities(), data.labels, threshold)
-    run = RunAnswers(test, {card["twin"]: own})
+    own = TwinPredictions(answers.compute_probabilities(), data.labels, threshold)
+    run = RunPredictionSet(test, {card["twin"]: own})
     joined = run.join()
     assert joined is not None
     columns = {"columns": test.columns} if test.columns else {}
     return {"classifier": summarize_classifier(run, joined, classes) | columns}
 
 
-def _score_detector(data: LabelledData, answers: Answers) -> dict[str, object]:
+def _score_detector(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
     model = data.model
-    run = RunAnswers(_describe_cases(data))
+    run = RunPredictionSet(_describe_cases(data))
     stored = model.card.get("threshold") or {"rule": "default"}
     threshold = Threshold(model.threshold, stored["rule"], stored.get("positives", 0))
-    run.add(model.card["twin"], DetectorAnswers(*answers.detect(), threshold))
+    run.add(model.card["twin"], DetectorPredictions(*answers.detect(), threshold))
     detector = summarize_detector(run, model.data.classes)
     return {"metrics": model.task.metrics.to_list(), "detector": detector}
 
 
-def _score_task(data: LabelledData, answers: Answers) -> dict[str, object]:
+def _score_task(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
     score = answers.make_scorer()
     everything = np.arange(len(data.cases))
     whole = score(everything)

@@ -21,14 +21,14 @@ from p2pftl.experiments.inference.scoring import restore_task
 from p2pftl.experiments.inference.series import OUTPUTS, UNFAMILIAR, Row
 from p2pftl.experiments.validation.labelled_data import LabelledData
 from p2pftl.learning.tasks.box_metrics import Detections
-from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, resample_scores
+from p2pftl.learning.tasks.estimates import PredictedCases, Scores, resample_scores
 from p2pftl.learning.tasks.network_task import NetworkTask
 
 Scorer = Callable[[Rows], Scores]
 """Scores the cases in some rows."""
 
 
-class Answers:
+class PredictionScorer:
     """The answers of a model for labelled data.
 
     Attributes:
@@ -80,7 +80,7 @@ class Answers:
         def score(rows: Rows) -> Any:
             patients = number_keys(data.patients[rows].tolist())
             return task.estimate_scores(
-                AnsweredCases(results[rows], targets[rows], patients, self._classes)
+                PredictedCases(results[rows], targets[rows], patients, self._classes)
             )
 
         return score

@@ -67,10 +67,10 @@ class ParameterExtension(DistillationPolicy):
 
     @abstractmethod
     def extend_task(self, task: Any, layout: ParameterLayout, setup: Any) -> Any:
-        """Return the `ExtendedParametersTask` of one twin.
+        """Return the `ExtendedLearner` of one twin.
 
         Args:
-            task: `ClassificationTask` of the model alone
+            task: `ClassificationLearner` of the model alone
             layout: layout of the model and the policy's parameters
             setup: `TwinSetup` of the twin
         """

@@ -40,7 +40,7 @@ class Student:
     peer_model: FlatModule
     vector: Vector
     cohort: Any
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     key: tuple[int, str, int]
     make_objective: Callable[[FlatModule], Objective]
 

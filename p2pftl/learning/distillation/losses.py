@@ -67,7 +67,7 @@ def train_with_distillation(
             student.model,
             distillation.start,
             student.make_objective(student.model),
-            student.recipe,
+            student.training_config,
             plan,
             transfer,
             student.key,
@@ -104,7 +104,7 @@ class PeerModel:
         """
         self.start = student.vector
         self.vector = vector
-        self.recipe, self.network = student.recipe, student.peer_model
+        self.training_config, self.network = student.training_config, student.peer_model
         self.objective = student.make_objective(self.network)
         self.kl_weight = kl_weight
         self.keep_peer = keep_peer
@@ -114,7 +114,7 @@ class PeerModel:
         return count_equal_groups(self.network.layout, frozen, [self.start, self.vector])
 
     def begin_phase(self, phase: Phase) -> None:
-        self.optimizer = PhaseOptimizer(self.network, phase, self.recipe)
+        self.optimizer = PhaseOptimizer(self.network, phase, self.training_config)
         self.network.set_trainable(phase.trained)
         self.objective.begin_phase(phase, 0)
 

@@ -98,7 +98,7 @@ class PrivateTraining:
 
     network: FlatNetwork
     objective: Objective
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     transfer: Transfer
     key: TrainingKey
     mechanism: GaussianMechanism
@@ -119,7 +119,7 @@ class PrivateTraining:
             ScenarioError: E167 if the network changed values that no noise covers
         """
         network = self.network
-        keeps_state = not self.recipe.reset_optimizer
+        keeps_state = not self.training_config.reset_optimizer
         network.load(start)
         phases = [drop_statistics(phase, network) for phase in plan.phases]
         anchor = {n: network.parameters[n].detach().clone() for p in phases for n in p.trained}
@@ -153,11 +153,13 @@ class PrivateTraining:
         objective = self.objective
         mechanism = self.mechanism
         parameters = {name: network.parameters[name] for name in phase.trained}
-        gradients = UnitGradients(network, objective, parameters, self.recipe.batch, self.source)
+        gradients = UnitGradients(
+            network, objective, parameters, self.training_config.batch, self.source
+        )
         clip = mechanism.privacy.clip
         rate = mechanism.sampling_rate
         units = mechanism.units
-        for _, rows in iterate_batches(len(objective), self.recipe, phase):
+        for _, rows in iterate_batches(len(objective), self.training_config, phase):
             if rows.start == 0:
                 objective.begin_epoch(self._epochs)
                 self._epochs += 1
@@ -177,7 +179,7 @@ class PrivateTraining:
         self, phase: Phase, anchor: Mapping[str, Tensor], state: FlatOptimizerState
     ) -> FlatOptimizerState:
         network = self.network
-        optimizer = PhaseOptimizer(network, phase, self.recipe, state, self.step_shift)
+        optimizer = PhaseOptimizer(network, phase, self.training_config, state, self.step_shift)
         network.set_trainable(phase.trained)
         self.objective.begin_phase(phase, count_frozen_groups(network.layout, phase.trained))
         for _ in self.iterate_steps(phase, optimizer, anchor):
@@ -195,7 +197,7 @@ class PrivateTraining:
         loss.backward()  # type: ignore[no-untyped-call]
 
     def _check_vector(self, vector: Vector, start: Vector, trained: Sequence[str]) -> None:
-        (_, twin, round), layout, rate = self.key, self.network.layout, self.recipe.lr
+        (_, twin, round), layout, rate = self.key, self.network.layout, self.training_config.lr
         fixed = layout.ranges(set(layout.names) - set(trained))
         if gather_ranges(vector, fixed).tobytes() != gather_ranges(start, fixed).tobytes():
             raise ScenarioError(

@@ -155,9 +155,9 @@ def group_privacy_units(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRow
     return tuple(tuple(rows.tolist()) for rows in group_rows(keys))
 
 
-def count_steps(images: int, recipe: TrainingConfig, plan: TrainingPlan) -> int:
+def count_steps(images: int, training_config: TrainingConfig, plan: TrainingPlan) -> int:
     """Return the optimizer steps of one round on `images` images, the same as without privacy."""
-    return sum(1 for phase in plan.phases for _ in iterate_batches(images, recipe, phase))
+    return sum(1 for phase in plan.phases for _ in iterate_batches(images, training_config, phase))
 
 
 def report_leak(key: str, leak: str, fix: str) -> Conflict:

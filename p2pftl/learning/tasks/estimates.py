@@ -20,7 +20,7 @@ Scores = dict[tuple[str, str], Estimate | None]
 """(Key of a metric, label or structure) -> its estimate; the part "" is the whole."""
 
 
-class AnsweredCases(NamedTuple):
+class PredictedCases(NamedTuple):
     """N images, bags or volumes that a model has answered.
 
     Attributes:

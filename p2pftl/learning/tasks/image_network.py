@@ -36,6 +36,6 @@ def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tens
     return join_batches(map(network, batches), len(cohort))
 
 
-def compute_case_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
+def compute_case_predictions(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
     """Return the output of a network for each of a cohort's `case_rows`, pooled over its bag."""
     return pool_outputs(compute_answers(network, cohort), cohort)

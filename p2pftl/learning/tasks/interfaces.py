@@ -99,7 +99,7 @@ class TwinSetup:
     name: str
     data: DataShape
     cohorts: Mapping[str, Any]
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     transfer: Transfer
     seed: int
     compute: Compute
@@ -349,7 +349,11 @@ class NetworkPolicy(Protocol):
         ...
 
     def make_batch(
-        self, cohort: Any, rows: RowIndices, recipe: TrainingConfig, generator: np.random.Generator
+        self,
+        cohort: Any,
+        rows: RowIndices,
+        training_config: TrainingConfig,
+        generator: np.random.Generator,
     ) -> Batch:
         """Return a training batch.
 
@@ -359,7 +363,7 @@ class NetworkPolicy(Protocol):
 
         from p2pftl.learning.augmentation import augment_images
 
-        images = augment_images(cohort.images(rows), recipe, generator)
+        images = augment_images(cohort.images(rows), training_config, generator)
         return Batch(torch.from_numpy(images), self.get_targets(cohort, rows))
 
     def get_targets(self, cohort: Any, rows: RowIndices) -> Tensor:

@@ -46,13 +46,13 @@ def inspect_network(
     data: DataShape,
     knowledge: DistillationPolicy | None,
     compute: Compute,
-    recipe: TrainingConfig,
+    training_config: TrainingConfig,
 ) -> NetworkFacts:
     """Build the network of a run once, try it, and describe it. Imports torch (a second).
 
     Args:
         knowledge: knowledge policy, which may add parameters
-        recipe: how it is trained; functions of the user's own in it are tried
+        training_config: how it is trained; functions of the user's own in it are tried
 
     Raises:
         ScenarioError: E127, if the weights do not fit the network; E126, E139 or E140, if a network
@@ -63,11 +63,11 @@ def inspect_network(
     from p2pftl.learning.networks.precision import choose_precision
     from p2pftl.learning.torch_optimizers import check_optimizer
 
-    check_optimizer(recipe)
-    if isinstance(recipe.loss, OwnFunction) or recipe.augment is not None:
+    check_optimizer(training_config)
+    if isinstance(training_config.loss, OwnFunction) or training_config.augment is not None:
         from p2pftl.learning.tasks.own_functions import try_functions
 
-        try_functions(recipe, task, data)
+        try_functions(training_config, task, data)
     network = task.build_inference_network(data, 0)
     if network is not None and knowledge is not None and knowledge.uses_embeddings:
         check_embeddings(network, data.model)

@@ -49,7 +49,7 @@ from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.learning.standardisation import MEAN, MIN_SHARE, SHARE, VARIANCE, find_standardised_head
 from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
-from p2pftl.learning.tasks.local_task import LocalTask
+from p2pftl.learning.tasks.learner import Learner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups, use_own_random_state
 
@@ -118,7 +118,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         "model": model,
         "start": setup.make_once("start", model.to_vector),
         "cohorts": setup.cohorts,
-        "recipe": setup.recipe,
+        "training_config": setup.training_config,
         "transfer": setup.transfer,
         "seed": setup.seed,
         "policy": policy,
@@ -151,7 +151,7 @@ def _identify_code(policy: NetworkPolicy, model: ModelSpec) -> str:
 
 
 @dataclass(frozen=True)
-class NetworkLearner(LocalTask):
+class NetworkLearner(Learner):
     """Trains and scores the network of a task on a twin's own data.
 
     Attributes:
@@ -211,9 +211,9 @@ class NetworkLearner(LocalTask):
         )
 
     def make_objective(
-        self, cohort: Any, recipe: TrainingConfig, key: TrainingKey
+        self, cohort: Any, training_config: TrainingConfig, key: TrainingKey
     ) -> NetworkObjective:
-        return _choose_objective(cohort)(self.cache, self.policy, cohort, recipe, key)
+        return _choose_objective(cohort)(self.cache, self.policy, cohort, training_config, key)
 
     def make_student(
         self, vector: Vector, round: int, data: CurrentData, peer_model: FlatModule
@@ -224,15 +224,15 @@ class NetworkLearner(LocalTask):
             peer_model: second network, for another model
         """
         cohort = self.cohort("train", data)
-        recipe = self.recipe.at_round(round)
+        training_config = self.training_config.at_round(round)
         key = self.seed, self.name, round
 
         def make_objective(network: FlatModule) -> NetworkObjective:
             cache = self.cache if network is self.model else CachedFeatures(network, NO_CACHE)
-            return _choose_objective(cohort)(cache, self.policy, cohort, recipe, key)
+            return _choose_objective(cohort)(cache, self.policy, cohort, training_config, key)
 
         vector = self.measure_features(vector, round, data)
-        return Student(self.model, peer_model, vector, cohort, recipe, key, make_objective)
+        return Student(self.model, peer_model, vector, cohort, training_config, key, make_objective)
 
     def measure_features(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return `vector` with the twin's statistics, if its standardised head has none yet."""

@@ -37,12 +37,14 @@ class NetworkObjective(Objective):
     features: CachedFeatures
     policy: NetworkPolicy
     cohort: Any
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     key: TrainingKey
 
     def __post_init__(self) -> None:
         self.network, self.max_gradient_norm = self.features.network, self.policy.max_gradient_norm
-        self._augments = bool(self.recipe.shift or self.recipe.flip or self.recipe.augment)
+        self._augments = bool(
+            self.training_config.shift or self.training_config.flip or self.training_config.augment
+        )
         self._takes_images = type(self.policy).make_batch is NetworkPolicy.make_batch
         self._layers = self.features.freeze(0)
         self._view: View | None = None
@@ -55,13 +57,17 @@ class NetworkObjective(Objective):
         self._view = None
 
     def begin_epoch(self, epoch: int) -> None:
-        recipe = self.recipe
+        training_config = self.training_config
         (seed, twin, round) = self.key
-        if self._augments and recipe.views is not None:
-            number = (round + epoch) % recipe.views
+        if self._augments and training_config.views is not None:
+            number = (round + epoch) % training_config.views
             generator = make_generator(seed, "view", twin, number)
-            moves = ImageMoves.draw(len(self.cohort), recipe, generator)
-            self._view = View(self.cohort, moves, (seed, twin, number, recipe.shift, recipe.flip))
+            moves = ImageMoves.draw(len(self.cohort), training_config, generator)
+            self._view = View(
+                self.cohort,
+                moves,
+                (seed, twin, number, training_config.shift, training_config.flip),
+            )
         elif self._takes_images and not self._augments and self._view is None:
             self._view = View(self.cohort)
         else:
@@ -76,10 +82,10 @@ class NetworkObjective(Objective):
             targets = self.policy.get_targets(self.cohort, rows)
         else:
             generator = make_generator(seed, "augment", twin, round, step)
-            batch = self.policy.make_batch(self.cohort, rows, self.recipe, generator)
+            batch = self.policy.make_batch(self.cohort, rows, self.training_config, generator)
             inputs = batch.inputs
             targets = batch.targets
-            if (augment := self.recipe.augment) is not None:
+            if (augment := self.training_config.augment) is not None:
                 inputs, targets = call_augmentation(augment, inputs, targets, self.key, step)
             if self.network.covariates:
                 inputs = attach_covariates(inputs, self.cohort.covariates[rows])
@@ -104,7 +110,7 @@ class NetworkObjective(Objective):
         return labels
 
     def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
-        loss = self.recipe.loss
+        loss = self.training_config.loss
         if loss == "balanced":
             log_priors = compute_log_priors(self.list_drawn_labels(), outputs.shape[1])
             outputs = outputs + torch.from_numpy(log_priors).to(outputs)

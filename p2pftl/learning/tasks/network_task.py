@@ -9,7 +9,7 @@ from p2pftl.core.intervals import Floats
 from p2pftl.core.metrics import ImageMetric
 from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.config import Compute
-from p2pftl.learning.tasks.estimates import AnsweredCases, Scores
+from p2pftl.learning.tasks.estimates import PredictedCases, Scores
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     DataKind,
@@ -53,7 +53,7 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
         owner = next(kind for kind in type(self).__mro__ if "score" in vars(kind))
         return "estimate_scores" in vars(owner)
 
-    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+    def estimate_scores(self, cases: PredictedCases) -> Scores:
         """Return the metrics of `score` with intervals; without this, `score` is resampled."""
         raise NotImplementedError
 

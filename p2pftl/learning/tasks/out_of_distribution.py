@@ -19,7 +19,7 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.volumes.cohort import Volume, VolumeCohort
-from p2pftl.learning.interfaces import CurrentData, Task, WrappingTask
+from p2pftl.learning.interfaces import CurrentData, Task, WrappingLearner
 
 MIN_PATIENTS = 10
 MAX_IMAGES = 256  # more would cost time, and hardly change a mean
@@ -49,9 +49,9 @@ def record_reference(
 
     from p2pftl.learning.tasks.network_learner import NetworkLearner
 
-    if isinstance(task, WrappingTask):
+    if isinstance(task, WrappingLearner):
         vector = task.split_vector(vector)[0]
-        task = task.task
+        task = task.base
     if not isinstance(task, NetworkLearner):
         return None
     cohort = task.cohort("train", data)

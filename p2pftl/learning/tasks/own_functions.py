@@ -16,11 +16,11 @@ from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.network_task import NetworkTask
 
 
-def try_functions(recipe: TrainingConfig, network: object, data: DataShape) -> None:
-    """Call the functions in `recipe` once, with a batch of noise.
+def try_functions(training_config: TrainingConfig, network: object, data: DataShape) -> None:
+    """Call the functions in `training_config` once, with a batch of noise.
 
     Args:
-        recipe: `loss` and `augment` may be functions of the user's own
+        training_config: `loss` and `augment` may be functions of the user's own
         network: the task, or settings of a classifier
 
     Raises:
@@ -29,20 +29,22 @@ def try_functions(recipe: TrainingConfig, network: object, data: DataShape) -> N
     """
     with torch.random.fork_rng(devices=[]):
         images, outputs, targets = _make_batch(network, data)
-        if isinstance(recipe.loss, OwnFunction):
+        if isinstance(training_config.loss, OwnFunction):
             outputs.requires_grad_()
-            loss = _call(recipe.loss, "loss", outputs, targets)
+            loss = _call(training_config.loss, "loss", outputs, targets)
             if targets is not None and not (
                 isinstance(loss, Tensor) and loss.dim() == 0 and loss.requires_grad
             ):
                 raise _make_error(
-                    recipe.loss,
+                    training_config.loss,
                     "loss",
                     f"returns {_describe(loss)}, not a number that depends on the outputs",
                     "return one torch number, such as losses.mean()",
                 )
-        if recipe.augment is not None:
-            result = _call(recipe.augment, "augment", images, targets, np.random.default_rng(0))
+        if training_config.augment is not None:
+            result = _call(
+                training_config.augment, "augment", images, targets, np.random.default_rng(0)
+            )
             if targets is not None and not (
                 isinstance(result, tuple)
                 and len(result) == 2
@@ -50,7 +52,7 @@ def try_functions(recipe: TrainingConfig, network: object, data: DataShape) -> N
                 and result[0].shape[1:] == images.shape[1:]
             ):
                 raise _make_error(
-                    recipe.augment,
+                    training_config.augment,
                     "augment",
                     f"returns {_describe(result)}",
                     f"return images of the shape they had, {list(images.shape)}, and the targets",

@@ -33,8 +33,8 @@ from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.live.node.local_baseline import LocalBaseline
 from p2pftl.live.pacs.site_link import SiteLink
 from p2pftl.live.privacy.twin_ledger import TwinLedger
-from p2pftl.reporting.results.evaluation.detections import DetectorAnswers
-from p2pftl.reporting.results.evaluation.summary import TwinAnswers
+from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
+from p2pftl.reporting.results.evaluation.summary import TwinPredictions
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_models
@@ -288,7 +288,7 @@ class Host:
         cards = {self.name: card}
         save_final_models(plan, [self.name], self, folder, cards, frozen, digest, min_patients)
 
-    def answer_tests(self, files: object, plan: Plan) -> TwinAnswers | DetectorAnswers:
+    def answer_tests(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
         """Return the answers of the twin's last model; see `run` and `ask_twin`."""
         return ask_twin(plan, self.name, self)
 

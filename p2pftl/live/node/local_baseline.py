@@ -11,7 +11,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
-from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged, WrappingTask
+from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged, WrappingLearner
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery
@@ -76,7 +76,7 @@ def _isolate(task: Task) -> Task:
     """Return the plain learner of a task, which books nothing in the site's ledger."""
     from p2pftl.learning.tasks.network_learner import NetworkLearner  # it brings torch
 
-    learner = task.task if isinstance(task, WrappingTask) else task
+    learner = task.base if isinstance(task, WrappingLearner) else task
     if not isinstance(learner, NetworkLearner):
         return learner
     transfer: Any = learner.transfer

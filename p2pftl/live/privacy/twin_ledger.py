@@ -111,7 +111,7 @@ class TwinLedger(ReleaseLedger):
 
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         training = TrainingPatients.of_cohort(cohort)
-        chosen = {training.keys[row] for row in np.flatnonzero(rows)}
+        chosen = {training.keys[int(row)] for row in np.flatnonzero(rows)}
         with open_transaction(self._site) as ledger:
             released, exhausted = self._find_ineligible(ledger, training)
             if chosen & (released | exhausted):

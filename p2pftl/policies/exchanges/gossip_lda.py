@@ -39,15 +39,15 @@ from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.lda_batches import (
     StatisticsSummand,
     adopt_total,
-    book_batch,
     compute_batch,
     find_batch,
     find_released_part,
+    record_release,
 )
 from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.exchanges.tree_parts import rank_twins
-from p2pftl.policies.knowledge.lda import Contribution, LdaHead, LdaTask, PrivateLdaTask
+from p2pftl.policies.knowledge.lda import Contribution, LdaHead, LdaLearner, PrivateLdaLearner
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
@@ -142,7 +142,7 @@ class Records(ExchangePolicy):
         if twin.settings.secure_aggregation:
             summand = StatisticsSummand(twin, self.head)
             return TreeSum(twin, summand, rank_twins(twin.topology.graph()))
-        if isinstance(twin.task, PrivateLdaTask):
+        if isinstance(twin.task, PrivateLdaLearner):
             return PrivateRecordExchange(twin, round_trip, self)
         return RecordExchange(twin, round_trip, self)
 
@@ -189,11 +189,11 @@ class RecordExchange(Exchange[RecordExchangeState]):
     state_types = (RecordExchangeState, StatisticsRecord)
 
     def __init__(self, twin: Twin, round_trip: Callable[[str], float], policy: Records) -> None:
-        self.twin, self.task = twin, cast(LdaTask, twin.task)
+        self.twin, self.learner = twin, cast(LdaLearner, twin.task)
         self._round_trip, self._drops_suspects = round_trip, policy.suspects == "drop"
         self._head = policy.head
-        layout = self.task.layout
-        self._classes = self.task.task.classes
+        layout = self.learner.layout
+        self._classes = self.learner.base.classes
         size = count_elements(layout.ranges(layout.extra_names))
         sizes = size, BASIS_VALUES + self._classes * (1 + len(INVERSE_TEMPERATURES))
         self.store = RecordStore(twin.keys, twin.settings.everyone, sizes, layout.digest)
@@ -333,7 +333,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             if (twin.name, STATISTICS) not in self.store.records or twin.get_data().retracts:
                 self._publish(now, STATISTICS, EMPTY_VECTOR)
             return
-        own = self.task.compute_frozen_statistics(twin.vector, current.number, twin.get_data())
+        own = self.learner.compute_frozen_statistics(twin.vector, current.number, twin.get_data())
         own = twin.attack_hooks.present_model(own)
         is_silent = current.receives_only or not own.any()
         self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
@@ -358,7 +358,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             return None
         number = twin.get_round().number
         data = twin.get_data()
-        return self.task.measure_losses(twin.vector, number, data, total, weight).ravel()
+        return self.learner.measure_losses(twin.vector, number, data, total, weight).ravel()
 
     def _publish(self, now: float, part: int, values: Vector) -> None:
         # With the time in it, a site that is restored from a backup signs no version twice.
@@ -450,7 +450,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return judge_statistics(
             {name: r.values for name, r in records.items()},
             {name: r.stamp[1] for name, r in records.items()},
-            self.task.make_checks(self.twin.settings.max_samples),
+            self.learner.make_checks(self.twin.settings.max_samples),
             suspects="drop" if self._drops_suspects else "name" if names_suspects else None,
         )
 
@@ -468,17 +468,17 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     def _find_contribution(self) -> Contribution | None:
         twin = self.twin
-        task = self.task
+        learner = self.learner
         (verdict, total) = self._pool_statistics()
         if twin.get_round().withheld:  # its record is not that of its present images
             return None
-        cohort = task.task.cohort("train", twin.get_data())
+        cohort = learner.base.cohort("train", twin.get_data())
         weight = 1.0 if twin.name in verdict.suspects else verdict.weights.get(twin.name)
         if not weight:
             return Contribution(total, np.zeros(len(cohort), np.bool_))
-        model = task.split_vector(twin.vector)[0]
+        model = learner.split_vector(twin.vector)[0]
         number = twin.get_round().number
-        rows = task.select_rows(task.mark_key_slices(model, cohort, number))
+        rows = learner.select_rows(learner.mark_key_slices(model, cohort, number))
         return Contribution(total, rows, weight)
 
     def _merge(self, now: float) -> None:
@@ -508,7 +508,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 excluded={**verdict.refused, **conflicts},
                 suspects=verdict.suspects,
                 dropped=self._drops_suspects and bool(verdict.suspects),
-                is_adapted=self.task.epsilon is not None,
+                is_adapted=self.learner.epsilon is not None,
             )
         )
         if verdict.weights:
@@ -531,7 +531,7 @@ class PrivateRecordExchange(RecordExchange):
         if (rows := find_batch(twin)).any():
             release = compute_batch(twin, rows, noise_share=1.0)
             grown = (release + own if len(own) else release).astype("<f4")
-            own = grown if book_batch(twin, now, rows, grown.tobytes()) else own
+            own = grown if record_release(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)
 
     def _find_contribution(self) -> Contribution | None:

@@ -15,7 +15,7 @@ from p2pftl.core import events
 from p2pftl.core.params import Vector, count_elements, weighted_sum
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
-from p2pftl.policies.knowledge.lda import Contribution, LdaTask
+from p2pftl.policies.knowledge.lda import Contribution, LdaLearner
 from p2pftl.twin.secure_aggregation.contributor import Summand, Total
 from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
@@ -27,11 +27,11 @@ class StatisticsSummand(Summand):
     is_cumulative: ClassVar[bool] = True
 
     def __init__(self, twin: Twin, head: HeadRule) -> None:
-        self.twin, self.task, self._head = twin, cast(LdaTask, twin.task), head
+        self.twin, self.learner, self._head = twin, cast(LdaLearner, twin.task), head
         self._rows: RowMask = np.zeros(0, np.bool_)  # from `compute_value` to `book`
 
     def count_values(self, round: int) -> int:
-        return count_elements(self.task.layout.ranges(self.task.layout.extra_names))
+        return count_elements(self.learner.layout.ranges(self.learner.layout.extra_names))
 
     def has_value(self) -> bool:
         return bool(find_batch(self.twin).any())
@@ -44,7 +44,7 @@ class StatisticsSummand(Summand):
         return values if fits_fixed_point(values, twins) else np.zeros_like(values)
 
     def book(self, now: float, state: bytes) -> bool:
-        return book_batch(self.twin, now, self._rows, state)
+        return record_release(self.twin, now, self._rows, state)
 
     def summarize(self, total: Values, round: int) -> Vector:
         return total.astype(np.float32)
@@ -73,43 +73,52 @@ class StatisticsSummand(Summand):
 
 def find_batch(twin: Twin) -> RowMask:
     """Return the training images that a twin may release now; maybe none."""
-    task = cast(LdaTask, twin.task)
-    cohort = task.task.cohort("train", twin.get_data())
+    learner = cast(LdaLearner, twin.task)
+    cohort = learner.base.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
         return np.zeros(len(cohort), np.bool_)
-    marked = task.mark_key_slices(
-        task.split_vector(twin.vector)[0], cohort, twin.get_round().number
+    marked = learner.mark_key_slices(
+        learner.split_vector(twin.vector)[0], cohort, twin.get_round().number
     )
-    return task.select_batch(marked, twin.ledger.find_unreleased(cohort))
+    return learner.select_batch(marked, twin.ledger.find_unreleased(cohort))
 
 
 def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contribution | None:
     """Return a twin's part of the sum of all releases; None if that is not known."""
-    task = cast(LdaTask, twin.task)
-    cohort = task.task.cohort("train", twin.get_data())
-    if is_member and cohort.bags and task.epsilon is None:  # it has chosen other key slices since
+    learner = cast(LdaLearner, twin.task)
+    cohort = learner.base.cohort("train", twin.get_data())
+    if (
+        is_member and cohort.bags and learner.epsilon is None
+    ):  # it has chosen other key slices since
         return None
     return Contribution(total, twin.ledger.find_released(cohort) & is_member)
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
-    """Return the release of the images `rows`; see `LdaTask.compute_batch`."""
-    task = cast(LdaTask, twin.task)
+    """Return the release of the images `rows`; see `LdaLearner.compute_batch`."""
+    learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
-    values = task.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
+    values = learner.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
     return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
 
 
-def book_batch(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
+def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
     """Book the release of the images `rows`, and report the privacy that it spends."""
-    task = cast(LdaTask, twin.task)
-    if not twin.ledger.book(task.task.cohort("train", twin.get_data()), rows, state):
+    learner = cast(LdaLearner, twin.task)
+    if not twin.ledger.book(learner.base.cohort("train", twin.get_data()), rows, state):
         return False
-    if task.epsilon is not None:  # batches have no patient in common, so their epsilons do not add
+    if (
+        learner.epsilon is not None
+    ):  # batches have no patient in common, so their epsilons do not add
         number = twin.get_round().number
         twin.emit(
             events.PrivacySpent(
-                t=now, twin=twin.name, round=number, steps=1, epsilon=task.epsilon, exhausted=False
+                t=now,
+                twin=twin.name,
+                round=number,
+                steps=1,
+                epsilon=learner.epsilon,
+                exhausted=False,
             )
         )
     return True
@@ -117,9 +126,9 @@ def book_batch(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
 
 def adopt_total(twin: Twin, total: Vector | None) -> tuple[str, float]:
     """Give a twin its head for the sum of all releases; return its hash and the temperature."""
-    task = cast(LdaTask, twin.task)
+    learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
-    vector, temperature = task.apply_total(twin.vector, number, twin.get_data(), total)
+    vector, temperature = learner.apply_total(twin.vector, number, twin.get_data(), total)
     twin.set_vector(vector)
     content = b"" if total is None else total.tobytes()
     return hashlib.sha256(content).hexdigest()[:16], temperature

@@ -9,7 +9,7 @@ from typing import Literal, cast
 from p2pftl.core import events
 from p2pftl.core.intervals import Estimate
 from p2pftl.learning.lda.head_choice import BLEND, SHARED, choose_head, cross_validate_heads
-from p2pftl.policies.knowledge.lda import Contribution, LdaTask
+from p2pftl.policies.knowledge.lda import Contribution, LdaLearner
 from p2pftl.twin.twin import Twin
 
 HeadRule = Literal["best", "shared"]
@@ -24,35 +24,35 @@ def adopt_best_head(
         find_contribution: returns the twin's part of the merged statistics. None if that is not
             known; then validation patients decide, because the shared head has seen the others
     """
-    task = cast(LdaTask, twin.task)
+    learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     data = twin.get_data()
     if not twin.settings.ends_cycle(number) or twin.settings.partners.chooses_none:
         return
-    train = task.embed_cohort(twin.vector, "train", number, data)
-    if (shared := task.solve(task.split_vector(twin.vector)[1], train)) is None:
+    train = learner.embed_cohort(twin.vector, "train", number, data)
+    if (shared := learner.solve(learner.split_vector(twin.vector)[1], train)) is None:
         return
-    default = BLEND if task.epsilon is not None and rule == "best" else SHARED
+    default = BLEND if learner.epsilon is not None and rule == "best" else SHARED
     judged = train
     aurocs = dict[str, Estimate]()
     basis = "fixed" if rule == "shared" else "too few"
     if rule == "best" and train.can_choose:
         if contribution := find_contribution():
-            fit = partial(task.solve_without, contribution, train)
+            fit = partial(learner.solve_without, contribution, train)
             (aurocs, logits) = cross_validate_heads(train, fit)
             basis = "cross-validation"
-        elif (judged := task.embed_cohort(twin.vector, "validation", number, data)).can_choose:
+        elif (judged := learner.embed_cohort(twin.vector, "validation", number, data)).can_choose:
             logits = {name: judged.compute_logits(h) for name, h in train.fit_heads(shared).items()}
             aurocs = judged.estimate_aurocs(logits)
             basis = "validation"
     chosen = choose_head(aurocs, default)
-    if chosen != SHARED or task.epsilon is not None:
+    if chosen != SHARED or learner.epsilon is not None:
         heads = train.fit_heads(shared)
         chosen = chosen if chosen in heads else SHARED  # a site with one class has no own head
         # The held-out logits of bags lack the offsets that the model's have.
         is_known = chosen != default and basis == "cross-validation" and not train.bags
         held_out = (logits[chosen], train.labels) if is_known else None
-        twin.set_vector(task.install_head(twin.vector, heads[chosen], number, data, held_out)[0])
+        twin.set_vector(learner.install_head(twin.vector, heads[chosen], number, data, held_out)[0])
     twin.emit(
         events.HeadChosen(
             t=now, twin=twin.name, round=number, head=chosen, default=default, basis=basis,

@@ -38,7 +38,7 @@ _PREFIX = struct.Struct(">BiBH")  # attempt, root, flags, bytes of the members
 
 
 @dataclass(frozen=True)
-class Part:
+class PartialMean:
     """The mean over some twins.
 
     Attributes:
@@ -57,7 +57,7 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Note:
+class TreeStatus:
     """What a message says besides its values.
 
     Attributes:
@@ -72,16 +72,16 @@ class Note:
     size: int
 
 
-Letter = tuple[str, int, Wave, int, Part]
+OutgoingMessage = tuple[str, int, Wave, int, PartialMean]
 """Kind, round, wave, flags and values of a message that is to be sent."""
 
 
 def pack_members(mask: int) -> bytes:
-    """Return the bits of a number as `Part.members`."""
+    """Return the bits of a number as `PartialMean.members`."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
-def combine_parts(parts: Sequence[Part], is_sum: npt.NDArray[np.bool_]) -> Part:
+def combine_parts(parts: Sequence[PartialMean], is_sum: npt.NDArray[np.bool_]) -> PartialMean:
     """Return the mean over the twins of disjoint parts, added in float64 in the given order.
 
     Args:
@@ -90,14 +90,14 @@ def combine_parts(parts: Sequence[Part], is_sum: npt.NDArray[np.bool_]) -> Part:
     """
     parts = [part for part in parts if part.members]
     if len(parts) < 2:
-        return parts[0] if parts else Part()
+        return parts[0] if parts else PartialMean()
     mask = sum(part.mask for part in parts)
     samples = sum(part.samples for part in parts)
     total = np.zeros(len(is_sum), np.float64)
     for part in parts:
         equal_share = part.mask.bit_count() / mask.bit_count()
         total += np.where(is_sum, equal_share, part.samples / samples) * part.values
-    return Part(pack_members(mask), samples, total.astype(np.float32))
+    return PartialMean(pack_members(mask), samples, total.astype(np.float32))
 
 
 def measure_depths(graph: Graph) -> dict[str, int]:
@@ -131,7 +131,7 @@ def rank_twins(graph: Graph) -> dict[str, int]:
     return {name: i for i, name in enumerate(sorted(depths, key=lambda one: (depths[one], one)))}
 
 
-def pack_payload(wave: Wave, flags: int, part: Part) -> Bytes:
+def pack_payload(wave: Wave, flags: int, part: PartialMean) -> Bytes:
     """Return the payload of a message; the samples of `part` go into its header."""
     prefix = _PREFIX.pack(*wave, flags, len(part.members)) + part.members
     prefix += bytes(-len(prefix) % 4)  # so that the values are aligned
@@ -143,7 +143,7 @@ class TreeCodec(Codec):
     """Splits a payload of `pack_payload` into its prefix and its values, if it has any."""
 
     def encode(self, vector: Vector) -> Bytes:
-        return pack_payload(NO_WAVE, 0, Part(values=vector))
+        return pack_payload(NO_WAVE, 0, PartialMean(values=vector))
 
     def decode(self, payload: memoryview, size: int) -> DecodedPayload:
         members = _PREFIX.unpack_from(payload)[-1] if payload.nbytes >= _PREFIX.size else 0
@@ -156,7 +156,9 @@ class TreeCodec(Codec):
         )
 
 
-def read_message(update: ReceivedUpdate, settings: ProtocolSettings) -> tuple[Note, Part]:
+def read_message(
+    update: ReceivedUpdate, settings: ProtocolSettings
+) -> tuple[TreeStatus, PartialMean]:
     """Return the content of a message of a tree.
 
     Raises:
@@ -169,7 +171,7 @@ def read_message(update: ReceivedUpdate, settings: ProtocolSettings) -> tuple[No
     if header.kind not in KINDS or header.withheld:
         raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "it is no message of a tree")
     attempt, root, flags, _ = _PREFIX.unpack_from(raw)
-    part = Part(raw[_PREFIX.size :], header.samples, update.payload.values)
+    part = PartialMean(raw[_PREFIX.size :], header.samples, update.payload.values)
     mask = part.mask
     has_mean = header.kind in (SUM, MEAN)
     if (
@@ -184,10 +186,10 @@ def read_message(update: ReceivedUpdate, settings: ProtocolSettings) -> tuple[No
     if has_mean and mask and not _can_have_samples(part, settings):
         raise MessageError(codes.INVALID_SAMPLE_COUNT, "its twins cannot have so many samples")
     order = header.incarnation, header.seq
-    return Note(header.round, (attempt, root), flags, order, mask.bit_count()), part
+    return TreeStatus(header.round, (attempt, root), flags, order, mask.bit_count()), part
 
 
-def _can_have_samples(part: Part, settings: ProtocolSettings) -> bool:
+def _can_have_samples(part: PartialMean, settings: ProtocolSettings) -> bool:
     bits = np.unpackbits(np.frombuffer(part.members, np.uint8), bitorder="little")
     names = [settings.everyone[index] for index in np.flatnonzero(bits).tolist()]
     most = sum(max(1, settings.max_samples.get(name, part.samples)) for name in names)

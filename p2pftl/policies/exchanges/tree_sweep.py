@@ -28,7 +28,13 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.exchanges import tree_parts as tree
-from p2pftl.policies.exchanges.tree_parts import NO_WAVE, Letter, Note, Part, Wave
+from p2pftl.policies.exchanges.tree_parts import (
+    NO_WAVE,
+    OutgoingMessage,
+    PartialMean,
+    TreeStatus,
+    Wave,
+)
 from p2pftl.policies.server.similarity import mask_kinds
 from p2pftl.twin import io
 from p2pftl.twin.messaging import RoundState, draft_message_header
@@ -55,7 +61,7 @@ class Sweep:
         sums: wave and mean of the subtree of each child
     """
 
-    own: Part
+    own: PartialMean
     heard_at: dict[str, float]
     ends_at: float
     beat_at: float
@@ -67,7 +73,7 @@ class Sweep:
     has_sent: bool = False
     source: str | None = None
     told: dict[str, tuple[Wave, int]] = field(default_factory=dict)
-    sums: dict[str, tuple[Wave, Part]] = field(default_factory=dict)
+    sums: dict[str, tuple[Wave, PartialMean]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -75,9 +81,9 @@ class TreeExchangeState:
     """Saved attributes of a `TreeExchange`."""
 
     sweep: Sweep | None
-    notes: dict[str, Note]
-    ends: dict[str, Note]
-    result: tuple[int, Wave, Part]
+    notes: dict[str, TreeStatus]
+    ends: dict[str, TreeStatus]
+    result: tuple[int, Wave, PartialMean]
     served: set[tuple[str, int]]
 
 
@@ -92,14 +98,14 @@ class TreeExchange(Exchange[TreeExchangeState]):
     """
 
     replies_at_once: ClassVar[bool] = True
-    state_types = (TreeExchangeState, Sweep, Note, Part)
+    state_types = (TreeExchangeState, Sweep, TreeStatus, PartialMean)
 
     def __init__(self, twin: Twin) -> None:
         self.twin = twin
         self.sweep: Sweep | None = None
-        self.notes: dict[str, Note] = {}
-        self.ends: dict[str, Note] = {}
-        self.result: tuple[int, Wave, Part] = -1, NO_WAVE, Part()
+        self.notes: dict[str, TreeStatus] = {}
+        self.ends: dict[str, TreeStatus] = {}
+        self.result: tuple[int, Wave, PartialMean] = -1, NO_WAVE, PartialMean()
         self.served: set[tuple[str, int]] = set()
         self._index = twin.settings.everyone.index(twin.name)
         self._neighbours = twin.topology.neighbours(twin.name)
@@ -107,8 +113,12 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
         self._now = 0.0
         self._offered: Vector | None = None  # between `share` and `aggregate`
-        self._unconfirmed: dict[int, tuple[str, Letter, int]] = {}  # receiver, message, tries
-        self._lost: dict[str, tuple[Letter, int]] = {}  # values that wait for a sign of life
+        self._unconfirmed: dict[
+            int, tuple[str, OutgoingMessage, int]
+        ] = {}  # receiver, message, tries
+        self._lost: dict[
+            str, tuple[OutgoingMessage, int]
+        ] = {}  # values that wait for a sign of life
         self._ranges: dict[int, Ranges] = {}
 
     @property
@@ -134,10 +144,12 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if vector is None or not self._find_ranges(current.number):
             self._end_round({})
             return
-        own = Part(tree.pack_members(1 << self._index), max(1, current.training_samples), vector)
+        own = PartialMean(
+            tree.pack_members(1 << self._index), max(1, current.training_samples), vector
+        )
         # The parent would refuse the mean of a whole subtree with one diverged model in it.
         is_sound = np.abs(twin.shared_model.vector).max(initial=0.0) <= MAX_VALUE
-        own = own if is_sound and not current.sends_nothing else Part()
+        own = own if is_sound and not current.sends_nothing else PartialMean()
         self._begin(own, twin.shared_ranges, is_late=False)
         self.wake(now)
 
@@ -173,7 +185,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if arrives is None and tries < TRIES and len(part.values):
             # A small message goes first, so that no model is sent again to a twin that is gone.
             self._lost[name] = letter, tries + 1
-            self._send(name, (tree.WAVE, number, wave, flags, Part()))
+            self._send(name, (tree.WAVE, number, wave, flags, PartialMean()))
         elif arrives is None and tries < TRIES:
             self._send(name, letter, tries + 1)
         elif arrives is None or arrives > self._now + self._deadline:
@@ -219,7 +231,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     # ------------------------------------------------------------------ neighbours
 
-    def _take_state(self, name: str, note: Note, subtree: Part | None) -> None:
+    def _take_state(self, name: str, note: TreeStatus, subtree: PartialMean | None) -> None:
         sweep = self.sweep
         before = self.notes.get(name)
         if sweep and before and before.order[0] < note.order[0]:  # its place in the tree is void
@@ -241,18 +253,18 @@ class TreeExchange(Exchange[TreeExchangeState]):
             else:
                 sweep.sums[name] = note.wave, subtree
 
-    def _answer(self, name: str, note: Note) -> None:
+    def _answer(self, name: str, note: TreeStatus) -> None:
         """Reply to a neighbour that is in a round which this twin has left."""
         number, wave, mean = self.result
         if number < note.round:  # skipped, or lost in a crash
-            self._send(name, (tree.OVER, note.round, NO_WAVE, 0, Part()))
+            self._send(name, (tree.OVER, note.round, NO_WAVE, 0, PartialMean()))
         elif not (note.flags & tree.ASKS or (note.flags & tree.IS_CHILD and note.round == number)):
-            self._send(name, (tree.OVER, number, wave, 0, Part(mean.members)))
+            self._send(name, (tree.OVER, number, wave, 0, PartialMean(mean.members)))
         elif (name, note.order[0]) not in self.served:
             self.served.add((name, note.order[0]))
             self._send(name, (tree.MEAN, number, wave, 0, mean))
 
-    def _get_state(self, name: str) -> Note | None:
+    def _get_state(self, name: str) -> TreeStatus | None:
         """Return the state of a neighbour if it is in this round."""
         note = self.notes.get(name)
         return note if note and note.round == self._round else None
@@ -308,12 +320,12 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     # ------------------------------------------------------------------ the tree
 
-    def _begin(self, own: Part, ranges: Ranges, *, is_late: bool) -> None:
+    def _begin(self, own: PartialMean, ranges: Ranges, *, is_late: bool) -> None:
         """Start the sweep of the current round; `own` holds the elements `ranges`."""
         now = self._now
         twin = self.twin
         self.sweep = Sweep(
-            own if ranges == self._find_ranges(self._round) else Part(),
+            own if ranges == self._find_ranges(self._round) else PartialMean(),
             dict.fromkeys(filter(twin.keys.knows, self._neighbours), now),
             ends_at=now + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
             beat_at=now + self._deadline / BEATS_PER_DEADLINE,
@@ -341,9 +353,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
         current.late = True
         # Only the twins at the border give way, so two parts that meet again are both in the mean.
         keeps_model = all(note.flags & tree.IS_LATE for note in ahead)
-        self._begin(sweep.own if keeps_model else Part(), self._find_ranges(number), is_late=True)
+        self._begin(
+            sweep.own if keeps_model else PartialMean(), self._find_ranges(number), is_late=True
+        )
         for name in behind:
-            self._send(name, (tree.OVER, number, NO_WAVE, 0, Part()))
+            self._send(name, (tree.OVER, number, NO_WAVE, 0, PartialMean()))
         self._drop_missing()
 
     def _choose_wave(self) -> None:
@@ -378,7 +392,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if attempt < tree.LAST_ATTEMPT:
             self._join((attempt + 1, self._index), None)
 
-    def _list_subtrees(self) -> dict[str, Part]:
+    def _list_subtrees(self) -> dict[str, PartialMean]:
         """Return the sums of this wave by child; a revived twin must not be in two of them."""
         sweep = self._get_sweep()
         subtrees = {}
@@ -388,14 +402,14 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 subtrees[name], counted = part, counted | part.mask
         return subtrees
 
-    def _add_subtree(self) -> Part:
+    def _add_subtree(self) -> PartialMean:
         sums: Any = mask_kinds(self.twin.task.layout, "sum")
         is_sum: Any = gather_ranges(sums, self._find_ranges(self._round))
         return tree.combine_parts([self._get_sweep().own, *self._list_subtrees().values()], is_sum)
 
     # ------------------------------------------------------------------ the mean
 
-    def _has_my_mean(self, note: Note) -> bool:
+    def _has_my_mean(self, note: TreeStatus) -> bool:
         """Return whether a message names the result of a wave that this twin has been in."""
         return note.round == self._round and note.wave in self._get_sweep().joined
 
@@ -414,11 +428,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
             sweep.source = source = max(offers)[-1]
             sweep.heard_at[source] = self._now
 
-    def _may_skip_to(self, note: Note) -> bool:
+    def _may_skip_to(self, note: TreeStatus) -> bool:
         limit = self.twin.find_round_limit(self._round, in_step=True)
         return note.size > 1 and self._round <= note.round <= limit
 
-    def _is_wanted(self, name: str, note: Note) -> bool:
+    def _is_wanted(self, name: str, note: TreeStatus) -> bool:
         sweep = self.sweep
         if sweep is None:
             return False
@@ -426,7 +440,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             return True
         return self._has_my_mean(note) or (name == sweep.parent and note.round == self._round)
 
-    def _finish(self, number: int, wave: Wave, mean: Part, sender: str | None) -> None:
+    def _finish(self, number: int, wave: Wave, mean: PartialMean, sender: str | None) -> None:
         """Adopt and pass on the mean of round `number`; `sender` is None for the root."""
         twin = self.twin
         sweep = self._get_sweep()
@@ -440,7 +454,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             if note and (note.flags & (tree.IS_CHILD | tree.ASKS) or note.wave != wave):
                 self._answer(name, note)
             elif not note and name in sweep.told:  # it must not join a wave that has ended
-                self._send(name, (tree.OVER, number, wave, 0, Part(mean.members)), TRIES)
+                self._send(name, (tree.OVER, number, wave, 0, PartialMean(mean.members)), TRIES)
         if current.withheld or not mean.members:
             self._end_round({})
             return
@@ -448,7 +462,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         twin.set_shared_model(replace(twin.shared_model, vector=mean.values))
         self._end_round(weights)
 
-    def _share_out(self, mean: Part, sender: str | None) -> dict[str, float]:
+    def _share_out(self, mean: PartialMean, sender: str | None) -> dict[str, float]:
         """Return the share of the mean that came through each neighbour."""
         own = self._get_sweep().own
         inside = {
@@ -482,15 +496,15 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 self._send(name, letter)
             sweep.told[name] = wave, flags
 
-    def _write_state(self, name: str, subtree: Part | None = None) -> Letter:
+    def _write_state(self, name: str, subtree: PartialMean | None = None) -> OutgoingMessage:
         sweep = self._get_sweep()
         flags = tree.IS_CHILD * (name == sweep.parent) | tree.ASKS * (name == sweep.source)
         flags |= tree.IS_LATE * sweep.is_late
         flags |= tree.HAS_SENT * (sweep.has_sent and name == sweep.parent)
         kind = tree.WAVE if subtree is None else tree.SUM
-        return kind, self._round, sweep.wave, flags, subtree or Part()
+        return kind, self._round, sweep.wave, flags, subtree or PartialMean()
 
-    def _send(self, name: str, letter: Letter, tries: int = 1) -> None:
+    def _send(self, name: str, letter: OutgoingMessage, tries: int = 1) -> None:
         twin = self.twin
         (kind, number, wave, flags, part) = letter
         about = RoundState(number, 0, False, closes=self._now, training_samples=part.samples)

@@ -55,7 +55,7 @@ from p2pftl.learning.lda.projection import Floats, Projection, count_axes
 from p2pftl.learning.lda.statistics_checks import Checks
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
 from p2pftl.learning.privacy.settings import Privacy, report_leak
-from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
+from p2pftl.learning.tasks.classification.extended import ExtendedLearner
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import Phase, TrainingPlan
 from p2pftl.policies.codecs import Dense
@@ -63,7 +63,7 @@ from p2pftl.policies.codecs import Dense
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pftl.learning.tasks.classification.task import ClassificationTask
+    from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 T = TypeVar("T")
 LabelledLogits = tuple[Floats, private.Labels]
@@ -186,13 +186,13 @@ class LdaHead(ParameterExtension):
         return replace(plan, shared=(*plan.shared, *layout.extra_names))
 
     def extend_task(
-        self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
-    ) -> LdaTask:
+        self, task: ClassificationLearner, layout: ParameterLayout, setup: TwinSetup
+    ) -> LdaLearner:
         if self.privacy:
-            return PrivateLdaTask(task, self, layout, projection=setup.projection)
+            return PrivateLdaLearner(task, self, layout, projection=setup.projection)
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
         is_normalised = spec.embedding == "all" and not (spec.volume_slices or spec.covariates)
-        return LdaTask(
+        return LdaLearner(
             task,
             self,
             layout,
@@ -203,7 +203,7 @@ class LdaHead(ParameterExtension):
 
 
 @dataclass(frozen=True)
-class LdaTask(ExtendedParametersTask[LdaHead]):
+class LdaLearner(ExtendedLearner[LdaHead]):
     """Compute the class statistics of a twin, and train the layers below the head if asked to.
 
     The vector is [model | class statistics of the embeddings], merged over the twins. The model is
@@ -228,7 +228,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         """Return the images with the key slices that the last layer of `model` chooses."""
 
         def mark(bags: Bags) -> Cohort:
-            logits = self.task.compute_image_logits(model, images, round).double().numpy()
+            logits = self.base.compute_image_logits(model, images, round).double().numpy()
             is_key = select_key_slices(logits, images.labels, bags)
             return replace(images, bags=replace(bags, is_key=is_key))
 
@@ -237,11 +237,11 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
         """Return the twin's training bags, with the offsets that its head needs."""
-        images = self.task.cohort("train", data)
+        images = self.base.cohort("train", data)
         model = self._attach_head(vector)
 
         def measure(bags: Bags) -> Bags:
-            logits = self.task.compute_image_logits(model, images, round).double().numpy()
+            logits = self.base.compute_image_logits(model, images, round).double().numpy()
             return _with_offsets(bags, measure_offsets(logits, images.labels, bags))
 
         bags = images.bags
@@ -252,24 +252,24 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
         The merged head does so only if it knows the negative class and all classes of the twin.
         """
-        images = self.task.cohort("train", data)
+        images = self.base.cohort("train", data)
         (model, merged) = self.split_vector(vector)
         if not images.bags or images.bags.pooling.negative is None:
             return vector
         policy = self.policy
-        classes = self.task.classes
+        classes = self.base.classes
         needed = [images.bags.pooling.negative, *np.unique(images.labels)]
         if (get_class_counts(merged, classes)[needed] > 0).all():
             return np.concatenate((self._attach_head(vector), merged))
         head = fit_key_slice_head(
-            self.task.embed_images(model, images, round),
+            self.base.embed_images(model, images, round),
             images.labels,
             images.bags,
             classes,
             policy.effective_shrink,
             policy.towards,
         )
-        start = self.task.layout.spans[-2][0]
+        start = self.base.layout.spans[-2][0]
         return np.concatenate((model[:start], np.append(*head), merged), dtype=np.float32)
 
     def select_rows(self, images: Cohort, among: RowMask | None = None) -> RowMask:
@@ -282,24 +282,24 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
     def compute_own_statistics(self, model: Vector, images: Cohort, round: int) -> Vector:
         """Return the class statistics of the twin's own images."""
         rows = self.select_rows(self.mark_key_slices(model, images, round))
-        embeddings = self.task.embed_images(model, images, round)
-        return compute_class_statistics(embeddings, images.labels, self.task.classes, rows)
+        embeddings = self.base.embed_images(model, images, round)
+        return compute_class_statistics(embeddings, images.labels, self.base.classes, rows)
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
         """Return the logits of the model with the head computed from the statistics."""
-        logits, labels = self.task.compute_logits(self._attach_head(vector), split, data, round)
+        logits, labels = self.base.compute_logits(self._attach_head(vector), split, data, round)
         if (bags := self.find_bags(vector, data, round)) and bags.pooling.offsets:
             logits = logits - logits.new_tensor(bags.pooling.offsets)
         return logits, labels
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits of the model with the head computed from the statistics."""
-        return self.task.compute_outputs(self._attach_head(vector), images)
+        return self.base.compute_outputs(self._attach_head(vector), images)
 
     def _attach_head(self, vector: Vector) -> Vector:
-        return self.policy.set_head(*self.split_vector(vector), self.task.layout)
+        return self.policy.set_head(*self.split_vector(vector), self.base.layout)
 
     def train_locally(
         self,
@@ -328,7 +328,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         earlier = optimizer_state or {}
         state = dict[str, int]()
         chooses = False
-        if bags := self.task.cohort("train", data).bags:
+        if bags := self.base.cohort("train", data).bags:
             passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
             chooses = passes <= PASSES and bags.pooling.negative is not None
             vector = self.start_key_slices(vector, round, data) if chooses else vector
@@ -343,7 +343,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return the statistics of the twin's present images, computed once for each choice."""
-        cohort = self.task.cohort("train", data)
+        cohort = self.base.cohort("train", data)
         model = self.split_vector(vector)[0]
         compute = partial(self._compute_statistics, model, round, data)
         return self._remember("statistics", cohort, model if cohort.bags else model[:0], compute)
@@ -365,14 +365,14 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             total: statistics of all twins, from which each fold is subtracted in turn
             weight: factor on the twin's own statistics in `total`
         """
-        cohort = self.task.cohort("train", data)
-        classes = self.task.classes
+        cohort = self.base.cohort("train", data)
+        classes = self.base.classes
         model = self.split_vector(vector)[0]
         rows = is_sent = self.select_rows(self.mark_key_slices(model, cohort, round))
         # A bag is judged by all of its slices, unless these may change for a single patient.
         if cohort.bags and self.policy.min_patients == 1:
             rows = np.isin(cohort.bags.keys, cohort.bags.keys[is_sent])
-        embeddings = self.task.embed_images(model, cohort, round)
+        embeddings = self.base.embed_images(model, cohort, round)
         labels = cohort.labels
         patients = cohort.get_patients()[rows]
         folds = np.full(len(cohort), -1)
@@ -397,7 +397,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
 
     def _subtract(self, total: Vector, part: Vector, weight: float) -> Vector:
         rest = weighted_sum([total, part], [1.0, -weight])
-        counts = get_class_counts(rest, self.task.classes)
+        counts = get_class_counts(rest, self.base.classes)
         counts[counts < weight / 2] = 0  # rounding errors
         return rest
 
@@ -430,7 +430,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
             noise_share: share of the variance of the noise, if there is any, that this twin adds
         """
         embeddings, labels = self.embed_split(vector, "train", round, data)
-        statistics = compute_class_statistics(embeddings, labels, self.task.classes, rows)
+        statistics = compute_class_statistics(embeddings, labels, self.base.classes, rows)
         return statistics.astype(np.float64)
 
     def apply_total(
@@ -442,9 +442,9 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         be sent a loss. Without a `total` the head is that of its own images.
         """
         model = self.split_vector(vector)[0]
-        classes = self.task.classes
+        classes = self.base.classes
         if total is None:
-            images = self.mark_key_slices(model, self.task.cohort("train", data), round)
+            images = self.mark_key_slices(model, self.base.cohort("train", data), round)
             embeddings, labels = self.embed_split(vector, "train", round, data)
             total = compute_class_statistics(embeddings, labels, classes, images.find_key_slices())
         temperature = self.calibrate(np.concatenate((model, total)), round, data)
@@ -466,26 +466,26 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> tuple[Floats, npt.NDArray[np.int64]]:
         """Return embeddings [images, width] and labels [images] of a split, which may be empty."""
-        cohort = self.task.cohort(split, data)
+        cohort = self.base.cohort(split, data)
         model = self.split_vector(vector)[0]
         if not len(cohort):
-            return np.empty((0, get_last_weight_shape(self.task.layout)[1])), cohort.labels
-        return self.task.embed_images(model, cohort, round), cohort.labels
+            return np.empty((0, get_last_weight_shape(self.base.layout)[1])), cohort.labels
+        return self.base.embed_images(model, cohort, round), cohort.labels
 
     def embed_cohort(
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> EmbeddedImages:
         """Return the result of `embed_split` with patients and bags."""
-        cohort = self.task.cohort(split, data)
+        cohort = self.base.cohort(split, data)
         embeddings, labels = self.embed_split(vector, split, round, data)
         patients = cohort.get_patients()
-        return EmbeddedImages(embeddings, labels, patients, cohort.bags, self.task.classes)
+        return EmbeddedImages(embeddings, labels, patients, cohort.bags, self.base.classes)
 
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
         """Return the shared head of merged statistics, or None if they give none."""
         policy = self.policy
         total = -total if self._is_set_aside(total) else total
-        head = solve_statistics(total, self.task.classes, policy.effective_shrink, policy.towards)
+        head = solve_statistics(total, self.base.classes, policy.effective_shrink, policy.towards)
         return None if head is None else (head[0].astype(np.float64), head[1].astype(np.float64))
 
     def solve_without(
@@ -505,7 +505,7 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         held_out: LabelledLogits | None = None,
     ) -> tuple[Vector, float]:
         """Return the vector that answers with `head`, calibrated, and its temperature."""
-        start = self.task.layout.spans[-2][0]
+        start = self.base.layout.spans[-2][0]
         total = self.split_vector(vector)[1]
         kept = total if self.policy.privacy else -total
 
@@ -517,17 +517,17 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         return assemble(temperature), temperature
 
     def _is_set_aside(self, total: Vector) -> bool:
-        counts = get_class_counts(total, self.task.classes)
+        counts = get_class_counts(total, self.base.classes)
         return bool(counts.any() and (counts <= 0).all())
 
     def _restore_shared_head(self, vector: Vector, data: CurrentData) -> Vector:
         """Undo `install_head`: the site's own head must not choose the key slices that it sends."""
         total = self.split_vector(vector)[1]
-        start = self.task.layout.spans[-2][0]
+        start = self.base.layout.spans[-2][0]
         if not self._is_set_aside(total):
             return vector
-        vector = np.concatenate((vector[:start], self.task.initial_parameters()[start:], -total))
-        has_bags = self.task.cohort("train", data).bags
+        vector = np.concatenate((vector[:start], self.base.initial_parameters()[start:], -total))
+        has_bags = self.base.cohort("train", data).bags
         return np.concatenate((self._attach_head(vector), -total)) if has_bags else vector
 
     def compare_heads(
@@ -549,21 +549,21 @@ class LdaTask(ExtendedParametersTask[LdaHead]):
         """Return the checks of other twins' statistics, given the most images of each."""
         shrink = self.policy.shrink or SHRINK
         towards = self.policy.towards
-        return Checks(self.task.classes, shrink, towards, self.is_normalised, max_samples)
+        return Checks(self.base.classes, shrink, towards, self.is_normalised, max_samples)
 
     def _is_frozen(self, round: int) -> bool:
-        plan = self.policy.extend_plan(self.task.training_plan(round), self.layout, round)
+        plan = self.policy.extend_plan(self.base.training_plan(round), self.layout, round)
         return plan.shared == self.layout.extra_names
 
     def _compute_statistics(self, model: Vector, round: int, data: CurrentData) -> Vector:
-        cohort = self.task.cohort("train", data)
+        cohort = self.base.cohort("train", data)
         if not len(cohort):
             return np.zeros(self.layout.size - len(model), np.float32)
         return self.compute_own_statistics(model, cohort, round)
 
 
 @dataclass(frozen=True)
-class PrivateLdaTask(LdaTask):
+class PrivateLdaLearner(LdaLearner):
     """Release class statistics with noise, and blend their head with the twin's own.
 
     The vector is [model with the blended head | sum of all releases]. No exact statistic is in its
@@ -613,7 +613,7 @@ class PrivateLdaTask(LdaTask):
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
         privacy = self.privacy
-        task = self.task
+        task = self.base
         clipped = self._sum_clipped(self.embed_cohort(vector, "train", round, data), rows)
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
@@ -633,7 +633,7 @@ class PrivateLdaTask(LdaTask):
             return None
         axes = self.projection.matrix.shape[1]
         with np.errstate(all="ignore"):
-            head = private.fit_shared_head(total.astype(np.float64), self.task.classes, axes)
+            head = private.fit_shared_head(total.astype(np.float64), self.base.classes, axes)
             head = private.unproject_head(head, self.projection, train.embeddings[train.is_fitted])
         return head if np.isfinite(head[0]).all() else None
 

@@ -22,13 +22,13 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     Teacher,
 )
-from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
+from p2pftl.learning.tasks.classification.extended import ExtendedLearner
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import TrainingPlan
 from p2pftl.twin.security.update_filter import MAX_SIZE
 
 if TYPE_CHECKING:
-    from p2pftl.learning.tasks.classification.task import ClassificationTask
+    from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 GRAM = "regmean.gram."
 PRODUCT = "regmean.product."
@@ -118,13 +118,13 @@ class RegMean(ParameterExtension):
         return replace(plan, shared=(*plan.shared, *sums))
 
     def extend_task(
-        self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
-    ) -> RegMeanTask:
-        return RegMeanTask(task, self, layout)
+        self, task: ClassificationLearner, layout: ParameterLayout, setup: TwinSetup
+    ) -> RegMeanLearner:
+        return RegMeanLearner(task, self, layout)
 
 
 @dataclass(frozen=True)
-class RegMeanTask(ExtendedParametersTask[RegMean]):
+class RegMeanLearner(ExtendedLearner[RegMean]):
     """The vector is [model | sums]; the sums are 0 except between training and the round's end."""
 
     def train_locally(
@@ -147,7 +147,7 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
     def attach_sums(self, model: Vector, round: int, data: CurrentData) -> Vector:
         """Return the vector of a local model with the twin's sums."""
         tensors = self.layout.unflatten(self._pad(model))
-        changes = self.task.layout.unflatten(model - self.task.start)
+        changes = self.base.layout.unflatten(model - self.base.start)
         if (grams := self._measure_grams(model, round, data)) is None:
             return self._pad(model)
         for name in self._list_layers(round):
@@ -162,9 +162,9 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
 
     def merge_layers(self, vector: Vector, round: int) -> FinishedModel:
         """Return the model, without sums, that follows from the mean of the twins' vectors."""
-        layout = self.task.layout
+        layout = self.base.layout
         tensors = self.layout.unflatten(vector)
-        start = layout.unflatten(self.task.start)
+        start = layout.unflatten(self.base.start)
         for name in self._list_layers(round):
             gram = tensors[GRAM + name]
             product = tensors[PRODUCT + name]
@@ -183,20 +183,20 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
     ) -> FinishedModel:
         """Put the merged weights into the model, and forget the sums."""
         model, problem = self.merge_layers(vector, round)
-        if isinstance(self.task, FinishingTask):
-            model = self.task.finish_round(model, round, data, is_last=is_last).vector
+        if isinstance(self.base, FinishingTask):
+            model = self.base.finish_round(model, round, data, is_last=is_last).vector
         return FinishedModel(self._pad(model), problem)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Any:
         """Return the metrics of the merged model; the cloud's vector still has its sums."""
-        return self.task.score(self.merge_layers(vector, round).vector, split, data, round)
+        return self.base.score(self.merge_layers(vector, round).vector, split, data, round)
 
     def _pad(self, model: Vector) -> Vector:
         return np.pad(model, (0, self.layout.size - len(model)))
 
     def _list_layers(self, round: int) -> list[str]:
         sums = {*self.layout.extra_names}
-        return [name for name in self.task.training_plan(round).shared if GRAM + name in sums]
+        return [name for name in self.base.training_plan(round).shared if GRAM + name in sums]
 
     def _measure_grams(
         self, model: Vector, round: int, data: CurrentData
@@ -204,8 +204,8 @@ class RegMeanTask(ExtendedParametersTask[RegMean]):
         """Return X^T X [groups, d, d] of each layer, over the images that may be sent, if any."""
         from p2pftl.learning.networks.layer_inputs import GramRecorder  # imports torch
 
-        task = self.task
-        cohort = self.task.cohort("train", data)
+        task = self.base
+        cohort = self.base.cohort("train", data)
         everyone = np.ones(len(cohort), np.bool_)
         rows = np.flatnonzero(task.ledger.select_exact(cohort, everyone, self.policy.min_patients))
         if not len(rows):

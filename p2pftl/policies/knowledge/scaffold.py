@@ -29,7 +29,7 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     Teacher,
 )
-from p2pftl.learning.tasks.classification.extended import ExtendedParametersTask
+from p2pftl.learning.tasks.classification.extended import ExtendedLearner
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import (
     Phase,
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from p2pftl.learning.networks.flat_module import FlatModule
-    from p2pftl.learning.tasks.classification.task import ClassificationTask
+    from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 OWN_PREFIX = "control.own."
 MEAN_PREFIX = "control.mean."
@@ -95,13 +95,13 @@ class Scaffold(ParameterExtension):
         return seen
 
     def extend_task(
-        self, task: ClassificationTask, layout: ParameterLayout, setup: TwinSetup
-    ) -> ScaffoldTask:
-        return ScaffoldTask(task, self, layout)
+        self, task: ClassificationLearner, layout: ParameterLayout, setup: TwinSetup
+    ) -> ScaffoldLearner:
+        return ScaffoldLearner(task, self, layout)
 
 
 @dataclass(frozen=True)
-class ScaffoldTask(ExtendedParametersTask[Scaffold]):
+class ScaffoldLearner(ExtendedLearner[Scaffold]):
     """The vector is [model | c_i | c]; the last part is c_i when it is sent, c after a merge."""
 
     def train_locally(
@@ -121,7 +121,7 @@ class ScaffoldTask(ExtendedParametersTask[Scaffold]):
         """
         from p2pftl.learning.distillation.losses import train_with_distillation  # imports torch
 
-        task = self.task
+        task = self.base
         start, controls = self.split_vector(vector)
         own, mean = np.split(controls, 2)
         student = task.make_student(start, round, data, task.model)
@@ -130,7 +130,7 @@ class ScaffoldTask(ExtendedParametersTask[Scaffold]):
         result = train_with_distillation(student, loss, plan, task.transfer, optimizer_state)
         trained = task.layout.ranges(set(result.trained) - task.model.statistics)
         gradient = (start - result.vector) / np.float32(
-            sum_step_lengths(student.recipe, result.steps)
+            sum_step_lengths(student.training_config, result.steps)
         )
         own = scatter_ranges(own, trained, gather_ranges(own - mean + gradient, trained))
         return replace(
@@ -164,7 +164,7 @@ class LinearCorrection(NoDistillation):
         return loss
 
 
-def sum_step_lengths(recipe: TrainingConfig, steps: int) -> float:
+def sum_step_lengths(training_config: TrainingConfig, steps: int) -> float:
     """Return how far `steps` steps of SGD move along a constant gradient of length 1."""
-    beta: float = recipe.optimizer_arguments["momentum"]
-    return recipe.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))
+    beta: float = training_config.optimizer_arguments["momentum"]
+    return training_config.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))

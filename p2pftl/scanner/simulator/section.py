@@ -133,15 +133,15 @@ def _check_faults(
 
 
 def list_invisible_faults(
-    scenario: Any, world: SimulatedNetwork, catalogue: Catalogue
+    scenario: Any, simulated_network: SimulatedNetwork, catalogue: Catalogue
 ) -> list[str]:
     """Return a note for each fault of a scanner that no image will show."""
     if scenario.arrivals is None:
         return [
             f"no image shows the {fault.kind} of {fault.twin}: without `arrivals` no study is"
             " acquired after it"
-            for name in world.topology.names
-            for fault in world.device_faults(name)
+            for name in simulated_network.topology.names
+            for fault in simulated_network.device_faults(name)
             if affects_images(fault.kind, fault.params)
         ]
     if scenario.device is not None and catalogue.unit != "HU":

@@ -16,7 +16,7 @@ from pydicom import dcmread
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes import case_reader
-from p2pftl.data.volumes.accounts import Fate
+from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
 from tests.data.volumes.drawn_case import (
     Contour,
@@ -51,7 +51,7 @@ class Read:
         self.catalogue = source.list_samples({}, 0)
         self.cohort = source.read(self.catalogue.samples)
 
-    def note(self, fate: Fate) -> str:
+    def note(self, fate: VoxelOutcome) -> str:
         """Return the counts in the note on a fate, "" if there is none."""
         return "".join(note.partition(f"{fate}: ")[2] for note in self.catalogue.notes)
 
@@ -117,7 +117,7 @@ def test_a_value_that_nnunet_does_not_list_is_refused(tmp_path: Path) -> None:
 def test_any_value_is_a_structure_or_is_counted(tmp_path: Path, value: int, dtype: str) -> None:
     write_case(tmp_path, labels=np.where(LESION, value, LABELS.astype(int)).astype(dtype))
     read = Read(tmp_path, NUMBERS)
-    assert read.note(Fate.UNLISTED) == f"value {value} (18)"
+    assert read.note(VoxelOutcome.UNLISTED) == f"value {value} (18)"
     assert any(note.startswith("E333") and "lesion" in note for note in read.catalogue.notes)
     assert np.array_equal(Read(tmp_path, NUMBERS | {"lesion": str(value)}).cohort.masks[0], LABELS)
 
@@ -126,7 +126,7 @@ def test_a_structure_that_some_masks_lack_is_noted_unless_it_is_complete(tmp_pat
     write_case(tmp_path, 0, organ=ORGAN & ~LESION, lesion=LESION)
     write_case(tmp_path, 1, organ=ORGAN, Laesion=LESION)
     read = Read(tmp_path, NAMES)
-    assert read.note(Fate.UNMATCHED) == "1"
+    assert read.note(VoxelOutcome.UNMATCHED) == "1"
     assert read.catalogue.notes[-1].startswith("E345 1 of 2 volumes")
     assert read.catalogue.notes[-1].endswith("lesion (1)")
     assert "E345" not in str(Read(tmp_path, NAMES, complete=("lesion",)).catalogue.notes)
@@ -150,15 +150,15 @@ def test_what_is_no_label_map_is_refused(tmp_path: Path, values: np.ndarray) -> 
 def test_the_file_of_a_structure_may_have_several_values(tmp_path: Path) -> None:
     write_case(tmp_path, organ=np.where(ORGAN, LABELS, np.int16(-1)))
     read = Read(tmp_path, {"organ": "organ"})
-    assert (read.size(), read.note(Fate.MANY_VALUES)) == (384, "organ (1)")
-    assert read.note(Fate.UNLISTED) == "value -1 (1,664)"
+    assert (read.size(), read.note(VoxelOutcome.MANY_VALUES)) == (384, "organ (1)")
+    assert read.note(VoxelOutcome.UNLISTED) == "value -1 (1,664)"
 
 
 def test_masks_of_one_structure_are_joined(tmp_path: Path) -> None:
     write_case(tmp_path, organ=ORGAN, lesion=LESION)
     read = Read(tmp_path, {"both": "organ|lesion"})
-    assert (read.size(), read.note(Fate.JOINED)) == (384, "both (1)")
-    assert read.note(Fate.REPEATED) == "both 18 of 402"
+    assert (read.size(), read.note(VoxelOutcome.JOINED)) == (384, "both (1)")
+    assert read.note(VoxelOutcome.REPEATED) == "both 18 of 402"
 
 
 @pytest.mark.parametrize("order", [("organ", "lesion"), ("lesion", "organ")])
@@ -169,7 +169,7 @@ def test_a_lesion_inside_an_organ_keeps_its_voxels(
     masks = {"organ": ORGAN, "lesion": LESION} if patterns is NAMES else {"labels": LABELS}
     write_case(tmp_path, 0, **masks)
     read = Read(tmp_path, {name: patterns[name] for name in order})
-    assert read.note(Fate.COVERED) == "organ 18 of 384"
+    assert read.note(VoxelOutcome.COVERED) == "organ 18 of 384"
     organ, lesion = (np.uint8(order.index(name) + 1) for name in NAMES)
     perfect = np.where(LESION, lesion, ORGAN * organ)
     assert np.array_equal(read.cohort.masks[0], perfect)
@@ -233,7 +233,10 @@ def test_a_nodule_that_vanishes_on_the_grid_stays_in_the_score(tmp_path: Path) -
     nodule[0, 0, 0] = True
     write_case(tmp_path, lesion=nodule)
     read = Read(tmp_path, {"lesion": "lesion"}, spacing=(12, 12, 12))
-    assert (read.note(Fate.VANISHED), read.note(Fate.RESAMPLED)) == ("lesion (1)", "lesion 1 of 1")
+    assert (read.note(VoxelOutcome.VANISHED), read.note(VoxelOutcome.RESAMPLED)) == (
+        "lesion (1)",
+        "lesion 1 of 1",
+    )
     scores = read.score(read.cohort.masks[0])
     assert (scores["dice"], scores["lesion_sensitivity"]) == (0, 0)
 
@@ -243,29 +246,44 @@ def test_structures_that_a_table_leaves_out_hide_no_other(tmp_path: Path) -> Non
     (tmp_path / "cases.csv").write_text("image,mask,structures\n0,0,organ")
     read = Read(tmp_path / "cases.csv", NAMES)
     assert np.array_equal(read.cohort.masks[0], ORGAN)
-    assert read.note(Fate.UNCHECKED) == "lesion 18 of 18"
+    assert read.note(VoxelOutcome.UNCHECKED) == "lesion 18 of 18"
 
 
 @pytest.mark.parametrize(
     ("contours", "size", "fate", "counts"),
     [
-        ([outline(2, *SQUARE), outline(2, (3, 5), (3, 5))], 12, Fate.CROSSING, ""),
-        ([outline(2, *SQUARE)] * 2, 16, Fate.REPEATED, "lesion 16 of 32"),
-        ([outline(2, *SQUARE), outline(2, (4, 8), (4, 8))], 28, Fate.CROSSING, "lesion (1)"),
-        ([outline(2, s, s, "CLOSEDPLANAR_XOR") for s in ((2, 6), (4, 8))], 24, Fate.CROSSING, ""),
-        ([outline(2, *SQUARE), ("POINT", [(2, 2, 2)])], 16, Fate.NO_AREA, "lesion (1)"),
-        ([outline(2, *SQUARE), outline(3, *SQUARE, "OPEN_PLANAR")], 16, Fate.NO_AREA, "lesion (1)"),
-        ([outline(k, *SQUARE) for k in (1.5, 2.5, 3.5)], 48, Fate.BETWEEN, "lesion (3)"),
-        ([outline(k, *SQUARE) for k in (2, 2.3)], 16, Fate.REPEATED, "lesion 16 of 32"),
-        ([outline(k, *SQUARE) for k in (2, 4, 6)], 48, Fate.SPARSE, "lesion (1)"),
-        ([outline(k, *SQUARE) for k in (2, 3, 5)], 48, Fate.SPARSE, "lesion (1)"),
-        ([outline(2, (-2, 2), (14, 18))], 4, Fate.OUTSIDE, "lesion 12 of 16"),
-        ([outline(2, (3.6, 3.9), (3.6, 3.9))], 1, Fate.TINY, "lesion (1)"),
+        ([outline(2, *SQUARE), outline(2, (3, 5), (3, 5))], 12, VoxelOutcome.CROSSING, ""),
+        ([outline(2, *SQUARE)] * 2, 16, VoxelOutcome.REPEATED, "lesion 16 of 32"),
+        (
+            [outline(2, *SQUARE), outline(2, (4, 8), (4, 8))],
+            28,
+            VoxelOutcome.CROSSING,
+            "lesion (1)",
+        ),
+        (
+            [outline(2, s, s, "CLOSEDPLANAR_XOR") for s in ((2, 6), (4, 8))],
+            24,
+            VoxelOutcome.CROSSING,
+            "",
+        ),
+        ([outline(2, *SQUARE), ("POINT", [(2, 2, 2)])], 16, VoxelOutcome.NO_AREA, "lesion (1)"),
+        (
+            [outline(2, *SQUARE), outline(3, *SQUARE, "OPEN_PLANAR")],
+            16,
+            VoxelOutcome.NO_AREA,
+            "lesion (1)",
+        ),
+        ([outline(k, *SQUARE) for k in (1.5, 2.5, 3.5)], 48, VoxelOutcome.BETWEEN, "lesion (3)"),
+        ([outline(k, *SQUARE) for k in (2, 2.3)], 16, VoxelOutcome.REPEATED, "lesion 16 of 32"),
+        ([outline(k, *SQUARE) for k in (2, 4, 6)], 48, VoxelOutcome.SPARSE, "lesion (1)"),
+        ([outline(k, *SQUARE) for k in (2, 3, 5)], 48, VoxelOutcome.SPARSE, "lesion (1)"),
+        ([outline(2, (-2, 2), (14, 18))], 4, VoxelOutcome.OUTSIDE, "lesion 12 of 16"),
+        ([outline(2, (3.6, 3.9), (3.6, 3.9))], 1, VoxelOutcome.TINY, "lesion (1)"),
     ],
     ids="hole twice crossing xor point open between thinner sparse gap outside tiny".split(),  # noqa: SIM905
 )
 def test_contours_are_read_or_counted(
-    tmp_path: Path, contours: list[Contour], size: int, fate: Fate, counts: str
+    tmp_path: Path, contours: list[Contour], size: int, fate: VoxelOutcome, counts: str
 ) -> None:
     read = read_contours(tmp_path, *contours)
     assert (read.size(), read.note(fate)) == (size, counts)
@@ -275,7 +293,7 @@ def test_a_region_without_a_contour_in_a_slice_is_unknown(tmp_path: Path) -> Non
     upright = "CLOSED_PLANAR", [(1, 2, 2), (5, 2, 2), (5, 2, 6), (1, 2, 6)]
     read = read_contours(tmp_path, upright, ("OPEN_NONPLANAR", upright[1]))
     assert read.cohort.contoured.tolist() == [[False, True]]
-    assert read.note(Fate.NO_AREA) == "lesion (2)"
+    assert read.note(VoxelOutcome.NO_AREA) == "lesion (2)"
 
 
 @pytest.mark.parametrize("contour", [outline(8, *SQUARE), outline(2, (20, 24), (2, 6))])
@@ -286,7 +304,7 @@ def test_contours_that_miss_the_volume_are_refused(tmp_path: Path, contour: Cont
 
 def test_fractions_of_a_segment_count_from_one_half(tmp_path: Path) -> None:
     read = read_segments(tmp_path, LABELS * 0.3, Layout(), "FRACTIONAL")
-    assert (read.size(), read.note(Fate.FAINT)) == (18, "lesion 366 of 384")
+    assert (read.size(), read.note(VoxelOutcome.FAINT)) == (18, "lesion 366 of 384")
 
 
 def test_a_seg_may_be_a_label_map(tmp_path: Path) -> None:
@@ -297,7 +315,7 @@ def test_a_seg_may_be_a_label_map(tmp_path: Path) -> None:
 
 def test_frames_may_be_larger_than_the_slices(tmp_path: Path) -> None:
     read = read_segments(tmp_path, np.ones((8, 16, 20), bool))
-    assert read.note(Fate.OUTSIDE) == "lesion 512 of 2,560"
+    assert read.note(VoxelOutcome.OUTSIDE) == "lesion 512 of 2,560"
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.data.volumes.accounts import LOSSES, Fate
+from p2pftl.data.volumes.accounts import LOSSES, VoxelOutcome
 from p2pftl.data.volumes.case_reader import CaseDecoder, find_case_files
 from p2pftl.data.volumes.cases import list_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
@@ -128,14 +128,16 @@ def check_account(drawing: Drawing, root: Path) -> None:
     original = decoder.get_original(decoded, patterns)
     truth, restored = original.paint(), original.restore(decoded.arrays["labels"])
     for number, (name, mask) in enumerate(drawing.masks.items(), 1):
-        count = {fate: decoded.facts.account.get(fate.name, {}).get(name, 0) for fate in Fate}
+        count = {
+            fate: decoded.facts.account.get(fate.name, {}).get(name, 0) for fate in VoxelOutcome
+        }
         own = drawing.labels == number
-        assert count[Fate.IN_FILE] == mask.sum() == original.regions[number].size
-        assert count[Fate.KEPT] + sum(count[loss] for loss in LOSSES) == mask.sum()
-        assert count[Fate.COVERED] == (mask & ~own).sum()
-        assert count[Fate.CUT_OFF] == own[:, 0].sum()
-        assert count[Fate.KEPT] == ((truth == number) & (restored == number)).sum()
-        assert count[Fate.VANISHED] or number in decoded.arrays["labels"]
+        assert count[VoxelOutcome.IN_FILE] == mask.sum() == original.regions[number].size
+        assert count[VoxelOutcome.KEPT] + sum(count[loss] for loss in LOSSES) == mask.sum()
+        assert count[VoxelOutcome.COVERED] == (mask & ~own).sum()
+        assert count[VoxelOutcome.CUT_OFF] == own[:, 0].sum()
+        assert count[VoxelOutcome.KEPT] == ((truth == number) & (restored == number)).sum()
+        assert count[VoxelOutcome.VANISHED] or number in decoded.arrays["labels"]
 
 
 @pytest.mark.parametrize("examples", [2, pytest.param(60, marks=pytest.mark.slow)])

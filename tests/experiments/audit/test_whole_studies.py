@@ -14,7 +14,7 @@ from p2pftl.experiments.audit.release_attacks import Part, View, attack_by_lever
 from p2pftl.experiments.audit.senders import read_senders
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.learning.privacy.settings import group_privacy_units
-from p2pftl.learning.tasks.local_task import LocalTask
+from p2pftl.learning.tasks.learner import Learner
 from tests.experiments.audit.test_release_attacks import audit_lda
 from tests.experiments.runner.end_to_end.test_whole_studies import train, write_archive
 
@@ -56,7 +56,7 @@ def test_a_study_has_the_loss_of_its_key_slices(data: dict[str, Any], tmp_path: 
     plan = restore_plan(run.path)
     factory, samples = plan.make_participant_factory(None), plan.shards["ct-01"].train
     task = factory.build_task("ct-01", {"train": factory.read_samples("ct-01", samples)})
-    assert isinstance(task, LocalTask)
+    assert isinstance(task, Learner)
     patients = group_privacy_units(samples, "patient")
     labels = np.array([samples[rows[0]].label for rows in patients])
     candidates = Candidates(task, patients, np.ones(len(patients), np.bool_), labels, None)

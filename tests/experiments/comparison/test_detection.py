@@ -27,7 +27,7 @@ from p2pftl.experiments.comparison.output.result_files import (
     format_summary_csv,
     list_terminal_lines,
 )
-from p2pftl.experiments.comparison.run_matrix import Cell, Variant, load_variants
+from p2pftl.experiments.comparison.run_matrix import RunSpec, Variant, load_variants
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.tasks.detection.policy import DETECTION_METRICS
 from p2pftl.reporting.results.summary import RunSummary
@@ -173,7 +173,7 @@ def test_stages_stand_on_the_same_footing_and_another_width_does_not(
     file: Path, tmp_path: Path
 ) -> None:
     rows = load_variants(file, ())
-    found = [Cell(row.name, 1, row.scenario, "", tmp_path) for row in rows]
+    found = [RunSpec(row.name, 1, row.scenario, "", tmp_path) for row in rows]
     apart = check_fairness(found, "gossip", {})
     assert apart["gossip"] == []
     assert apart["single"] == ["has task.stages 1 instead of 3"]
@@ -200,6 +200,6 @@ def test_the_bounds_of_a_detector_hold_the_same_boxes(file: Path) -> None:
 
 
 def test_the_screen_names_what_it_shows(file: Path, tmp_path: Path) -> None:
-    cell = Cell("gossip", 1, load_variants(file, ())[0].scenario, "", tmp_path)
+    cell = RunSpec("gossip", 1, load_variants(file, ())[0].scenario, "", tmp_path)
     assert ComparisonProgress([cell], 1, quiet=True).headline_metric == DETECTION_METRICS.leading
     assert ComparisonOptions(file).kind == "comparison"

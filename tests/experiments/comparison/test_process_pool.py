@@ -21,7 +21,7 @@ from p2pftl.cli.main import app
 from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.process_pool import FinishedProcess, RunProcessPool
-from p2pftl.experiments.comparison.run_matrix import Cell
+from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import Plan, compile_plan
@@ -49,13 +49,13 @@ def run_pool_command(*arguments: object) -> tuple[int, str, str]:
 
 
 @pytest.fixture
-def bad(tmp_path: Path) -> list[Cell]:
+def bad(tmp_path: Path) -> list[RunSpec]:
     """Runs that fail at once."""
     file = tmp_path / "tiny.yaml"
     file.write_text(TINY, encoding="utf-8")
     scenario = load_scenario(file)
     return [
-        Cell(
+        RunSpec(
             "gossip",
             seed,
             scenario,
@@ -68,7 +68,7 @@ def bad(tmp_path: Path) -> list[Cell]:
 
 @pytest.mark.slow
 def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
-    bad: list[Cell], tmp_path: Path
+    bad: list[RunSpec], tmp_path: Path
 ) -> None:
     ended: list[FinishedProcess] = []
     most = 0
@@ -86,7 +86,7 @@ def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
 
 
 def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
-    bad: list[Cell], tmp_path: Path
+    bad: list[RunSpec], tmp_path: Path
 ) -> None:
     with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
         works = RunProcessPool("local", 2, lock.fileno())
@@ -106,7 +106,7 @@ def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_lines_say_what_ended(bad: list[Cell], capsys: pytest.CaptureFixture[str]) -> None:
+def test_lines_say_what_ended(bad: list[RunSpec], capsys: pytest.CaptureFixture[str]) -> None:
     with ComparisonProgress(bad, 1, quiet=False) as screen:
         screen(bad[:1], None)
         screen(bad[1:], FinishedProcess(bad[0], "failed", "E109 no such key", 3.0))
@@ -116,7 +116,7 @@ def test_lines_say_what_ended(bad: list[Cell], capsys: pytest.CaptureFixture[str
     ]
 
 
-def test_a_terminal_shows_a_table(bad: list[Cell]) -> None:
+def test_a_terminal_shows_a_table(bad: list[RunSpec]) -> None:
     from rich.console import Console
 
     console = Console(force_terminal=True, width=80, record=True, _environ={})

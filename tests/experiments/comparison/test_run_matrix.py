@@ -11,7 +11,7 @@ import pytest
 from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.experiments.comparison.bounds import apply_seed
 from p2pftl.experiments.comparison.run_matrix import (
-    Cell,
+    RunSpec,
     build_cells,
     choose_seeds,
     expand_grid,
@@ -166,11 +166,11 @@ def test_a_grid_that_cannot_be_is_refused(tiny: Path, axes: list[str], code: str
         expand_grid(tiny, (), axes)
 
 
-def all_of(tiny: Path, out: Path, chosen: tuple[int, ...] = (1, 2)) -> list[Cell]:
+def all_of(tiny: Path, out: Path, chosen: tuple[int, ...] = (1, 2)) -> list[RunSpec]:
     return build_cells(load_variants(tiny, ()), chosen, out, apply_seed)
 
 
-def finish(cell: Cell, status: str = "done") -> None:
+def finish(cell: RunSpec, status: str = "done") -> None:
     cell.prepare_folder()
     (cell.folder / "scenario.yaml").write_text(cell.scenario_text, encoding="utf-8")
     (cell.folder / "summary.json").write_text(json.dumps({"status": status}), encoding="utf-8")
@@ -192,7 +192,7 @@ def test_cells_are_variants_times_seeds_and_lie_apart(tiny: Path, tmp_path: Path
     assert load_back(found[1], tmp_path) == found[1].scenario
 
 
-def load_back(cell: Cell, folder: Path) -> object:
+def load_back(cell: RunSpec, folder: Path) -> object:
     file = folder / "back.yaml"
     file.write_text(cell.scenario_text, encoding="utf-8")
     return load_scenario(file)

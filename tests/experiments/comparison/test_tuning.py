@@ -11,7 +11,7 @@ from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.experiments.comparison.bounds import apply_seed
 from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
-from p2pftl.experiments.comparison.run_matrix import Cell, build_cells, load_variants
+from p2pftl.experiments.comparison.run_matrix import RunSpec, build_cells, load_variants
 from p2pftl.experiments.comparison.tuning import (
     Trial,
     choose_settings,
@@ -43,7 +43,7 @@ def plan_trials(file: Path, *settings: str) -> dict[str, list[Trial]]:
     return {row.name: make_trials(row, tuning, folder) for row in load_variants(file, settings)}
 
 
-def finish(cell: Cell, accuracy: float, loss: float) -> None:
+def finish(cell: RunSpec, accuracy: float, loss: float) -> None:
     """Write what a finished run leaves."""
     cell.folder.mkdir(parents=True)
     (cell.folder / "scenario.yaml").write_text(cell.scenario_text, encoding="utf-8")

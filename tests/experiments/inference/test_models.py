@@ -32,7 +32,7 @@ from tests.experiments.inference.conftest import describe_pictures, list_test_fi
 ROOT = Path(__file__).parents[3]
 
 
-def extract_recipe() -> str:
+def extract_training_config() -> str:
     """Return the lines of docs/how-to/predict.md that use a model without p2pftl."""
     return (
         (ROOT / "docs/how-to/predict.md").read_text().split("```python alone\n")[1].split("```")[0]
@@ -196,7 +196,7 @@ def test_the_recipe_of_the_page_works_in_a_process_without_p2pftl(
     data = describe_pictures(pictures)
     twin = train(tmp_path / "runs/first", data, model="squeezenet1_1").twin("ct-01")
     shutil.copy(pictures / "clear/0.png", tmp_path / "slice.png")
-    program = f"import sys; sys.modules['p2pftl'] = None\n{extract_recipe()}"
+    program = f"import sys; sys.modules['p2pftl'] = None\n{extract_training_config()}"
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True
     )

@@ -80,7 +80,7 @@ def play_with_stop(
         shuffle: seed of the order of steps and deliveries
     """
     events: list[Event] = []
-    history, scripted = CheckpointHistory(folder), incident_events(run.world.timeline())
+    history, scripted = CheckpointHistory(folder), incident_events(run.simulated_network.timeline())
     scheduler: Scheduler | None = None
     while True:
         if scheduler is None or steps is not None:
@@ -89,7 +89,7 @@ def play_with_stop(
             names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
             asked = iter(range(steps or 1_000_000))
             scheduler = Scheduler(
-                run.world,
+                run.simulated_network,
                 executor,
                 executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint),
                 scripted,

@@ -108,7 +108,7 @@ def test_without_a_barrier_only_messages_of_the_last_round_may_all_be_late() -> 
 )
 def test_no_scripted_storm_is_a_failure(tmp_path: Path, run: Callable[..., Toy], pace: Any) -> None:
     made = run(pace=pace)
-    fold = ExchangeCheck(lockstep=pace.lockstep, incidents=made.world.incidents)
+    fold = ExchangeCheck(lockstep=pace.lockstep, incidents=made.simulated_network.incidents)
     outcome = conduct(made, LocalExecutor(), tmp_path, watch=fold)
     assert outcome.of(MessageRefused)
     assert fold.reasons == []

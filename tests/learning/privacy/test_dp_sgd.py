@@ -34,7 +34,7 @@ ONE_STEP = TrainingConfig(lr=1.0, momentum=0.0, batch=12)
 
 def train_locally(
     cohort: Cohort = COHORT,
-    recipe: TrainingConfig = ONE_STEP,
+    training_config: TrainingConfig = ONE_STEP,
     transfer: Transfer = Full(),
     *,
     clip: float = 1.0,
@@ -45,8 +45,10 @@ def train_locally(
     units: Any = PATIENTS,
 ) -> TrainingResult:
     mechanism = GaussianMechanism(Privacy(noise=1, clip=clip), units, rate, noise)
-    made = objective(uncached(MODEL), Classification(), cohort, recipe, KEY)
-    private = PrivateTraining(MODEL, made, recipe, transfer, KEY, mechanism, NoiseSource(key))
+    made = objective(uncached(MODEL), Classification(), cohort, training_config, KEY)
+    private = PrivateTraining(
+        MODEL, made, training_config, transfer, KEY, mechanism, NoiseSource(key)
+    )
     return private.run(START, transfer.plan(0, LAYOUT))
 
 
@@ -56,18 +58,21 @@ class FixedProx(FedProx):
 
 @pytest.mark.parametrize("transfer", [Head(), FixedProx(mu=5.0)])
 def test_without_noise_and_clipping_it_is_plain_training(transfer: Transfer) -> None:
-    recipe, plan = replace(ONE_STEP, lr=0.1, epochs=2), transfer.plan(0, LAYOUT)
-    plain = fit_model(MODEL, START, COHORT, recipe, plan, transfer, seed=1, twin="a", round=0)
-    private = train_locally(recipe=recipe, transfer=transfer, clip=1e6)
+    training_config, plan = replace(ONE_STEP, lr=0.1, epochs=2), transfer.plan(0, LAYOUT)
+    plain = fit_model(
+        MODEL, START, COHORT, training_config, plan, transfer, seed=1, twin="a", round=0
+    )
+    private = train_locally(training_config=training_config, transfer=transfer, clip=1e6)
     assert np.allclose(private.vector, plain.vector, atol=1e-3 * np.abs(plain.vector - START).max())
     assert private.loss == pytest.approx(plain.loss, rel=1e-4)
 
 
 @pytest.mark.parametrize("batch", [12, 2], ids=["vmap", "in parts"])
 def test_a_patient_with_all_images_moves_the_model_by_the_clip_and_no_more(batch: int) -> None:
-    recipe = replace(ONE_STEP, batch=batch, steps=1)
+    training_config = replace(ONE_STEP, batch=batch, steps=1)
     with_all, without = (
-        train_locally(recipe=recipe, clip=0.01, units=u) for u in (PATIENTS, PATIENTS[1:])
+        train_locally(training_config=training_config, clip=0.01, units=u)
+        for u in (PATIENTS, PATIENTS[1:])
     )
     difference = 4 * (with_all.vector - START) - 3 * (without.vector - START)
     assert np.linalg.norm(difference) == pytest.approx(0.01, rel=0.01)
@@ -84,7 +89,7 @@ def test_norm_statistics_never_learn_of_patients() -> None:
 @pytest.mark.parametrize("key", [KEY, None], ids=["seed", "system"])
 def test_an_empty_batch_is_noise_of_the_promised_spread(key: Any) -> None:
     result = train_locally(
-        recipe=replace(ONE_STEP, lr=1e-9), clip=3.0, noise=2.0, rate=1e-9, key=key
+        training_config=replace(ONE_STEP, lr=1e-9), clip=3.0, noise=2.0, rate=1e-9, key=key
     )
     moved = gather_ranges(result.vector - START, LAYOUT.ranges(result.trained))
     assert (result.samples, result.steps) == (0, 1)
@@ -101,7 +106,7 @@ def test_only_seeded_noise_comes_again() -> None:
 def test_patients_come_into_batches_independently(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(UnitGradients, "iterate", lambda _, units: sizes.append(len(units)) or ())
-    train_locally(recipe=replace(ONE_STEP, steps=600), transfer=Head(), rate=0.25)
+    train_locally(training_config=replace(ONE_STEP, steps=600), transfer=Head(), rate=0.25)
     assert np.mean(sizes) == pytest.approx(4 * 0.25, abs=0.1)
     assert np.var(sizes) == pytest.approx(4 * 0.25 * 0.75, abs=0.15)
 

@@ -28,7 +28,7 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
         name="ct-01",
         data=DataShape(("size",), cohort.pixels.shape[1], ModelSpec(backbone)),
         cohorts={"train": cohort},
-        recipe=TrainingConfig(lr=0.001, batch=4, epochs=2),
+        training_config=TrainingConfig(lr=0.001, batch=4, epochs=2),
         transfer=Head(),
         seed=1,
         compute=Compute(device="cpu"),

@@ -49,12 +49,12 @@ def make_images(count: int) -> Cohort:
 
 def build(policy: Brightness | None = None, batch: int = 8, images: int = 24) -> Task:
     cohorts = {"train": make_images(images), "validation": make_images(0), "test": make_images(10)}
-    recipe = TrainingConfig(lr=0.5, batch=batch, epochs=10, shift=1, flip=True)
+    training_config = TrainingConfig(lr=0.5, batch=batch, epochs=10, shift=1, flip=True)
     setup = TwinSetup(
         name="ct-01",
         data=DataShape(("dark", "bright"), 8),
         cohorts=cohorts,
-        recipe=recipe,
+        training_config=training_config,
         transfer=Full(),
         seed=7,
         compute=Compute(device="cpu"),

@@ -38,7 +38,7 @@ def swap(caller: StatusBoard, server: StatusBoard) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_one_of_two_copies_stops_and_every_site_knows(sites: Sites, seed: int) -> None:
-    relay, *copies = (sites.make_station(name).board for name in "abb")
+    relay, *copies = (sites.make_transport(name).board for name in "abb")
     for board in random.Random(seed).choices(copies, k=40):
         if not board.is_copy:
             swap(board, relay)
@@ -49,14 +49,14 @@ def test_one_of_two_copies_stops_and_every_site_knows(sites: Sites, seed: int) -
 
 
 def test_one_copy_goes_on_if_both_name_the_other_at_once(sites: Sites) -> None:
-    first, second = (sites.make_station("b").board for _ in range(2))
+    first, second = (sites.make_transport("b").board for _ in range(2))
     for _ in range(4):
         swap(first, second)
     assert first.is_copy != second.is_copy
 
 
 def test_a_copy_with_the_memory_of_the_original_stops(sites: Sites) -> None:
-    relay, original = (sites.make_station(name).board for name in "ab")
+    relay, original = (sites.make_transport(name).board for name in "ab")
     clone = copy.copy(original)
     for board in (original, original, clone, original):
         swap(board, relay)
@@ -64,9 +64,9 @@ def test_a_copy_with_the_memory_of_the_original_stops(sites: Sites) -> None:
 
 
 def test_replayed_statuses_of_earlier_starts_stop_no_node(sites: Sites) -> None:
-    relay, kept = sites.make_station("a").board, []
+    relay, kept = sites.make_transport("a").board, []
     for _ in range(20):
-        board = sites.make_station("b").board
+        board = sites.make_transport("b").board
         for _ in range(2):
             swap(board, relay)
             kept.append(relay.make_swap(1))

@@ -93,8 +93,8 @@ def find_running(desk: Path) -> Terms:
 async def connect(desk: Path) -> AsyncIterator[Remote]:
     """Let south dial north, each in the federation that it has agreed to last."""
     north, members = get_site(desk, "north"), get_present(desk, "north").load_members()
-    station = Sites({"north": north}).make_station("north", members)
-    server = PeerServer(replace(station, proposals=get_store(desk, "north")))
+    transport = Sites({"north": north}).make_transport("north", members)
+    server = PeerServer(replace(transport, proposals=get_store(desk, "north")))
     await server.start(*north.config.bind_address)
     fingerprint = get_present(desk, "south").terms.fingerprint
     remote = Remote(north.make_card(), get_site(desk, "south").identity_file, fingerprint, None)

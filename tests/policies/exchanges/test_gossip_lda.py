@@ -26,7 +26,7 @@ from p2pftl.learning.lda.class_statistics import (
 from p2pftl.learning.transfer import Head, TrainingPlan
 from p2pftl.policies.exchanges.gossip_lda import EQUIVOCATION, RecordExchange, Records
 from p2pftl.policies.exchanges.record_store import HEAD_BYTES, RecordStore
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
 from p2pftl.topology.links import Link
@@ -64,7 +64,7 @@ class Embedded:
 
     studies: Callable[[int], Cohort]
     now: list[Cohort] = field(default_factory=list)
-    layout, classes, recipe, samples = LAYOUT, CLASSES, TrainingConfig(), 40
+    layout, classes, training_config, samples = LAYOUT, CLASSES, TrainingConfig(), 40
 
     def initial_parameters(self) -> Vector:
         return np.zeros(LAYOUT.size, np.float32)
@@ -100,19 +100,30 @@ class Sites(Toy):
     def __call__(self, name: str) -> Twin:
         inner: Any = Embedded(self.studies.get(name, lambda _: draw_site(name)))
         layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
-        task = LdaTask(inner, self.policy, layout, is_normalised=True)
+        task = LdaLearner(inner, self.policy, layout, is_normalised=True)
         exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
         if name in self.forge:
             attack_hooks.present_model = self.forge[name]  # type: ignore[assignment, method-assign]
         return Twin(
-            name, task, self.settings, self.world.topology, self.keys.get_keys(name),
-            exchange=partial(exchange.build, round_trip=partial(self.world.bound_round_trip, name)),
+            name,
+            task,
+            self.settings,
+            self.simulated_network.topology,
+            self.keys.get_keys(name),
+            exchange=partial(
+                exchange.build, round_trip=partial(self.simulated_network.bound_round_trip, name)
+            ),
             attack_hooks=lambda _: attack_hooks,
             description={
-                "train": 40, "validation": 0, "test": 0, "patients": 20, "labels": (), "scanner": {}
+                "train": 40,
+                "validation": 0,
+                "test": 0,
+                "patients": 20,
+                "labels": (),
+                "scanner": {},
             },
-        )  # fmt: skip
+        )
 
 
 def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any) -> Sites:
@@ -179,7 +190,7 @@ def test_one_round_gives_every_twin_the_pooled_head(graph: str, tmp_path: Path) 
 @pytest.mark.slow_after_first
 def test_each_record_reaches_each_twin_once_as_predicted(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=4)
-    cost = Records().predict_cost(run.world.topology.union_graph(), 4, 1000)
+    cost = Records().predict_cost(run.simulated_network.topology.union_graph(), 4, 1000)
     twins = len(run.names)
     assert count_records(play(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
 

@@ -20,7 +20,7 @@ from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.exchanges.gossip_lda import RecordExchange, Records
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask, PrivateLdaTask
+from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner, PrivateLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.incidents import Crash, Join, Leave
@@ -71,18 +71,29 @@ class Sites(Toy):
     def __call__(self, name: str) -> Twin:
         inner: Any = Scored(partial(self.studies, name), name=name)
         layout, exchange = extend_layout(LAYOUT, ModelSpec(), self.policy), Records()
-        task = LdaTask(inner, self.policy, layout)
+        task = LdaLearner(inner, self.policy, layout)
         if self.policy.privacy:
-            task = PrivateLdaTask(inner, self.policy, layout, projection=PROJECTION)
+            task = PrivateLdaLearner(inner, self.policy, layout, projection=PROJECTION)
         keys = self.keys.get_keys(name)
         keys.ring = replace(keys.ring, sites=self.sites)
         return Twin(
-            name, task, self.settings, self.world.topology, keys,
-            exchange=partial(exchange.build, round_trip=partial(self.world.bound_round_trip, name)),
+            name,
+            task,
+            self.settings,
+            self.simulated_network.topology,
+            keys,
+            exchange=partial(
+                exchange.build, round_trip=partial(self.simulated_network.bound_round_trip, name)
+            ),
             description={
-                "train": 40, "validation": 0, "test": 0, "patients": 20, "labels": (), "scanner": {}
+                "train": 40,
+                "validation": 0,
+                "test": 0,
+                "patients": 20,
+                "labels": (),
+                "scanner": {},
             },
-        )  # fmt: skip
+        )
 
 
 def make_sites(kind: str, topology: Any = None, *, own: Any = None, **settings: Any) -> Sites:

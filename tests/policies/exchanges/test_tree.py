@@ -16,7 +16,7 @@ from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
 from p2pftl.policies.exchanges import tree_parts as tree
 from p2pftl.policies.exchanges.tree import SpanningTree
-from p2pftl.policies.exchanges.tree_parts import Part
+from p2pftl.policies.exchanges.tree_parts import PartialMean
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.policies.server.fedavg import average_uploads
@@ -121,7 +121,7 @@ def test_rounds_end_as_with_fedavg_at_the_predicted_cost(policy: Any, tmp_path: 
     outcome = play(run, tmp_path)
     assert_one_model(outcome, run.names, play(served, tmp_path).vectors["ct-01"])
     check_history(outcome, run)
-    cost = SpanningTree().predict_cost(run.world.topology.graph(), 3, MODEL_BYTES)
+    cost = SpanningTree().predict_cost(run.simulated_network.topology.graph(), 3, MODEL_BYTES)
     assert count_models(outcome) == cost.full_messages == 3 * 2 * (len(run.names) - 1)
     assert len(outcome.of(events.MessageSent)) == cost.full_messages + cost.small_messages
 
@@ -138,7 +138,9 @@ def test_a_sweep_may_take_many_deadlines(tmp_path: Path) -> None:
 def test_lost_repeated_and_overtaken_messages_change_nothing(seed: int, tmp_path: Path) -> None:
     link = Link(jitter=0.5, loss=0.2, duplication=0.3, timeout=0.0)
     run = make_run(topologies.Grid(3, 3), link=link)
-    outcome = play(replace(run, world=replace(run.world, seed=seed)), tmp_path)
+    outcome = play(
+        replace(run, simulated_network=replace(run.simulated_network, seed=seed)), tmp_path
+    )
     assert any(event.lost for event in outcome.of(events.MessageSent))
     assert_one_model(outcome, run.names, average_starts(run.names))
 
@@ -179,7 +181,7 @@ def test_a_death_at_any_moment_costs_one_deadline(
 ) -> None:
     """Training ends after 0.55 to 0.9 s, and the mean has come down after 1.35 s."""
     run = make_run()
-    depths = tree.measure_depths(run.world.topology.graph())
+    depths = tree.measure_depths(run.simulated_network.topology.graph())
     wanted = {"root": 0, "relay": 2, "leaf": 4}[dead]
     name = next(name for name in run.names if depths[name] == wanted)
     others = {*run.names} - {name}
@@ -267,7 +269,7 @@ def test_an_impossible_message_is_refused(change: dict[str, Any], code: str | No
     sender, receiver = run(said["sender"]), run("ct-01")
     assert isinstance(sender, Twin)
     payload = tree.pack_payload(
-        said["wave"], said["flags"], Part(said["members"], 0, said["values"])
+        said["wave"], said["flags"], PartialMean(said["members"], 0, said["values"])
     )
     payload = payload[: len(payload) - said["cut"]]
     about = RoundState(0, 0, False, training_samples=said["samples"])

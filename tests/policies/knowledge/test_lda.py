@@ -28,7 +28,7 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, uncached
 
@@ -43,7 +43,7 @@ def number(cohort: Cohort) -> Cohort:
 
 
 COHORTS = {"train": number(blobs(24)), "validation": blobs(0), "test": blobs(40, seed=9)}
-RECIPE = TrainingConfig(lr=0.05, batch=8, epochs=2)
+TRAINING_CONFIG = TrainingConfig(lr=0.05, batch=8, epochs=2)
 
 
 def points(
@@ -58,10 +58,10 @@ def points(
     return centres[labels] + rng.normal(size=(n, width)) @ mix, labels.astype(np.int64)
 
 
-def closed(policy: LdaHead = LdaHead(0.1, "identity")) -> LdaTask:
+def closed(policy: LdaHead = LdaHead(0.1, "identity")) -> LdaLearner:
     """Three classes, of which the blobs are two."""
-    task = build_classifier("ct-01", MODEL, START, COHORTS, RECIPE, Full(), 1, 3)
-    return LdaTask(task, policy, extend_layout(MODEL.layout, SPEC, policy))
+    task = build_classifier("ct-01", MODEL, START, COHORTS, TRAINING_CONFIG, Full(), 1, 3)
+    return LdaLearner(task, policy, extend_layout(MODEL.layout, SPEC, policy))
 
 
 # ---------------------------------------------------------------------- moments
@@ -177,7 +177,7 @@ def test_while_nothing_is_known_the_model_keeps_its_head() -> None:
         ).tobytes()
         == START.tobytes()
     )
-    assert task.score(task.initial_parameters(), "test", CurrentData(), 0) == task.task.score(
+    assert task.score(task.initial_parameters(), "test", CurrentData(), 0) == task.base.score(
         START, "test", CurrentData(), 0
     )
 
@@ -185,7 +185,7 @@ def test_while_nothing_is_known_the_model_keeps_its_head() -> None:
 # ---------------------------------------------------------------------- the task
 
 
-def fitted(task: LdaTask, vector: Vector | None = None, round: int = 0) -> Vector:
+def fitted(task: LdaLearner, vector: Vector | None = None, round: int = 0) -> Vector:
     return task.train_locally(
         task.initial_parameters() if vector is None else vector, round, CurrentData(), None
     ).vector
@@ -195,7 +195,7 @@ def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> 
     task = closed()
     model, known = task.split_vector(fitted(task))
     assert (
-        model.tobytes() == task.task.train_locally(START, 0, CurrentData(), None).vector.tobytes()
+        model.tobytes() == task.base.train_locally(START, 0, CurrentData(), None).vector.tobytes()
     )
     cohort = COHORTS["train"]
     assert np.array_equal(
@@ -214,7 +214,7 @@ def test_statistics_of_trained_layers_are_replaced_in_every_round() -> None:
 
 def test_frozen_features_are_not_trained_and_count_again_only_if_they_change() -> None:
     task = closed()
-    task = replace(task, task=replace(task.task, transfer=Head()))
+    task = replace(task, base=replace(task.base, transfer=Head()))
     first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert task.split_vector(first.vector)[0].tobytes() == START.tobytes()
     assert task.workload(0, CurrentData()).shared == task.layout.extra_names
@@ -249,7 +249,7 @@ def test_what_is_scored_has_the_head_in_closed_form() -> None:
     task = closed()
     vector = fitted(task)
     model, known = task.split_vector(vector)
-    assert task.score(vector, "test", CurrentData(), 0) == task.task.score(
+    assert task.score(vector, "test", CurrentData(), 0) == task.base.score(
         set_head_from_statistics(model, known, MODEL.layout, 0.1),
         "test",
         CurrentData(),
@@ -269,7 +269,7 @@ def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> 
     task, cohort = closed(), blobs(120)
     bright, dark = (np.flatnonzero(cohort.labels == label) for label in (1, 0))
     own = number(Cohort(cohort.pixels[bright], cohort.labels[bright], "grey"))
-    one = replace(task, task=replace(task.task, transfer=Head(), cohorts={**COHORTS, "train": own}))
+    one = replace(task, base=replace(task.base, transfer=Head(), cohorts={**COHORTS, "train": own}))
     heard = compute_class_statistics(
         compute_embeddings(uncached(MODEL), START, cohort)[dark], cohort.labels[dark], 3
     )

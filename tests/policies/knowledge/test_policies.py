@@ -30,7 +30,7 @@ from tests.learning.classifiers import build_student
 
 prepare_torch()
 COHORT = blobs(24)
-RECIPE = TrainingConfig(lr=0.05, momentum=0.9, batch=8)
+TRAINING_CONFIG = TrainingConfig(lr=0.05, momentum=0.9, batch=8)
 LOGITS = torch.tensor([[1.0, -2.0, 0.5], [0.0, 3.0, 1.0]])
 OTHERS = torch.tensor([[0.5, 1.0, -1.0], [2.0, 2.0, 2.0]])
 
@@ -52,7 +52,7 @@ def vector_of(seed: int) -> Vector:
 def pupil_of(
     pair: tuple[FlatModule, FlatModule], own: Vector, cohort: Cohort = COHORT, round: int = 0
 ) -> Student:
-    return build_student(*pair, own, cohort, RECIPE, (1, "ct-01", round))
+    return build_student(*pair, own, cohort, TRAINING_CONFIG, (1, "ct-01", round))
 
 
 def tutor(vector: Vector, name: str = "b", weight: float = 0.5) -> Teacher:
@@ -72,7 +72,7 @@ def learn(
     model.load(company.start)
     model.set_trainable(phase.trained)
     company.begin_phase(phase)
-    own = PhaseOptimizer(model, phase, pupil.recipe)
+    own = PhaseOptimizer(model, phase, pupil.training_config)
     for step in range(steps):
         rows = np.arange(step * batch, (step + 1) * batch) % len(cohort)
         inputs, labels = (
@@ -146,7 +146,9 @@ def test_mutual_learning_is_def_kt_written_by_hand(
         model.load(vector)
         model.set_trainable(model.layout.names)
         return model, torch.optim.SGD(
-            list(model.parameters.values()), lr=RECIPE.lr, momentum=RECIPE.momentum
+            list(model.parameters.values()),
+            lr=TRAINING_CONFIG.lr,
+            momentum=TRAINING_CONFIG.momentum,
         )
 
     (own, own_steps), (received, received_steps) = trainable(one), trainable(other)

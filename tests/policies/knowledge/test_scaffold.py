@@ -9,7 +9,7 @@ from p2pftl.core.params import Vector
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.policies.knowledge.scaffold import Scaffold, ScaffoldTask, sum_step_lengths
+from p2pftl.policies.knowledge.scaffold import Scaffold, ScaffoldLearner, sum_step_lengths
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier
 from tests.learning.unfreezing import FrozenStatistics
@@ -18,11 +18,11 @@ from tests.policies.knowledge.test_lda import COHORTS, MODEL, SPEC, START
 SIZE, NOW = len(START), CurrentData()
 
 
-def scaffold(name: str = "ct-01", **recipe: float) -> ScaffoldTask:
+def scaffold(name: str = "ct-01", **training_config: float) -> ScaffoldLearner:
     cohorts = {**COHORTS, "train": blobs(24, seed=int(name[-1]))}
-    settings = TrainingConfig(batch=24, **{"lr": 0.01, "momentum": 0.0, **recipe})  # type: ignore[arg-type]
+    settings = TrainingConfig(batch=24, **{"lr": 0.01, "momentum": 0.0, **training_config})  # type: ignore[arg-type]
     task = build_classifier(name, MODEL, START, cohorts, settings, FrozenStatistics(), 1, 3)
-    return ScaffoldTask(task, Scaffold(), extend_layout(MODEL.layout, SPEC, Scaffold()))
+    return ScaffoldLearner(task, Scaffold(), extend_layout(MODEL.layout, SPEC, Scaffold()))
 
 
 def parts(vector: Vector) -> tuple[Vector, Vector, Vector]:
@@ -33,16 +33,16 @@ def test_the_first_training_is_a_plain_one_and_its_mean_gradient_is_sent() -> No
     task = scaffold(epochs=4)
     result = task.train_locally(task.initial_parameters(), 0, NOW, None)
     model, own, sent = parts(result.vector)
-    np.testing.assert_array_equal(model, task.task.train_locally(START, 0, NOW, None).vector)
+    np.testing.assert_array_equal(model, task.base.train_locally(START, 0, NOW, None).vector)
     np.testing.assert_allclose(own, (START - model) / (4 * 0.01), rtol=1e-5)
     assert sent.tobytes() == own.tobytes()
-    assert len(task.workload(0, NOW).shared) == 2 * len(task.task.workload(0, NOW).shared)
+    assert len(task.workload(0, NOW).shared) == 2 * len(task.base.workload(0, NOW).shared)
 
 
 def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_gradient() -> None:
     """With one step from x option II gives back the gradient at x, whatever c and c_i are."""
     task = scaffold()
-    gradient = (START - task.task.train_locally(START, 0, NOW, None).vector) / 0.01
+    gradient = (START - task.base.train_locally(START, 0, NOW, None).vector) / 0.01
     rng = np.random.default_rng(1)
     is_trained = np.concatenate(
         [
@@ -59,8 +59,8 @@ def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_grad
 
 
 def test_with_momentum_the_length_of_the_steps_is_counted() -> None:
-    recipe = TrainingConfig(lr=0.1, momentum=0.5)
-    assert sum_step_lengths(recipe, 3) == pytest.approx(0.1 * (1 + 1.5 + 1.75))
+    training_config = TrainingConfig(lr=0.1, momentum=0.5)
+    assert sum_step_lengths(training_config, 3) == pytest.approx(0.1 * (1 + 1.5 + 1.75))
 
 
 def test_two_twins_with_controls_stay_closer_together_than_without() -> None:

@@ -85,9 +85,17 @@ def start(model: FlatModule, cohorts: dict[str, Cohort]) -> Vector:
     vector = model.to_vector()
     for round in range(4):
         lesson = Full().plan(round, model.layout)
-        recipe = TrainingConfig("adam", lr=0.003, batch=16, epochs=3, shift=4, flip=True)
+        training_config = TrainingConfig("adam", lr=0.003, batch=16, epochs=3, shift=4, flip=True)
         vector = fit_model(
-            model, vector, cohorts[SOURCE], recipe, lesson, Full(), seed=3, twin=SOURCE, round=round
+            model,
+            vector,
+            cohorts[SOURCE],
+            training_config,
+            lesson,
+            Full(),
+            seed=3,
+            twin=SOURCE,
+            round=round,
         ).vector
     return vector
 
@@ -108,12 +116,12 @@ def learnt(
     for round in range(rounds):
         uploads = {}
         for name in NAMES:
-            recipe = TrainingConfig(lr=0.02, batch=8, epochs=2)
+            training_config = TrainingConfig(lr=0.02, batch=8, epochs=2)
             done = fit_model(
                 model,
                 models[name],
                 cohorts[name],
-                recipe,
+                training_config,
                 lesson,
                 Head(),
                 seed=3,

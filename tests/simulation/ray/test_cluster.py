@@ -119,7 +119,7 @@ class Elsewhere:
     """A recruit whose third twin's studies are not on its machine."""
 
     def __init__(self, toy: Toy) -> None:
-        self.toy, self.world, self.get_speed = toy, toy.world, toy.get_speed
+        self.toy, self.simulated_network, self.get_speed = toy, toy.simulated_network, toy.get_speed
 
     def __call__(self, name: str) -> Any:
         if name == "ct-03":

@@ -78,7 +78,7 @@ def apart(run: Toy) -> list[tuple[str, ...]]:
 
 def packed(run: Toy) -> list[tuple[str, ...]]:
     """Two crews; whose crash is scripted has a process of its own, as a plan arranges it."""
-    alone = [name for name in run.names if run.world.crashes(name)]
+    alone = [name for name in run.names if run.simulated_network.crashes(name)]
     rest = [name for name in run.names if name not in alone]
     return [tuple(rest[0::2]), tuple(rest[1::2]), *((name,) for name in alone)]
 
@@ -208,7 +208,7 @@ def test_an_actor_gets_only_its_own_private_keys_and_encrypted_messages_give_the
 ) -> None:
     incidents = [Crash("ct-02", 1.57, 0.7)]
     run = toy(FOUR, rounds=5, task=Large, pace=Synchronous(4.0), incidents=incidents)
-    encrypted = TellsItsKeys(replace(run.settings, encrypt=True), run.world, task=Large)
+    encrypted = TellsItsKeys(replace(run.settings, encrypt=True), run.simulated_network, task=Large)
     outcome = conduct(
         encrypted, executor, tmp_path, crews=[["ct-01"], ["ct-02"], ["ct-03", "ct-04"]]
     )
@@ -304,7 +304,7 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
 ) -> None:
     run, reports = toy(FOUR, rounds=6, rate=0.1), iter(range(9))
     scheduler = Scheduler(
-        run.world,
+        run.simulated_network,
         executor,
         executor.start(run, packed(run), CheckpointStore(tmp_path)),
         pause_requested=lambda: next(reports, None) == 8,
@@ -324,7 +324,7 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
 def test_saving_does_not_wait_for_training(executor: RayExecutor, tmp_path: Path) -> None:
     run = toy(FOUR, rounds=2, task=Sleepy)
     first = executor.start(run, apart(run), CheckpointStore(tmp_path))
-    scheduler = Scheduler(run.world, executor, first, pause_requested=lambda: True)
+    scheduler = Scheduler(run.simulated_network, executor, first, pause_requested=lambda: True)
     assert not [event for event in scheduler if isinstance(event, events.TrainingFinished)]
     assert scheduler.paused
     started_at = time.monotonic()
@@ -460,8 +460,8 @@ class Stillborn:
         return self.toy.settings
 
     @property
-    def world(self) -> SimulatedNetwork:
-        return self.toy.world
+    def simulated_network(self) -> SimulatedNetwork:
+        return self.toy.simulated_network
 
     def get_speed(self, name: str) -> float:
         return self.toy.get_speed(name)

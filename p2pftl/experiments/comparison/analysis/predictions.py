@@ -21,7 +21,7 @@ from p2pftl.core.intervals import (
     average_models,
     average_sites,
     estimate_mean_auroc,
-    estimate_share,
+    estimate_proportion,
 )
 from p2pftl.reporting.results.evaluation.predictions import ScoredPredictions
 
@@ -139,9 +139,9 @@ def _estimate_metric(
     """Return a metric as learning/metrics.py defines it, for one-hot classes [N, classes]."""
     hits = truth * predicted
     if metric == "accuracy":
-        return estimate_share(hits.sum(1), truth.sum(1), patients)
+        return estimate_proportion(hits.sum(1), truth.sum(1), patients)
     trials = {"precision": predicted, "f1": (truth + predicted) / 2}.get(metric, truth)
-    by_class = [estimate_share(*pair, patients) for pair in zip(hits.T, trials.T, strict=True)]
+    by_class = [estimate_proportion(*pair, patients) for pair in zip(hits.T, trials.T, strict=True)]
     undefined = None if metric == "balanced_accuracy" else Estimate(0.0, np.zeros(1), 0, lowest=0.0)
     return average_estimates([one or undefined for one in by_class])
 

@@ -10,7 +10,7 @@ from rich.live import Live
 
 from p2pftl.core.metrics import MetricSet
 from p2pftl.experiments.comparison.process_pool import FinishedProcess
-from p2pftl.experiments.comparison.run_matrix import Cell
+from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.comparison.tuning import average_validation_scores
 from p2pftl.experiments.runner.signals import block_signals
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
@@ -34,7 +34,7 @@ class ComparisonProgress:
 
     def __init__(
         self,
-        cells: Sequence[Cell],
+        cells: Sequence[RunSpec],
         jobs: int,
         split: str = "test",
         *,
@@ -64,11 +64,11 @@ class ComparisonProgress:
                 transient=True,
             )
 
-    def mark_finished_before(self, cell: Cell) -> None:
+    def mark_finished_before(self, cell: RunSpec) -> None:
         """Mark a run that an earlier call of the command has finished."""
         self._set_cell_state(cell, "kept", self._format_result(cell))
 
-    def __call__(self, running: Sequence[Cell], ended: FinishedProcess | None) -> None:
+    def __call__(self, running: Sequence[RunSpec], ended: FinishedProcess | None) -> None:
         """Update the running cells, and the result of a process that has ended."""
         now = self._now()
         self.running = {
@@ -107,13 +107,13 @@ class ComparisonProgress:
         if self._live is not None:
             self._live.stop()
 
-    def _set_cell_state(self, cell: Cell, state: str, text: str) -> None:
+    def _set_cell_state(self, cell: RunSpec, state: str, text: str) -> None:
         self.cell_states[_get_cell_key(cell)] = state, text
 
     def _print_line(self, text: str) -> None:
         self.console.print(text, soft_wrap=True)
 
-    def _format_result(self, cell: Cell) -> str:
+    def _format_result(self, cell: RunSpec) -> str:
         run_summary = cell.summary
         if run_summary is None:
             return format_metric(None)
@@ -141,14 +141,14 @@ class ComparisonProgress:
         ]
         return make_rich_table(table.Table(headings, rows, caption))
 
-    def _render_cell(self, key: tuple[str, int, int]) -> table.Cell:
+    def _render_cell(self, key: tuple[str, int, int]) -> table.RunSpec:
         if key in self.running:
             elapsed = format_wall_time(self._now() - self.running[key])
-            return table.Cell(f"● {elapsed}", style="strong")
+            return table.RunSpec(f"● {elapsed}", style="strong")
         state, text = self.cell_states.get(key, ("", "·"))
         text = {"degraded": f"▲ {text}", "failed": "✖"}.get(state, text)
-        return table.Cell(text, style=STATE_STYLES.get(state, "dim"))
+        return table.RunSpec(text, style=STATE_STYLES.get(state, "dim"))
 
 
-def _get_cell_key(cell: Cell) -> tuple[str, int, int]:
+def _get_cell_key(cell: RunSpec) -> tuple[str, int, int]:
     return cell.variant, cell.seed, cell.fold

@@ -22,61 +22,61 @@ from p2pftl.learning.interfaces import (
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pftl.learning.tasks.classification.task import ClassificationTask
+    from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 P = TypeVar("P", bound=ParameterExtension)
 
 
 @dataclass(frozen=True)
-class ExtendedParametersTask(Generic[P]):
+class ExtendedLearner(Generic[P]):
     """Classification with the vector [model | parameters of the policy, 0 at first].
 
     Attributes:
-        task: task of the model alone; it computes the scores
+        base: task of the model alone; it computes the scores
         start: the initial vector if the twins of a process share one; None to make a new one
     """
 
-    task: ClassificationTask
+    base: ClassificationLearner
     policy: P
     layout: ParameterLayout
     start: Vector | None = field(default=None, kw_only=True)
 
     @property
     def samples(self) -> int:
-        return self.task.samples
+        return self.base.samples
 
     def initial_parameters(self) -> Vector:
         if self.start is not None:
             return self.start
-        start = self.task.initial_parameters()
+        start = self.base.initial_parameters()
         return np.concatenate((start, np.zeros(self.layout.size - len(start), np.float32)))
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
-        workload = self.task.workload(round, data)
-        plan = self.policy.extend_plan(self.task.training_plan(round), self.layout, round)
+        workload = self.base.workload(round, data)
+        plan = self.policy.extend_plan(self.base.training_plan(round), self.layout, round)
         available = workload.available_samples
-        seen = samples_seen(self.task.recipe, plan, available)
+        seen = samples_seen(self.base.training_config, plan, available)
         samples = self.policy.equivalent_samples(seen, available)
         return replace(workload, shared=plan.shared, samples=samples)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the model."""
         logits, _ = self.compute_logits(vector, split, data, round)
-        return self.task.score_outputs(logits, split, data)
+        return self.base.score_outputs(logits, split, data)
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
         """Return the logits [N, classes] that the twin is scored with, and the labels [N]."""
-        return self.task.compute_logits(self.split_vector(vector)[0], split, data, round)
+        return self.base.compute_logits(self.split_vector(vector)[0], split, data, round)
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits of the model for images."""
-        return self.task.compute_outputs(self.split_vector(vector)[0], images)
+        return self.base.compute_outputs(self.split_vector(vector)[0], images)
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
         """Return the parameters of the model and those of the policy."""
-        size = self.task.layout.size
+        size = self.base.layout.size
         return vector[:size], vector[size:]
 
     def train_model_only(
@@ -88,7 +88,7 @@ class ExtendedParametersTask(Generic[P]):
             TrainingDiverged: E340
         """
         model_vector, policy_vector = self.split_vector(vector)
-        result = self.task.train_locally(model_vector, round, data, optimizer_state)
+        result = self.base.train_locally(model_vector, round, data, optimizer_state)
         return replace(
             result,
             vector=np.concatenate((result.vector, policy_vector)),

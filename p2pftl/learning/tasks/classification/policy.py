@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from p2pftl.data.cohort import Cohort
     from p2pftl.learning.interfaces import Task
     from p2pftl.learning.networks.flat_module import FlatModule
-    from p2pftl.learning.tasks.classification.task import ClassificationTask
+    from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 
 @dataclass(frozen=True)
@@ -92,18 +92,18 @@ class Classification(NetworkTask):
 
     def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
         from p2pftl.learning.metrics import flatten_score, score_logits
-        from p2pftl.learning.tasks.image_network import compute_case_answers
+        from p2pftl.learning.tasks.image_network import compute_case_predictions
 
-        logits = compute_case_answers(network, cohort)
+        logits = compute_case_predictions(network, cohort)
         return flatten_score(score_logits(logits, cohort, with_predictions=False))
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[object, object]:
         """Return the true classes [N], and the probabilities [N, classes]."""
-        from p2pftl.learning.tasks.image_network import compute_case_answers
+        from p2pftl.learning.tasks.image_network import compute_case_predictions
 
-        logits = compute_case_answers(network, cohort)
+        logits = compute_case_predictions(network, cohort)
         return cohort.labels[cohort.case_rows], logits.double().softmax(1).numpy()
 
     def tabulate_outputs(self, outputs: Floats, card: Mapping[str, Any]) -> dict[str, list[Any]]:
@@ -123,12 +123,12 @@ class Classification(NetworkTask):
             columns["with site prior"] = [names[k] for k in (probabilities * prior).argmax(1)]
         return columns
 
-    def build_learner(self, setup: TwinSetup) -> ClassificationTask:
+    def build_learner(self, setup: TwinSetup) -> ClassificationLearner:
         """Return the task of one twin, without the parameters of a knowledge policy."""
-        from p2pftl.learning.tasks.classification.task import ClassificationTask
+        from p2pftl.learning.tasks.classification.task import ClassificationLearner
         from p2pftl.learning.tasks.network_learner import list_learner_fields
 
-        return ClassificationTask(
+        return ClassificationLearner(
             **list_learner_fields(self, setup),
             classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,

@@ -30,7 +30,7 @@ OWN_PATIENTS = ("validation", "own_test")
 
 
 @dataclass(frozen=True)
-class ClassificationTask(NetworkLearner):
+class ClassificationLearner(NetworkLearner):
     """A learner that also gives predictions, and scores with the site's class prior.
 
     Attributes:
@@ -72,12 +72,13 @@ class ClassificationTask(NetworkLearner):
         if not len(logits):
             return {}
         log_priors = None
-        if self.recipe.own_prior and split in OWN_PATIENTS:
+        if self.training_config.own_prior and split in OWN_PATIENTS:
             log_priors = self._compute_log_priors(data)
         score = score_logits(
             logits,
             self.cohort(split, data),
-            with_predictions=split == "test" or (split == "own_test" and self.recipe.own_prior),
+            with_predictions=split == "test"
+            or (split == "own_test" and self.training_config.own_prior),
             extra_metrics=self.extra_metrics,
             log_priors=log_priors,
         )
@@ -91,7 +92,7 @@ class ClassificationTask(NetworkLearner):
             metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
         # At a site of a live run, all test images are its own.
         is_own = split == "own_test" or (rows and not has_own_test)
-        if is_own and self.recipe.own_prior:
+        if is_own and self.training_config.own_prior:
             own = self.cohort(split, data)
             metrics["own_prior"] = self._compare_priors(logits, own.labels[own.case_rows], data)
         return metrics

@@ -54,9 +54,9 @@ class DetectionLearner(NetworkLearner):
     recent: deque[KnownBoxes] = field(default_factory=lambda: deque(maxlen=2))
 
     def make_objective(
-        self, cohort: BoxCohort, recipe: TrainingConfig, key: TrainingKey
+        self, cohort: BoxCohort, training_config: TrainingConfig, key: TrainingKey
     ) -> DetectionObjective:
-        return DetectionObjective(self.cache, self.policy, cohort, recipe, key)
+        return DetectionObjective(self.cache, self.policy, cohort, training_config, key)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         cohort = self.cohort(split, data)

@@ -182,13 +182,13 @@ class Detection(NetworkTask):
         self,
         cohort: BoxCohort,
         rows: RowIndices,
-        recipe: TrainingConfig,
+        training_config: TrainingConfig,
         generator: np.random.Generator,
     ) -> Batch:
         from p2pftl.learning.tasks.detection.crops import draw_crops
 
         assert self.crop is not None
-        return draw_crops(cohort, rows, self.crop, recipe.flip, generator)
+        return draw_crops(cohort, rows, self.crop, training_config.flip, generator)
 
     def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         """Return the sum of the losses, which are the output of the network in training."""

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.learning.networks.flat_module import FlatModule
-    from p2pftl.learning.tasks.classification.task import ClassificationTask
+    from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 MASK_GREY = 0.5
 _UNSUPPORTED_SETTINGS = {
@@ -77,11 +77,11 @@ class UniversalEncoder(Classification):
         check_embeddings(network, replace(data.model, image_size=data.size), "task")
         return network
 
-    def build_learner(self, setup: TwinSetup) -> ClassificationTask:
-        from p2pftl.learning.tasks.encoder.private_heads import PrivateHeadTask
+    def build_learner(self, setup: TwinSetup) -> ClassificationLearner:
+        from p2pftl.learning.tasks.encoder.private_heads import PrivateHeadLearner
         from p2pftl.learning.tasks.network_learner import list_learner_fields
 
-        return PrivateHeadTask(
+        return PrivateHeadLearner(
             **list_learner_fields(self, setup),
             classes=len(setup.own_classes or setup.data.classes),
             own_test_rows=setup.own_test_rows,
@@ -154,9 +154,15 @@ class MaskedImages(NetworkTask):
         return build_restoring_network(data, seed, compute)
 
     def make_batch(
-        self, cohort: Any, rows: RowIndices, recipe: TrainingConfig, generator: np.random.Generator
+        self,
+        cohort: Any,
+        rows: RowIndices,
+        training_config: TrainingConfig,
+        generator: np.random.Generator,
     ) -> Batch:
-        return self.mask(super().make_batch(cohort, rows, recipe, generator).inputs, generator)
+        return self.mask(
+            super().make_batch(cohort, rows, training_config, generator).inputs, generator
+        )
 
     def mask(self, images: Tensor, generator: np.random.Generator) -> Batch:
         """Hide random squares of images [B, 1, H, W]; the targets are images and hidden pixels."""

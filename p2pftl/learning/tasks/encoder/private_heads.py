@@ -25,13 +25,13 @@ from p2pftl.learning.lda.class_statistics import (
     sum_log_losses,
 )
 from p2pftl.learning.lda.head_choice import EmbeddedImages
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 MIN_CENTRED_BATCH = 8  # smaller batches, and those of a few bags, often hold a single class
 
 
 @dataclass(frozen=True)
-class PrivateHeadTask(ClassificationTask):
+class PrivateHeadLearner(ClassificationLearner):
     """Classification with a head for the twin's own classes.
 
     The head has as many outputs as the largest label set of the run, so that all twins have the

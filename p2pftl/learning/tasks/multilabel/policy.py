@@ -15,11 +15,11 @@ from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.core.intervals import estimate_auroc, estimate_share
+from p2pftl.core.intervals import estimate_auroc, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import KEY_SHARE, Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
-from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, average_parts, resample_scores
+from p2pftl.learning.tasks.estimates import PredictedCases, Scores, average_parts, resample_scores
 from p2pftl.learning.tasks.interfaces import AnswerKind
 from p2pftl.learning.tasks.target_task import TargetTask
 
@@ -83,13 +83,13 @@ class Multilabel(TargetTask):
         return (losses * known).sum() / known.sum().clamp(min=1)
 
     def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, object]:
-        from p2pftl.learning.tasks.image_network import compute_case_answers
+        from p2pftl.learning.tasks.image_network import compute_case_predictions
         from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
 
-        logits = compute_case_answers(network, cohort).numpy()
+        logits = compute_case_predictions(network, cohort).numpy()
         return compute_label_metrics(logits, cohort.targets[cohort.case_rows], cohort.target_names)
 
-    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+    def estimate_scores(self, cases: PredictedCases) -> Scores:
         """Return the metrics of `score`, and sensitivity and specificity at one half."""
         from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
 
@@ -104,8 +104,8 @@ class Multilabel(TargetTask):
             scores["auroc", name] = estimate_auroc(
                 own[None, known], has[known] > 0, patients[known]
             )
-            scores["sensitivity", name] = estimate_share(has * (own > 0), has, patients)
-            scores["specificity", name] = estimate_share(lacks * (own <= 0), lacks, patients)
+            scores["sensitivity", name] = estimate_proportion(has * (own > 0), has, patients)
+            scores["specificity", name] = estimate_proportion(lacks * (own <= 0), lacks, patients)
         return average_parts(scores, ("auroc", "sensitivity", "specificity"), names)
 
     def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
@@ -119,7 +119,7 @@ class Multilabel(TargetTask):
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[Values, Values]:
         """Return the labels, and their probabilities, [N, labels] each; NaN for unknown labels."""
-        from p2pftl.learning.tasks.image_network import compute_case_answers
+        from p2pftl.learning.tasks.image_network import compute_case_predictions
 
-        logits = compute_case_answers(network, cohort)
+        logits = compute_case_predictions(network, cohort)
         return cohort.targets[cohort.case_rows], logits.double().sigmoid().numpy()

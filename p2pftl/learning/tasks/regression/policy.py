@@ -19,7 +19,7 @@ from p2pftl.core.intervals import Bools
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
-from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, resample_scores
+from p2pftl.learning.tasks.estimates import PredictedCases, Scores, resample_scores
 from p2pftl.learning.tasks.interfaces import AnswerKind, RowIndices, TwinSetup
 from p2pftl.learning.tasks.target_task import TargetTask
 
@@ -117,7 +117,7 @@ class Regression(TargetTask):
     ) -> Mapping[str, float | None]:
         return compute_errors(*self.list_answers(network, cohort))
 
-    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+    def estimate_scores(self, cases: PredictedCases) -> Scores:
         """Return the metrics of `score`, and the bias: the mean of estimate minus truth."""
         assert self.mean is not None
         assert self.deviation is not None
@@ -140,11 +140,11 @@ class Regression(TargetTask):
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[Values, Values]:
         """Return the values that are known, and their estimates, [N] each."""
-        from p2pftl.learning.tasks.image_network import compute_case_answers
+        from p2pftl.learning.tasks.image_network import compute_case_predictions
 
         assert self.mean is not None
         assert self.deviation is not None
-        outputs = compute_case_answers(network, cohort).double().numpy()
+        outputs = compute_case_predictions(network, cohort).double().numpy()
         values = cohort.targets[cohort.case_rows]
         known = np.isfinite(values)
         return values[known], (outputs * self.deviation + self.mean)[known]

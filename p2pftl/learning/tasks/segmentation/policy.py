@@ -16,10 +16,10 @@ from annotated_types import Ge, Interval, Le, MultipleOf
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.intervals import Floats, estimate_mean, estimate_share
+from p2pftl.core.intervals import Floats, estimate_mean, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.tasks.estimates import AnsweredCases, Scores, average_parts
+from p2pftl.learning.tasks.estimates import PredictedCases, Scores, average_parts
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     Batch,
@@ -169,7 +169,7 @@ class Segmentation(NetworkTask):
         self,
         cohort: VolumeCohort,
         rows: RowIndices,
-        recipe: TrainingConfig,
+        training_config: TrainingConfig,
         generator: np.random.Generator,
     ) -> Batch:
         from p2pftl.learning.tasks.segmentation.patches import draw_patches
@@ -180,7 +180,7 @@ class Segmentation(NetworkTask):
             self.window,
             self.patches,
             self.focus,
-            recipe.flip,
+            training_config.flip,
             generator,
             self.context,
         )
@@ -211,14 +211,14 @@ class Segmentation(NetworkTask):
 
         return measure_volumes(cohort, self._segment(network, cohort)).swapaxes(0, 1)
 
-    def estimate_scores(self, cases: AnsweredCases) -> Scores:
+    def estimate_scores(self, cases: PredictedCases) -> Scores:
         scores = Scores()
         for name, measured in zip(cases.classes, cases.results.T, strict=True):
             dice, distance, lesions, found, false = measured
             for key, own in {"dice": dice, "hd95": distance, "false_positives": false}.items():
                 scores[key, name] = estimate_mean(own, cases.patients, ~np.isnan(own))
             hits, trials = np.nan_to_num([found, lesions])
-            scores["lesion_sensitivity", name] = estimate_share(hits, trials, cases.patients)
+            scores["lesion_sensitivity", name] = estimate_proportion(hits, trials, cases.patients)
         return average_parts(scores, SEGMENTATION_METRICS.keys, cases.classes)
 
     def list_answers(

@@ -16,7 +16,7 @@ from p2pftl.core.intervals import (
     Floats,
     Integers,
     estimate_mean,
-    estimate_share,
+    estimate_proportion,
 )
 from p2pftl.data.boxes import BoxCohort, join_findings, measure_diameters
 from p2pftl.learning.tasks.box_metrics import (
@@ -40,7 +40,7 @@ _SLOPE_FACTOR = 1.5  # the slope of the FROC curve is measured between rates so 
 
 
 @dataclass(frozen=True)
-class DetectorAnswers:
+class DetectorPredictions:
     """The boxes of a twin's last model in its test images; `truth` needs no pixels."""
 
     detections: Detections
@@ -63,7 +63,7 @@ class ScoredDetections:
     thresholds: Floats
 
     @classmethod
-    def join(cls, parts: Sequence[DetectorAnswers], patients: Integers) -> ScoredDetections:
+    def join(cls, parts: Sequence[DetectorPredictions], patients: Integers) -> ScoredDetections:
         """Return the answers for several sets of images, one after the other, as one."""
         cohorts = [part.truth for part in parts]
         thresholds = np.repeat([part.threshold.value for part in parts], [*map(len, cohorts)])
@@ -149,7 +149,7 @@ class ScoredDetections:
             rows = rows[counted]
             scores = scores[counted]
         hits = self._count_by_image(rows[scores > thresholds[rows]])
-        return estimate_share(hits, self._count_by_image(rows), self.patients)
+        return estimate_proportion(hits, self._count_by_image(rows), self.patients)
 
     def _estimate_false_positives(self, thresholds: Floats) -> Estimate | None:
         rows = self.matches.rows[self.matches.is_false[0]]

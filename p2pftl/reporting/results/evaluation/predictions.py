@@ -21,7 +21,7 @@ from p2pftl.core.intervals import (
     average_estimates,
     estimate_auroc,
     estimate_mean,
-    estimate_share,
+    estimate_proportion,
 )
 
 CURVE_POINTS = 200
@@ -110,10 +110,10 @@ class ScoredPredictions:
         found = true * predicted
         cleared = (1 - true) * (1 - predicted)
         return {
-            "sensitivity": estimate_share(found, true, patients),
-            "specificity": estimate_share(cleared, 1 - true, patients),
-            "ppv": estimate_share(found, predicted, patients),
-            "npv": estimate_share(cleared, 1 - predicted, patients),
+            "sensitivity": estimate_proportion(found, true, patients),
+            "specificity": estimate_proportion(cleared, 1 - true, patients),
+            "ppv": estimate_proportion(found, predicted, patients),
+            "npv": estimate_proportion(cleared, 1 - predicted, patients),
             "auroc": estimate_auroc(self.probabilities[..., label], true > 0, patients),
         }
 
@@ -130,7 +130,9 @@ class ScoredPredictions:
         errors = ((self.probabilities - self.truth) ** 2).sum(2).mean(0)
         errors /= 1 if self.positive is None else 2
         return scores | {
-            "accuracy": estimate_share((self.truth * self.predicted).sum(1), ones, self.patients),
+            "accuracy": estimate_proportion(
+                (self.truth * self.predicted).sum(1), ones, self.patients
+            ),
             "brier": estimate_mean(errors, self.patients, ones > 0),
         }
 
@@ -180,7 +182,7 @@ class ScoredPredictions:
         bins = np.searchsorted(np.linspace(0, 1, count + 1)[1:-1], stated)
         for is_in in (bins == number for number in range(count)):
             images = is_in.mean(0)
-            if observed := estimate_share((is_in & is_true).mean(0), images, self.patients):
+            if observed := estimate_proportion((is_in & is_true).mean(0), images, self.patients):
                 yield float(stated[is_in].mean()), float(images.sum()), observed
 
     def _count_above(self, label: int) -> Iterator[tuple[Integers, Integers]]:

@@ -31,7 +31,7 @@ from p2pftl.reporting.results.evaluation.confounding import (
     measure_site_share,
 )
 from p2pftl.reporting.results.evaluation.detections import (
-    DetectorAnswers,
+    DetectorPredictions,
     ScoredDetections,
     compare_detections,
     summarize_detections,
@@ -83,7 +83,7 @@ class HeldOutSet:
 
 
 @dataclass(frozen=True)
-class TwinAnswers:
+class TwinPredictions:
     """The last model of a twin on its test images.
 
     Attributes:
@@ -103,28 +103,28 @@ class TwinAnswers:
 
 
 @dataclass
-class RunAnswers:
+class RunPredictionSet:
     """The test set of a run, and the answers of its honest classifiers or detectors."""
 
     test: HeldOutSet
-    twins: dict[str, TwinAnswers] = field(default_factory=dict)
-    detectors: dict[str, DetectorAnswers] = field(default_factory=dict, kw_only=True)
+    twins: dict[str, TwinPredictions] = field(default_factory=dict)
+    detectors: dict[str, DetectorPredictions] = field(default_factory=dict, kw_only=True)
     at_sites: dict[str, Estimate | None] = field(default_factory=dict, kw_only=True)
     """Of other tasks, the leading metric of each twin at its own site."""
-    local: RunAnswers | None = field(default=None, kw_only=True)
+    local: RunPredictionSet | None = field(default=None, kw_only=True)
     """The same for the models that a live site has trained alone."""
 
-    def without(self, twin: str, test: HeldOutSet) -> RunAnswers:
+    def without(self, twin: str, test: HeldOutSet) -> RunPredictionSet:
         """Return the answers of the other twins, for a test set in which one twin's has changed."""
         by_twin = {key: own for key, own in vars(self).items() if isinstance(own, dict)}
         kept: dict[str, Any] = {
             key: {name: own[name] for name in own if name != twin} for key, own in by_twin.items()
         }
-        return RunAnswers(test, **kept, local=self.local and self.local.without(twin, test))
+        return RunPredictionSet(test, **kept, local=self.local and self.local.without(twin, test))
 
-    def add(self, twin: str, answers: TwinAnswers | DetectorAnswers) -> None:
+    def add(self, twin: str, answers: TwinPredictions | DetectorPredictions) -> None:
         """Keep the answers of a twin."""
-        if isinstance(answers, DetectorAnswers):
+        if isinstance(answers, DetectorPredictions):
             self.detectors[twin] = answers
         else:
             self.twins[twin] = answers
@@ -161,7 +161,7 @@ class RunAnswers:
 
 
 def summarize_evaluation(
-    run: RunAnswers, state: RunState, baseline: tuple[RunAnswers, RunState] | None
+    run: RunPredictionSet, state: RunState, baseline: tuple[RunPredictionSet, RunState] | None
 ) -> dict[str, object]:
     """Return the entry `evaluation`.
 
@@ -169,7 +169,7 @@ def summarize_evaluation(
         baseline: the same of the local-only baseline, if there was one
     """
     summary: dict[str, object] = {"flow": run.test.flow}
-    alone = baseline[0] if baseline else run.local or RunAnswers(run.test)
+    alone = baseline[0] if baseline else run.local or RunPredictionSet(run.test)
     if run.test.unit != "image":
         summary |= {"unit": run.test.unit, "pooling": run.test.pooling}
     if answers := run.join():
@@ -199,7 +199,7 @@ def summarize_evaluation(
     return summary
 
 
-def _measure_site_share(run: RunAnswers) -> float | None:
+def _measure_site_share(run: RunPredictionSet) -> float | None:
     """Return the site share of the shared model: the mean of the twins' logits."""
     origins, sites = np.unique(run.test.origins, return_inverse=True)
     if len(origins) < 2 or len(np.unique(run.test.patients)) < MIN_PATIENTS:
@@ -223,7 +223,7 @@ def _pair_sites(
 
 
 def _compare_within_sites(
-    run: RunAnswers, local: Mapping[str, TwinAnswers]
+    run: RunPredictionSet, local: Mapping[str, TwinPredictions]
 ) -> dict[str, SiteEstimates]:
     """Return the AUROCs of each twin that has a model of its own, and test images."""
     sites = np.array(run.test.sites, str)
@@ -240,7 +240,7 @@ def _compare_within_sites(
 
 
 def summarize_detector(
-    run: RunAnswers, classes: Sequence[str], baseline: RunAnswers | None = None
+    run: RunPredictionSet, classes: Sequence[str], baseline: RunPredictionSet | None = None
 ) -> dict[str, Any]:
     """Return the entry `detector`, which is empty unless all test images have been answered."""
     if not (models := run.join_detections()):
@@ -253,7 +253,7 @@ def summarize_detector(
 
 
 def summarize_classifier(
-    run: RunAnswers, answers: ScoredPredictions, classes: Sequence[str]
+    run: RunPredictionSet, answers: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, object]:
     """Return the entry `evaluation.classifier` for the joined `answers` of a run."""
     positive = answers.positive

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 import numpy as np
 
 from p2pftl.core.intervals import Estimate, average_models
-from p2pftl.reporting.results.evaluation.summary import RunAnswers, estimate_leading_metric
+from p2pftl.reporting.results.evaluation.summary import RunPredictionSet, estimate_leading_metric
 from p2pftl.reporting.results.run_state import RunState
 
 TRANSFER = "transfer"
 EXCHANGE = "exchange"
-Answered = tuple[RunAnswers, RunState]
+Answered = tuple[RunPredictionSet, RunState]
 
 
 def summarize_gains(run: Answered, without: Mapping[str, Answered]) -> dict[str, object]:
@@ -37,7 +37,7 @@ def _compare(run: Answered, without: Mapping[str, Answered], metric: str) -> dic
     return {"value": score.interval, **gains}
 
 
-def _estimate(answers: RunAnswers, state: RunState, metric: str) -> Estimate | None:
+def _estimate(answers: RunPredictionSet, state: RunState, metric: str) -> Estimate | None:
     """Return the mean over the twins; without an interval if it is not known by patient."""
     if predictions := answers.join():
         return predictions.score().get(metric)

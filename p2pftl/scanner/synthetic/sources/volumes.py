@@ -15,7 +15,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, ProgressCallback, Sample, Shard, Window
-from p2pftl.data.findings import Finding
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES, Structure
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
@@ -87,7 +87,7 @@ class SyntheticVolumes(PhantomSource):
             f"{name} {n} of {len(scanners)}" for name, n in twins.items() if n < len(scanners)
         ]
         problem = f"twins that have contoured a structure: {', '.join(partial)}"
-        notes = (str(Finding(codes.PARTIAL_CONTOURS, problem)),) if partial else ()
+        notes = (str(DataWarning(codes.PARTIAL_CONTOURS, problem)),) if partial else ()
         samples = tuple(
             Sample(f"{UNRENDERED}{patient}", 0, 0, f"p{patient:04d}")
             for patient in range(self.patients)

@@ -16,7 +16,7 @@ from p2pftl.learning.distillation.losses import train_with_distillation
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Teacher
 from p2pftl.learning.networks.build import build_model
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.policies.aggregators import KeepOwn, WeightedMean
@@ -45,19 +45,19 @@ class Teach:
     knowledge: DistillationPolicy | None
     transfer: Transfer = Full()  # noqa: RUF009
 
-    def __call__(self, name: str, seed: int, rate: float) -> ClassificationTask:
+    def __call__(self, name: str, seed: int, rate: float) -> ClassificationLearner:
         cohorts = {
             "train": blobs(16, seed=int(name[-1])),
             "validation": blobs(0),
             "test": blobs(20, seed=99),
         }
-        recipe = TrainingConfig(lr=0.02, batch=8)
+        training_config = TrainingConfig(lr=0.02, batch=8)
         return build_classifier(
             name,
             MODEL,
             START,
             cohorts,
-            recipe,
+            training_config,
             self.transfer,
             seed,
             2,
@@ -101,7 +101,12 @@ def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path
 
     def pupil(name: str, own: Any, round: int) -> Student:
         return build_student(
-            MODEL, MATE, own, tasks[name].cohorts["train"], tasks[name].recipe, (1, name, round)
+            MODEL,
+            MATE,
+            own,
+            tasks[name].cohorts["train"],
+            tasks[name].training_config,
+            (1, name, round),
         )
 
     first = {
@@ -109,7 +114,7 @@ def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path
             MODEL,
             START,
             task.cohorts["train"],
-            task.recipe,
+            task.training_config,
             lesson,
             Full(),
             seed=1,

@@ -20,7 +20,7 @@ from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Transfer
-from p2pftl.policies.knowledge.lda import LdaHead, LdaTask
+from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.scenario.load import load_scenario
 from p2pftl.topology.incidents import Crash
@@ -41,7 +41,7 @@ class Extended(Teach):
     def __call__(self, name: str, seed: int, rate: float) -> Any:
         task, policy = replace(super().__call__(name, seed, rate), knowledge=None), self.knowledge
         layout = extend_layout(MODEL.layout, ModelSpec(), policy)
-        return LdaTask(task, policy, layout)
+        return LdaLearner(task, policy, layout)
 
 
 def behind(

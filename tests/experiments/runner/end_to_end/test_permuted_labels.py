@@ -15,7 +15,7 @@ from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import KeepOwn
 from p2pftl.policies.knowledge.mutual import Mutual
@@ -37,7 +37,7 @@ class Contradicted:
     start: Vector
     knowledge: DistillationPolicy | None
 
-    def __call__(self, name: str, seed: int, rate: float) -> ClassificationTask:
+    def __call__(self, name: str, seed: int, rate: float) -> ClassificationLearner:
         own = self.cohorts[name]
         none = replace(own, pixels=own.pixels[:0], labels=own.labels[:0])
         cohorts = {"train": own, "validation": none, "test": own}

@@ -16,7 +16,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import PrivacySpent, TrainingFinished
 from p2pftl.learning.privacy import dp_sgd
 from p2pftl.learning.privacy.accounting import compute_epsilon
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.learning import unfreezing
@@ -180,7 +180,7 @@ def test_what_the_noise_does_not_cover_is_refused(
 def test_a_task_with_local_training_of_its_own_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ClassificationTask, "train_locally", lambda *_: None)
+    monkeypatch.setattr(ClassificationLearner, "train_locally", lambda *_: None)
     ran = run(tmp_path)
     assert (ran.code, ran.err[:4]) == (2, "E166")
 

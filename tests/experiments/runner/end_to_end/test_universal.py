@@ -21,7 +21,7 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.learning.privacy.ledger import SimulatedLedger
-from p2pftl.policies.knowledge.regmean import GRAM, PRODUCT, UNUSABLE_SUMS, RegMeanTask
+from p2pftl.policies.knowledge.regmean import GRAM, PRODUCT, UNUSABLE_SUMS, RegMeanLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
@@ -96,7 +96,7 @@ def tapped(file: Path, *changes: str) -> tuple[Any, list[Envelope], dict[str, Ve
         plan.pack_processes(1).workers,
         CheckpointStore(Path(mkdtemp(dir=file.parent))),
     )
-    for _ in Scheduler(plan.world, executor, first):
+    for _ in Scheduler(plan.simulated_network, executor, first):
         pass
     return plan, executor.messages, {name: executor.vector(name) for name in plan.topology.names}
 
@@ -193,7 +193,7 @@ def test_secure_sum_hides_each_gram_matrix_and_gives_the_same_encoder(
         seen += sums[:64].tobytes() in plain
         assert sums[:64].tobytes() not in masked
         assert np.rint(sums[:64] * 2.0**24).astype(np.int64).tobytes() not in masked
-        assert model[task.task.layout.spans[-2][0] :][:64].tobytes() not in plain  # its head
+        assert model[task.base.layout.spans[-2][0] :][:64].tobytes() not in plain  # its head
     assert seen
     expected = read_encoders(file, method)
     np.testing.assert_allclose(read_encoders(file, method, secure), expected, atol=1e-5)
@@ -223,7 +223,7 @@ def test_training_does_not_spend_the_encoder_on_an_offset_of_the_logits(make: Ma
 def test_gram_matrices_of_too_few_patients_do_not_depend_on_them(make: Make) -> None:
     def send_gram(name: str, least: int) -> bytes:
         task = build_task(make(knowledge={"min_patients": least}), name)
-        tensors = task.layout.unflatten(task.attach_sums(task.task.start, 0, CurrentData()))
+        tensors = task.layout.unflatten(task.attach_sums(task.base.start, 0, CurrentData()))
         return bytes(tensors[task.layout.extra_names[0]])
 
     assert send_gram("two", 99) == send_gram("three", 99) != send_gram("three", 5)
@@ -235,15 +235,15 @@ def test_gram_matrices_of_too_few_patients_do_not_depend_on_them(make: Make) -> 
 def test_malformed_sums_are_reported_and_spoil_no_model(
     make: Make, monkeypatch: pytest.MonkeyPatch, method: str, part: str, factor: float
 ) -> None:
-    honest = RegMeanTask.attach_sums
+    honest = RegMeanLearner.attach_sums
 
-    def forge(self: RegMeanTask, *arguments: Any) -> Vector:
+    def forge(self: RegMeanLearner, *arguments: Any) -> Vector:
         tensors = self.layout.unflatten(honest(self, *arguments))
         for name in tensors:
             tensors[name] *= factor if self.task.name == "two" and name.startswith(part) else 1
         return self.layout.flatten(tensors)
 
-    monkeypatch.setattr(RegMeanTask, "attach_sums", forge)
+    monkeypatch.setattr(RegMeanLearner, "attach_sums", forge)
     file = make()
     found = read_encoders(file, method)
     without = "data.left_out=two" if np.isnan(factor) else "knowledge=null"

@@ -13,14 +13,14 @@ from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
-from p2pftl.learning.tasks.classification.task import ClassificationTask
+from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier
 
 prepare_torch()
-RECIPE = TrainingConfig(lr=0.02, batch=8)
+TRAINING_CONFIG = TrainingConfig(lr=0.02, batch=8)
 OWN = {"train": blobs(20), "validation": blobs(6, seed=1), "test": blobs(9, seed=2)}
 
 
@@ -31,9 +31,9 @@ def model() -> FlatModule:
 
 def task(
     model: FlatModule, transfer: Transfer, features: CachedFeatures | None = None, **cohorts: Cohort
-) -> ClassificationTask:
+) -> ClassificationLearner:
     return build_classifier(
-        "ct-01", model, START, {**OWN, **cohorts}, RECIPE, transfer, 7, 2, features
+        "ct-01", model, START, {**OWN, **cohorts}, TRAINING_CONFIG, transfer, 7, 2, features
     )
 
 
@@ -89,9 +89,18 @@ def test_new_studies_are_computed_once_and_change_no_byte(
 
 
 def test_the_task_fits_by_the_rate_of_the_round(model: FlatModule) -> None:
-    falling = build_classifier("ct-01", model, START, OWN, replace(RECIPE, decay=0.5), Full(), 7, 2)
+    falling = build_classifier(
+        "ct-01", model, START, OWN, replace(TRAINING_CONFIG, decay=0.5), Full(), 7, 2
+    )
     slower = build_classifier(
-        "ct-01", model, START, OWN, replace(RECIPE, lr=RECIPE.lr / 4), Full(), 7, 2
+        "ct-01",
+        model,
+        START,
+        OWN,
+        replace(TRAINING_CONFIG, lr=TRAINING_CONFIG.lr / 4),
+        Full(),
+        7,
+        2,
     )
     assert (
         falling.train_locally(START, 2, CurrentData(), None).vector.tobytes()

@@ -153,9 +153,11 @@ def test_an_ignored_region_is_not_learnt_as_background() -> None:
 def test_a_detector_learns_to_find_two_kinds_of_squares() -> None:
     cohorts = {"train": squares(64, kinds=2), "test": squares(16, seed=1, kinds=2)}
     # Converged, since a result on the way there depends on how the processor rounds.
-    recipe, data = TrainingConfig("adam", 0.002, batch=4, steps=200), CurrentData()
+    training_config, data = TrainingConfig("adam", 0.002, batch=4, steps=200), CurrentData()
     shape = DataShape(CLASSES, 64)
-    setup = TwinSetup("a", shape, cohorts, recipe, Full(), 1, CPU_FP32, 0, None, lambda _, f: f())
+    setup = TwinSetup(
+        "a", shape, cohorts, training_config, Full(), 1, CPU_FP32, 0, None, lambda _, f: f()
+    )
     learner = TASK.build_task(setup)
     start = learner.initial_parameters()
     trained = learner.train_locally(start, 0, data, None).vector

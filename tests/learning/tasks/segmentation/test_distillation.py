@@ -19,7 +19,7 @@ from p2pftl.policies.knowledge.distil import Distil
 from p2pftl.policies.knowledge.mutual import Mutual
 from tests.learning.tasks.segmentation.spheres import STRUCTURES, make_spheres
 
-RECIPE = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=40)
+TRAINING_CONFIG = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=40)
 TEST = make_spheres(4, seed=9)
 SHARED: dict[str, Any] = {}
 
@@ -43,7 +43,7 @@ def build(
             "ct-01",
             data,
             cohorts,
-            RECIPE,
+            TRAINING_CONFIG,
             Full(),
             7,
             compute,

@@ -41,13 +41,22 @@ def make_once(key: str, make: Any) -> Any:
 
 def build(
     transfer: Transfer | None = None,
-    recipe: TrainingConfig = FAST,
+    training_config: TrainingConfig = FAST,
     cohorts: Mapping[str, Any] = COHORTS,
     preview: Path | None = None,
 ) -> Task:
     data, compute = DataShape(STRUCTURES, 32), Compute(device="cpu")
     setup = TwinSetup(
-        "ct-01", data, cohorts, recipe, transfer or Full(), 7, compute, 0, preview, make_once
+        "ct-01",
+        data,
+        cohorts,
+        training_config,
+        transfer or Full(),
+        7,
+        compute,
+        0,
+        preview,
+        make_once,
     )
     return Segmentation(patch=(32, 32)).build_task(setup)
 
@@ -93,7 +102,7 @@ def test_every_transfer_policy_trains_what_it_says(transfer: Transfer) -> None:
 
 
 def test_it_learns_and_draws_the_results(tmp_path: Path) -> None:
-    task = build(recipe=replace(FAST, steps=40), preview=tmp_path / "ct-01-found.png")
+    task = build(training_config=replace(FAST, steps=40), preview=tmp_path / "ct-01-found.png")
     start = task.initial_parameters()
     before = task.score(start, "test", CurrentData(), 1)
     after = task.score(

@@ -52,7 +52,7 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
     images: dict[str, tuple[bytes, ...]] = {}  # of the value that was computed last
 
     def compute(function: Any, twin: Any, rows: Any, noise_share: float) -> Any:
-        cohort = twin.task.task.cohort("train", twin.get_data())
+        cohort = twin.task.base.cohort("train", twin.get_data())
         images.clear()
         for row in rows.nonzero()[0]:
             images[hash_image(cohort.pixels[row])] = cohort.identities[row].images

@@ -31,7 +31,7 @@ from p2pftl.learning.transfer import TrainingPlan, Transfer
 
 
 @dataclass(frozen=True)
-class LocalTask:
+class Learner:
     """Trains a network on a twin's own data; a kind of task adds `make_objective` and `score`.
 
     Attributes:
@@ -43,7 +43,7 @@ class LocalTask:
     model: FlatNetwork
     start: Vector = field(repr=False)
     cohorts: Mapping[str, Any]
-    recipe: TrainingConfig
+    training_config: TrainingConfig
     transfer: Transfer
     seed: int
 
@@ -61,7 +61,9 @@ class LocalTask:
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         plan = self.training_plan(round)
         available = len(self.cohort("train", data))
-        return RoundWorkload(plan.shared, samples_seen(self.recipe, plan, available), available)
+        return RoundWorkload(
+            plan.shared, samples_seen(self.training_config, plan, available), available
+        )
 
     def train_locally(
         self,
@@ -78,15 +80,22 @@ class LocalTask:
             DataError: E304 if there are no training data
         """
         assert not teachers
-        recipe = self.recipe.at_round(round)
+        training_config = self.training_config.at_round(round)
         key = (self.seed, self.name, round)
-        objective = self.make_objective(self.cohort("train", data), recipe, key)
+        objective = self.make_objective(self.cohort("train", data), training_config, key)
         plan = self.training_plan(round)
         shift = self._spread_shift(round, data, objective)
         result = train_network(
-            self.model, vector, objective, recipe, plan, self.transfer, key, optimizer_state,
+            self.model,
+            vector,
+            objective,
+            training_config,
+            plan,
+            self.transfer,
+            key,
+            optimizer_state,
             step_shift=shift,
-        )  # fmt: skip
+        )
         return replace(self.summarise_training(result), is_shifted=shift is not None)
 
     def train_privately(
@@ -109,14 +118,14 @@ class LocalTask:
             TrainingDiverged: E340 if the parameters are not finite
             ScenarioError: E167 if the network changed values that no noise covers
         """
-        recipe = self.recipe.at_round(round)
+        training_config = self.training_config.at_round(round)
         key = (self.seed, self.name, round)
         is_seeded = mechanism.privacy.randomness == "seed"
         source = NoiseSource((self.seed, self.name, steps_spent) if is_seeded else None)
-        objective = self.make_objective(self.cohort("train", data), recipe, key)
+        objective = self.make_objective(self.cohort("train", data), training_config, key)
         shift = self._spread_shift(round, data, objective)
         training = PrivateTraining(
-            self.model, objective, recipe, self.transfer, key, mechanism, source, shift
+            self.model, objective, training_config, self.transfer, key, mechanism, source, shift
         )
         with self.use_model():
             result = training.run(vector, self.training_plan(round), optimizer_state)
@@ -126,14 +135,16 @@ class LocalTask:
         if data.shift is None:
             return None
         plan = self.training_plan(round)
-        return spread_shift(data.shift, self.layout, self.recipe, plan, len(objective))
+        return spread_shift(data.shift, self.layout, self.training_config, plan, len(objective))
 
     def use_model(self) -> AbstractContextManager[None]:
         """Return the context in which the shared network answers as this twin's."""
         return nullcontext()
 
     @abstractmethod
-    def make_objective(self, cohort: Any, recipe: TrainingConfig, key: TrainingKey) -> Objective:
+    def make_objective(
+        self, cohort: Any, training_config: TrainingConfig, key: TrainingKey
+    ) -> Objective:
         """Return the batches and the loss of local training.
 
         Args:
