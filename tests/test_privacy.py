@@ -192,7 +192,7 @@ def ward(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path, list[str
     return studies, table, words
 
 
-def test_the_search_finds_every_form_of_a_planted_leak() -> None:
+def test_leak_scanner_finds_canary_in_every_encoding() -> None:
     word = canary("planted")
     for form, raw in forms(word):
         assert any(
@@ -206,7 +206,9 @@ def test_the_search_finds_every_form_of_a_planted_leak() -> None:
     assert not leaks({"log": b"nothing " * 1000}, [word])
 
 
-def test_the_canaries_do_stand_in_the_files(ward: tuple[Path, Path, list[str]]) -> None:
+def test_privacy_fixture_files_contain_all_canary_identifiers(
+    ward: tuple[Path, Path, list[str]],
+) -> None:
     studies, table, words = ward
     content = everything(studies) | {"labels.csv": table.read_bytes()}
     found = {leak.split(" ", 1)[0] for leak in leaks(content, words)}
@@ -214,7 +216,7 @@ def test_the_canaries_do_stand_in_the_files(ward: tuple[Path, Path, list[str]]) 
     assert len(words) > 400
 
 
-def test_nothing_of_a_patient_comes_out_of_a_local_run(
+def test_local_run_outputs_contain_no_patient_identifiers(
     ward: tuple[Path, Path, list[str]], tmp_path: Path
 ) -> None:
     studies, table, words = ward
@@ -225,7 +227,7 @@ def test_nothing_of_a_patient_comes_out_of_a_local_run(
     check_clean(everything(ran.folder) | {"terminal": (ran.out + ran.err).encode()}, words)
 
 
-def test_log_names_an_unexpected_error_without_its_text(
+def test_run_log_records_exception_type_without_patient_identifiers(
     ward: tuple[Path, Path, list[str]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     studies, table, words = ward
@@ -242,7 +244,7 @@ def test_log_names_an_unexpected_error_without_its_text(
     assert leaks(everything(tmp_path) | {"terminal": (ran.out + ran.err).encode()}, words) == []
 
 
-def test_a_broken_file_is_refused_without_naming_it(
+def test_corrupt_dicom_error_contains_no_patient_identifiers(
     ward: tuple[Path, Path, list[str]], tmp_path: Path
 ) -> None:
     studies, table, words = ward
@@ -294,7 +296,7 @@ def _is_actor(pid: int) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_nothing_of_a_patient_comes_out_of_a_run_on_ray_that_goes_wrong(
+def test_ray_run_with_killed_actor_leaks_no_patient_identifiers(
     ward: tuple[Path, Path, list[str]], killed: tuple[Ran, dict[str, bytes]]
 ) -> None:
     ran, meanwhile = killed
@@ -305,7 +307,7 @@ def test_nothing_of_a_patient_comes_out_of_a_run_on_ray_that_goes_wrong(
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_a_killed_actor_is_revived_and_the_run_says_what_it_lost(
+def test_killed_ray_actor_is_restarted_and_run_is_marked_degraded(
     killed: tuple[Ran, dict[str, bytes]],
 ) -> None:
     ran, _ = killed

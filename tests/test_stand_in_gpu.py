@@ -39,25 +39,27 @@ def gpu() -> Iterator[None]:
         lambda gpu, cpu: np.asarray(gpu),
     ],
 )
-def test_it_refuses_mixed_devices(operation: Callable[[Tensor, Tensor], Any]) -> None:
+def test_fake_gpu_rejects_mixed_device_operations(
+    operation: Callable[[Tensor, Tensor], Any],
+) -> None:
     with pytest.raises((RuntimeError, TypeError), match="cuda"):
         operation(torch.ones(2, device="cuda"), torch.ones(2))
 
 
-def test_scalars_indices_and_copies_cross_devices() -> None:
+def test_fake_gpu_allows_cpu_scalars_indices_and_copies() -> None:
     values = torch.zeros(3, device="cuda").copy_(torch.arange(3.0)) * torch.tensor(2.0)
     chosen = values[torch.tensor([2, 1])]
     assert (chosen.device.type, chosen.cpu().numpy().tolist()) == ("cuda", [4, 2])
 
 
-def test_a_move_is_a_copy() -> None:
+def test_fake_gpu_device_transfer_copies_tensor() -> None:
     source = torch.zeros(2)
     moved = source.to("cuda").add_(1)
     moved.cpu().add_(1)
     assert (source.tolist(), moved.tolist(), source.is_cuda) == ([0, 0], [1, 1], False)
 
 
-def test_gradients_are_where_their_parameters_are() -> None:
+def test_fake_gpu_keeps_gradients_on_parameter_device() -> None:
     layer = nn.Linear(2, 1).cuda()
     layer(torch.ones(2).cuda()).sum().backward()
     assert layer.weight.grad.is_cuda
@@ -65,7 +67,7 @@ def test_gradients_are_where_their_parameters_are() -> None:
 
 @pytest.mark.slow  # torch.optim imports the compiler
 @pytest.mark.parametrize("fused", [None, True])
-def test_torch_optim_works_on_it(fused: bool | None) -> None:
+def test_fake_gpu_supports_adamw_step(fused: bool | None) -> None:
     layer = nn.Linear(2, 1).cuda()
     before, optimizer = layer.bias.item(), torch.optim.AdamW(layer.parameters(), fused=fused)
     layer(torch.ones(2).cuda()).sum().backward()
@@ -75,7 +77,7 @@ def test_torch_optim_works_on_it(fused: bool | None) -> None:
     assert optimizer.state[layer.bias]["exp_avg"].is_cuda
 
 
-def test_it_has_a_random_state_of_its_own() -> None:
+def test_fake_gpu_has_separate_rng_state() -> None:
     before = torch.get_rng_state()
     assert not torch.equal(torch.rand(4, device="cuda"), torch.rand(4, device="cuda"))
     assert torch.equal(torch.get_rng_state(), before)

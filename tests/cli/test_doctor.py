@@ -26,7 +26,7 @@ def run_doctor() -> tuple[int, dict[str, str], str]:
     return result.exit_code, {line[:14].strip(): line[14:] for line in lines}, result.stderr
 
 
-def test_without_a_gpu_it_reports_the_installation_and_trains_on_the_cpu(
+def test_doctor_command_without_gpu_reports_installation_and_trains_on_cpu(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
@@ -49,7 +49,7 @@ def test_without_a_gpu_it_reports_the_installation_and_trains_on_the_cpu(
     ("build", "has_driver", "reason"),
     [(None, True, "without CUDA"), ("13", False, "driver"), ("13", True, "CUDA_VISIBLE_DEVICES")],
 )
-def test_it_says_why_there_is_no_gpu(
+def test_doctor_command_explains_why_gpu_is_unavailable(
     monkeypatch: pytest.MonkeyPatch, build: str | None, has_driver: bool, reason: str
 ) -> None:
     def load_library(name: str | None, load: Any = ctypes.CDLL) -> Any:
@@ -62,7 +62,7 @@ def test_it_says_why_there_is_no_gpu(
     assert reason in run_doctor()[1]["GPU"]
 
 
-def test_it_trains_on_the_gpu() -> None:
+def test_doctor_command_runs_training_step_on_gpu() -> None:
     with use_stand_in_gpu() as gpu:
         code, rows, _ = run_doctor()
     assert (code, rows["GPU"]) == (0, f"{NAME}, 8.0 GiB")
@@ -71,7 +71,9 @@ def test_it_trains_on_the_gpu() -> None:
 
 
 @pytest.mark.parametrize("fault", ["no kernel", "wrong gradient"])
-def test_a_faulty_gpu_is_one_error(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+def test_doctor_command_reports_faulty_gpu_in_one_line_error(
+    monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
     def convolve(*arguments: Any, convolve: Any = torch.nn.functional.conv2d) -> torch.Tensor:
         output = convolve(*arguments)
         if output.is_cuda and fault == "no kernel":

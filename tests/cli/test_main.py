@@ -1,4 +1,4 @@
-"""The command line: thin, quick, and never a traceback."""
+"""Test the command line: output, exit codes, error messages and lazy imports."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def run_in_new_process(*arguments: object, **options: object) -> subprocess.Comp
     return subprocess.run([*COMMAND, *map(str, arguments)], **given)  # type: ignore[call-overload, no-any-return]
 
 
-def test_validate_says_what_it_found(scenario: Path) -> None:
+def test_validate_command_prints_scenario_summary(scenario: Path) -> None:
     code, out, err = run_command("validate", scenario)
     assert (code, err) == (0, "")
     assert out == f"{scenario} is valid: night, 8 twins, 5 rounds, seed 7, 1 variant"
 
 
-def test_validate_takes_overrides_seed_and_variant(scenario: Path) -> None:
+def test_validate_command_applies_overrides_seed_and_variant(scenario: Path) -> None:
     code, out, _ = run_command(
         "validate",
         scenario,
@@ -75,7 +75,7 @@ def test_validate_takes_overrides_seed_and_variant(scenario: Path) -> None:
     assert "night-alone, 3 twins, 9 rounds, seed 4" in out
 
 
-def test_validate_says_which_seed_it_chose(scenario: Path) -> None:
+def test_validate_command_reports_generated_seed(scenario: Path) -> None:
     scenario.write_text(GOOD.replace("seed: 7\n", ""))
     assert "(chosen" in run_command("validate", scenario)[1]
 
@@ -113,7 +113,7 @@ def test_validate_says_which_seed_it_chose(scenario: Path) -> None:
         (["validate", "FILE", "--set", "rou\x1b[2Jnds=3"], r"rou\x1b[2Jnds"),
     ],
 )
-def test_bad_input_is_one_message_and_exit_code_2(
+def test_cli_exits_2_without_traceback_on_invalid_input(
     scenario: Path, arguments: list[str], says: str
 ) -> None:
     places = {"FILE": scenario, "FOLDER": scenario.parent}
@@ -130,7 +130,7 @@ def test_bad_input_is_one_message_and_exit_code_2(
     assert "Traceback" not in err
 
 
-def test_no_arguments_show_help_and_exit_2() -> None:
+def test_cli_without_arguments_shows_help_and_exits_2() -> None:
     code, out, err = run_command()
     assert code == 2
     assert all(
@@ -156,19 +156,19 @@ def test_every_command_has_help(command: str) -> None:
     assert f"p2pftl {command}" in out or f"{command} [OPTIONS]" in out
 
 
-def test_version_is_the_package_s() -> None:
+def test_version_option_prints_package_version() -> None:
     assert run_command("--version")[:2] == (0, f"p2pftl {__version__}")
 
 
 @pytest.mark.parametrize("command", ["", "run", "compare", "twin", "twin watch"])
-def test_short_help_works_and_flags_show_no_type(command: str) -> None:
+def test_short_help_option_prints_help_without_bool_type_labels(command: str) -> None:
     code, out, _ = run_command(*command.split(), "-h")
     assert code == 0
     assert "--help" in out
     assert "bool" not in out
 
 
-def test_help_begins_with_new_plan_and_run_and_sets_expert_options_apart() -> None:
+def test_help_lists_basic_commands_first_and_groups_advanced_options() -> None:
     commands = re.findall(r"^│ ([a-z]+) ", CliRunner().invoke(app, ["-h"]).stdout, re.MULTILINE)
     assert commands[:3] == ["new", "plan", "run"]
     usual, _, advanced = run_command("run", "--help")[1].partition("Advanced options")
@@ -176,13 +176,13 @@ def test_help_begins_with_new_plan_and_run_and_sets_expert_options_apart() -> No
     assert "--workers" in advanced
 
 
-def test_schema_is_json() -> None:
+def test_schema_command_prints_json() -> None:
     code, out, _ = run_command("schema")
     assert code == 0
     assert json.loads(out)["title"] == "p2pftl scenario"
 
 
-def test_new_writes_once_and_says_what_next(tmp_path: Path) -> None:
+def test_new_command_writes_valid_scenario_and_overwrites_only_with_force(tmp_path: Path) -> None:
     target = tmp_path / "mine"
     code, out, _ = run_command("new", target)
     assert (code, "next: p2pftl plan" in out) == (0, True)
@@ -230,13 +230,15 @@ def other() -> None:
         ("interrupt", 130, "interrupted"),
     ],
 )
-def test_every_ending_has_its_exit_code_and_one_line(how: str, code: int, says: str) -> None:
+def test_cli_maps_errors_and_interrupt_to_exit_code_and_one_line_message(
+    how: str, code: int, says: str
+) -> None:
     result = CliRunner().invoke(fails, ["fail", how])
     assert (result.exit_code, result.stderr.strip()) == (code, says)
 
 
 @pytest.mark.parametrize("how", ["patient", "circle"])
-def test_a_surprise_is_one_line_and_a_log_without_what_it_said(
+def test_cli_logs_unexpected_exception_type_but_not_its_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
@@ -257,7 +259,7 @@ def test_a_missing_package_is_reported_with_its_install_command() -> None:
     assert "pip install scikit-learn" in result.stderr
 
 
-def test_debugging_shows_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_debug_env_var_shows_full_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PFTL_DEBUG", "1")
     result = CliRunner().invoke(fails, ["fail", "patient"])
     assert result.exit_code == 1
@@ -265,7 +267,7 @@ def test_debugging_shows_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "PATIENT NAME" in result.stderr
 
 
-def test_the_launcher_equals_the_command(tmp_path: Path) -> None:
+def test_launcher_script_runs_from_another_directory(tmp_path: Path) -> None:
     launched = subprocess.run(
         [sys.executable, ROOT / "cli.py", "--version"],
         capture_output=True,
@@ -302,7 +304,7 @@ def test_help_imports_no_slow_library() -> None:
 
 
 @pytest.mark.slow
-def test_a_reader_that_leaves_early_sees_no_traceback() -> None:
+def test_cli_prints_no_traceback_on_broken_pipe() -> None:
     """`p2pftl schema | head -1`: the rest does not fit into the pipe."""
     with subprocess.Popen(
         [*COMMAND, "schema"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=QUIET
@@ -318,7 +320,9 @@ def test_a_reader_that_leaves_early_sees_no_traceback() -> None:
 @pytest.mark.parametrize("arguments", ["--version", "validate nowhere.yaml", "--help", "nonsense"])
 @pytest.mark.parametrize("streams", [">&-", "2>&-", ">&- 2>&-", ">/dev/full"])
 @pytest.mark.slow_after_first
-def test_closed_or_full_streams_give_no_traceback(arguments: str, streams: str) -> None:
+def test_cli_prints_no_traceback_when_output_stream_is_closed_or_full(
+    arguments: str, streams: str
+) -> None:
     line = f"{COMMAND[0]} {COMMAND[1]} {arguments} {streams}"
     found = subprocess.run(
         ["bash", "-c", line], capture_output=True, text=True, env=QUIET, check=False
@@ -329,7 +333,7 @@ def test_closed_or_full_streams_give_no_traceback(arguments: str, streams: str) 
     assert found.returncode in (0, 1, 2)
 
 
-def test_a_full_disk_is_no_defect_to_report() -> None:
+def test_cli_reports_full_disk_in_one_line_error() -> None:
     line = f"{COMMAND[0]} {COMMAND[1]} --version >/dev/full"
     found = subprocess.run(
         ["bash", "-c", line], capture_output=True, text=True, env=QUIET, check=False
@@ -338,7 +342,7 @@ def test_a_full_disk_is_no_defect_to_report() -> None:
 
 
 @pytest.mark.slow
-def test_colour_only_where_it_is_wanted() -> None:
+def test_cli_emits_no_color_codes_when_output_is_piped() -> None:
     environment = {**QUIET, "LC_ALL": "C", "NO_COLOR": "1", "FORCE_COLOR": "", "TERM": "dumb"}
     found = run_in_new_process("validate", "nowhere.yaml", env=environment)
     assert found.returncode == 2

@@ -17,7 +17,7 @@ SCENARIO = ROOT / "examples" / "own_source.yaml"
     ("before", "after", "lines"),
     [([], [], 0), (["-v"], [], 1), ([], ["-v"], 1), (["-v"], ["-v"], 1)],
 )
-def test_verbose_may_stand_before_or_after_the_command(before, after, lines):
+def test_verbose_option_works_before_or_after_subcommand(before, after, lines):
     result = CliRunner().invoke(app, [*before, "validate", str(SCENARIO), *after])
     assert (result.exit_code, result.stderr.count(" INFO ")) == (0, lines)
 
@@ -39,7 +39,7 @@ def test_run_log_is_continued_by_resume_and_replaced_by_force(tmp_path):
     assert run(1, "--force") == [["1/1"], []]
 
 
-def test_verbose_leaves_the_logger_as_it_was() -> None:
+def test_verbose_option_restores_logger_settings_on_exit() -> None:
     logger = logging.getLogger("p2pftl")
     CliRunner().invoke(app, ["validate", "missing.yaml", "-v"])
     assert (logger.level, logger.propagate) == (logging.NOTSET, True)

@@ -40,7 +40,7 @@ def example(kind: type[Event]) -> Event:
     )
 
 
-def test_every_event_is_listed_frozen_and_in_the_past_tense_of_the_list() -> None:
+def test_every_event_type_is_registered_and_frozen() -> None:
     defined = {
         name
         for name, kind in vars(events).items()
@@ -51,18 +51,18 @@ def test_every_event_is_listed_frozen_and_in_the_past_tense_of_the_list() -> Non
 
 
 @pytest.mark.parametrize("kind", EVENT_TYPES.values(), ids=lambda kind: kind.__name__)
-def test_every_kind_survives_packing(kind: type[Event]) -> None:
+def test_every_event_type_round_trips_through_msgpack(kind: type[Event]) -> None:
     event = example(kind)
     assert unpack_event(pack_event(event)) == event
     assert pack_event(unpack_event(pack_event(event))) == pack_event(event)
 
 
-def test_every_event_of_a_whole_run_survives_packing(tmp_path: Path) -> None:
+def test_events_of_full_run_round_trip_through_msgpack(tmp_path: Path) -> None:
     for event in play(storm(pace=Synchronous(4.0)), tmp_path).events:
         assert unpack_event(pack_event(event)) == event
 
 
-def test_the_order_in_which_a_mapping_was_filled_does_not_show() -> None:
+def test_event_encoding_is_independent_of_dict_insertion_order() -> None:
     first = Merged(t=1.0, twin="a", round=0, weights={"b": 0.5, "c": 0.25}, staleness=0.0)
     second = Merged(t=1.0, twin="a", round=0, weights={"c": 0.25, "b": 0.5}, staleness=0.0)
     assert pack_event(first) == pack_event(second)
@@ -75,7 +75,7 @@ def test_the_order_in_which_a_mapping_was_filled_does_not_show() -> None:
     assert pack_event(nested[0]) == pack_event(nested[1])
 
 
-def test_undefined_metrics_stay_undefined() -> None:
+def test_event_round_trip_preserves_none_metrics() -> None:
     event = Scored(
         t=1.0,
         twin="a",

@@ -60,7 +60,7 @@ def fold(stream: list[Event]) -> RunSummary:
     return summary
 
 
-def test_a_declaration_survives_being_written_down() -> None:
+def test_metric_set_round_trips_through_list() -> None:
     for spec in (Classification, Detection, UniversalEncoder, MaskedImages):
         back = MetricSet.from_list(spec.metrics.to_list())
         assert back.metrics == spec.metrics.metrics
@@ -68,7 +68,7 @@ def test_a_declaration_survives_being_written_down() -> None:
         assert len(set(back.keys)) == len(back.metrics)
 
 
-def test_an_unknown_task_is_summarized_and_reported_by_its_own_metrics(tmp_path: Path) -> None:
+def test_run_summary_and_report_use_metrics_of_custom_task(tmp_path: Path) -> None:
     main, local_baseline = fold(segmented()), fold(segmented(exchange=False))
     document = main.to_dict(
         digest="", executor="local", wall_seconds=1.0, local_baseline=local_baseline
@@ -90,7 +90,7 @@ def test_an_unknown_task_is_summarized_and_reported_by_its_own_metrics(tmp_path:
     assert mark in page
 
 
-def test_the_live_view_shows_a_leading_metric_of_several_words() -> None:
+def test_live_display_shows_multi_word_name_of_primary_metric() -> None:
     from io import StringIO
 
     from rich.console import Console
@@ -103,7 +103,7 @@ def test_the_live_view_shows_a_leading_metric_of_several_words() -> None:
     assert "test boundary distance" in text.getvalue()
 
 
-def test_an_unknown_task_is_compared_by_its_own_metrics(tmp_path: Path) -> None:
+def test_comparison_uses_metrics_of_custom_task(tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
     file.write_text("rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n")
     scenario, runs = load_scenario(file), []
@@ -130,7 +130,7 @@ def test_an_unknown_task_is_compared_by_its_own_metrics(tmp_path: Path) -> None:
     assert "Test kappa by round" in page
 
 
-def test_how_a_metric_is_shown_changes_no_digest() -> None:
+def test_event_digest_ignores_metric_display_settings() -> None:
     shown = staged()
     plain = [
         replace(event, metrics=()) if isinstance(event, events.RunPlanned) else event
@@ -139,7 +139,7 @@ def test_how_a_metric_is_shown_changes_no_digest() -> None:
     assert compute_event_digest(plain) == compute_event_digest(shown)
 
 
-def test_calibration_error_by_hand() -> None:
+def test_calibration_error_matches_hand_computed_value() -> None:
     """Two bins: of three images 0.9 sure two are right, of one 0.6 sure none is."""
     labels = np.array([0, 0, 1, 1])
     sure = np.array([0.9, 0.9, 0.9, 0.6])
@@ -147,7 +147,7 @@ def test_calibration_error_by_hand() -> None:
     assert found == pytest.approx((abs(2 - 2.7) + 0.6) / 4)
 
 
-def test_an_undefined_metric_is_none_whatever_a_policy_returns() -> None:
+def test_extra_metric_is_none_for_nan_result_or_empty_input() -> None:
     class Broken:
         def compute(self, labels: object, probabilities: object) -> float:
             return float("nan")
@@ -167,7 +167,7 @@ def test_an_undefined_metric_is_none_whatever_a_policy_returns() -> None:
         ("task: masked_images\nmetrics: [calibration_error]\n", "E128", "metrics: .*classifiers"),
     ],
 )
-def test_a_metric_that_cannot_be_measured_is_refused(
+def test_scenario_rejects_unknown_duplicate_or_inapplicable_metric(
     tmp_path: Path, more: str, code: str, pattern: str
 ) -> None:
     file = tmp_path / "x.yaml"
@@ -177,7 +177,7 @@ def test_a_metric_that_cannot_be_measured_is_refused(
         load_scenario(file)
 
 
-def test_one_metric_with_several_settings_has_as_many_keys(tmp_path: Path) -> None:
+def test_same_metric_with_different_settings_gets_distinct_keys(tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
     file.write_text(
         "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"

@@ -41,7 +41,7 @@ def chosen(draw: st.DrawFn) -> tuple[ParameterLayout, list[str]]:
 
 
 @given(layouts())
-def test_spans_tile_the_vector(layout: ParameterLayout) -> None:
+def test_parameter_spans_cover_flat_vector_without_gaps(layout: ParameterLayout) -> None:
     at = 0
     for (start, stop), shape in zip(layout.spans, layout.shapes, strict=True):
         assert start == at
@@ -51,7 +51,7 @@ def test_spans_tile_the_vector(layout: ParameterLayout) -> None:
 
 
 @given(chosen())
-def test_ranges_hold_the_named_elements_sorted_and_apart_whatever_the_order_of_names(
+def test_parameter_ranges_are_sorted_disjoint_and_independent_of_name_order(
     case: tuple[ParameterLayout, list[str]],
 ) -> None:
     layout, names = case
@@ -69,7 +69,7 @@ def test_ranges_hold_the_named_elements_sorted_and_apart_whatever_the_order_of_n
 
 
 @given(chosen(), st.integers(0, 2**32 - 1))
-def test_scatter_undoes_gather_and_touches_nothing_else(
+def test_parameter_scatter_and_gather_round_trip_without_mutating_input(
     case: tuple[ParameterLayout, list[str]], seed: int
 ) -> None:
     layout, names = case
@@ -92,14 +92,14 @@ def test_scatter_undoes_gather_and_touches_nothing_else(
         assert vector.tobytes() == before
 
 
-def test_all_of_a_vector_is_not_copied() -> None:
+def test_gather_and_scatter_of_full_vector_do_not_copy() -> None:
     vector, other = np.ones(3, np.float32), np.zeros(3, np.float32)
     assert gather_ranges(vector, ((0, 3),)) is vector
     assert scatter_ranges(vector, ((0, 3),), other) is other
 
 
 @given(st.lists(st.sets(st.integers(0, 12)), max_size=3))
-def test_a_union_holds_every_element_once(sets: list[set[int]]) -> None:
+def test_merge_ranges_returns_sorted_disjoint_union(sets: list[set[int]]) -> None:
     united = merge_ranges(
         *(tuple((element, element + 1) for element in sorted(elements)) for elements in sets)
     )
@@ -110,7 +110,7 @@ def test_a_union_holds_every_element_once(sets: list[set[int]]) -> None:
 
 
 @given(layouts(), st.integers(0, 3), st.none() | st.integers(0, 3))
-def test_groups_select_by_depth_up_to_the_head(
+def test_parameter_layout_selects_names_by_layer_group_range(
     layout: ParameterLayout, first: int, last: int | None
 ) -> None:
     if not layout.names:
@@ -123,7 +123,7 @@ def test_groups_select_by_depth_up_to_the_head(
     assert list(layout.names_in_groups(first, last)) == expected
 
 
-def test_the_digest_tells_names_and_shapes_apart_but_not_kinds() -> None:
+def test_parameter_layout_digest_depends_only_on_names_and_shapes() -> None:
     one = ParameterLayout(("a", "b"), ((2, 3), (1,)), ("weight", "weight"), (0, 1))
     assert (
         one.digest == ParameterLayout(("a", "b"), ((2, 3), (1,)), ("norm", "weight"), (0, 0)).digest
@@ -148,7 +148,7 @@ def test_the_digest_tells_names_and_shapes_apart_but_not_kinds() -> None:
     )
 
 
-def test_a_weighted_sum_is_folded_in_float64_and_rounded_once() -> None:
+def test_weighted_sum_accumulates_in_float64_and_returns_float32() -> None:
     tiny = np.full(1, 2.0**-30, np.float32)
     total = weighted_sum([np.ones(1, np.float32), *[tiny] * 128], [1.0] * 129)
     assert total.dtype == np.float32
@@ -159,7 +159,7 @@ def test_a_weighted_sum_is_folded_in_float64_and_rounded_once() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_383, 16_384, 16_385, 70_001])
-def test_a_weighted_sum_in_stretches_is_the_plain_formula_to_the_bit(size: int) -> None:
+def test_chunked_weighted_sum_is_bit_identical_to_naive_formula(size: int) -> None:
     own, *others = (np.random.default_rng(k).normal(size=size).astype(np.float32) for k in range(4))
     weights = [0.1, 0.3, 1 / 7]
     plain, around = np.zeros(size), own.astype(np.float64)

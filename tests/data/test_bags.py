@@ -26,29 +26,29 @@ def as_logits(margins: Sequence[float]) -> np.ndarray:
     return np.stack([np.zeros(len(margins)), margins], 1)
 
 
-def test_bag_scores_the_mean_of_its_top_five_percent_and_at_least_one_slice() -> None:
+def test_bag_pooling_averages_top_five_percent_of_slices_and_at_least_one() -> None:
     bags = make_bags([7] * 100 + [3] * 4, TOP)
     pooled = bags.pool(as_logits([*range(100), -1, 2, 0, 1]))
     assert pooled.tolist() == [[0, 97], [0, 2]]
 
 
-def test_study_scores_as_its_highest_series_however_long_the_others_are() -> None:
+def test_study_pooling_uses_highest_scoring_series_regardless_of_length() -> None:
     bags = make_bags([0] * 220, TOP, series=[0] * 200 + [1] * 20)
     assert bags.pool(as_logits([-3] * 219 + [5])).tolist() == [[0, 5]]
 
 
-def test_key_slices_follow_the_negative_class_and_offsets_come_last() -> None:
+def test_bag_pooling_ranks_slices_against_negative_class_then_applies_offsets() -> None:
     bags = make_bags([0, 0, 0], Pooling(0.05, negative=1, offsets=(1, 0, 2)))
     assert bags.pool(np.array([[0.0, 9, 0], [0, 1, 4], [2, 1, 0]])).tolist() == [[-1, 1, 2]]
 
 
-def test_each_label_has_its_own_key_slices_and_a_share_of_one_is_the_mean() -> None:
+def test_multilabel_bag_pooling_takes_top_slices_per_label_or_mean_by_default() -> None:
     outputs = np.array([[4.0, -2], [0, 6]])
     assert make_bags([0, 0], Pooling(0.05)).pool(outputs).tolist() == [[4, 6]]
     assert make_bags([0, 0], Pooling(), series=[0, 1]).pool(outputs).tolist() == [[2, 2]]
 
 
-def test_slice_without_a_finite_output_spoils_its_bag() -> None:
+def test_bag_pooling_propagates_nan_slice_output() -> None:
     assert np.isnan(make_bags([0] * 3, TOP).pool(as_logits([1, np.nan, 0]))[0, 1])
 
 
@@ -86,7 +86,7 @@ FILES = [f"all/{'AB'[s // 2]}/{s}/0/{n}.dcm" for s in (0, 2) for n in (0, 1)]
         ("file,label {},x {},x {},y {},y".format(*FILES), "image", []),
     ],
 )
-def test_dicom_table_says_what_a_label_belongs_to(
+def test_dicom_manifest_determines_label_granularity(
     archive: Path, tmp_path: Path, table: str, unit: str, sizes: list[int]
 ) -> None:
     (tmp_path / "t.csv").write_text(table.replace(" ", "\n"))
@@ -104,7 +104,7 @@ def test_dicom_table_says_what_a_label_belongs_to(
         ("file,label,patient a/0.png,x,p a/1.png,x,p b/0.png,y,q", "image", []),
     ],
 )
-def test_picture_table_says_what_a_label_belongs_to(
+def test_image_manifest_determines_label_granularity(
     tmp_path: Path, table: str, unit: str, sizes: list[int]
 ) -> None:
     for seed, name in enumerate(("a/0.png", "a/1.png", "b/0.png", "b/1.png")):
@@ -117,7 +117,9 @@ def test_picture_table_says_what_a_label_belongs_to(
     assert not sizes or len(patients) == len(sizes)  # no split divides a bag
 
 
-def test_blocks_of_a_study_are_not_taken_for_studies(archive: Path, tmp_path: Path) -> None:
+def test_block_option_falls_back_to_per_image_labels_with_warning(
+    archive: Path, tmp_path: Path
+) -> None:
     (tmp_path / "t.csv").write_text("PatientID,label\nA,x\nB,y")
     source = Dicom(str(archive), size=16, manifest=str(tmp_path / "t.csv"), block=1)
     catalogue = source.list_samples({}, 0)

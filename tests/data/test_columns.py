@@ -15,7 +15,7 @@ def read(folder, *lines, header="size;sex"):
     return read_manifest(str(folder / "t.csv"), None, further=COLUMNS)
 
 
-def test_covariates_have_their_declared_scale(tmp_path):
+def test_covariates_are_encoded_by_declared_range_and_categories(tmp_path):
     manifest = read(tmp_path, "10,0;f", "-5;1.0", "NA;")
     expected = [(1, 0, 0, 0), (0, 1, -1, 0), (0, 0, 0, 1)]
     assert [row.covariates for row in manifest.rows] == [*map(pytest.approx, expected)]
@@ -26,7 +26,7 @@ def test_covariates_have_their_declared_scale(tmp_path):
     ("line", "header", "code"),
     [("Doe;F", "size;sex", "E353"), ("3;Doe", "size;sex", "E353"), ("3;F", "Doe;sex", "E334")],
 )
-def test_bad_covariates_are_refused_and_not_shown(tmp_path, line, header, code):
+def test_invalid_covariate_is_rejected_without_leaking_its_value(tmp_path, line, header, code):
     with pytest.raises(P2pftlError, match=code) as caught:
         read(tmp_path, line, header=header)
     assert "doe" not in (caught.value.problem + caught.value.fix).lower()
@@ -35,12 +35,12 @@ def test_bad_covariates_are_refused_and_not_shown(tmp_path, line, header, code):
 @pytest.mark.parametrize(
     "keys", [{}, {"range": (2, 1)}, {"range": (0, 1), "log": True}, {"categories": ("a", "A")}]
 )
-def test_scales_that_say_nothing_are_refused(keys):
+def test_covariate_rejects_invalid_range_or_categories(keys):
     with pytest.raises(P2pftlError, match="E118"):
         Covariate(**keys).check("size")
 
 
-def test_numbers_are_cut_at_round_values():
+def test_numeric_subgroups_are_binned_at_round_values():
     cells = [*(str(k + 0.123) for k in range(21)), ""]
     groups, order = name_subgroups(cells, cells, has_patients=True)
     assert order == ["up to 5", "over 5 to 10", "over 10 to 15", "over 15", UNKNOWN_GROUP]
@@ -50,7 +50,7 @@ def test_numbers_are_cut_at_round_values():
 @pytest.mark.parametrize("has_patients", [True, False])
 @pytest.mark.parametrize("count", [3, 41])
 @pytest.mark.parametrize("pattern", ["Doe {}", "47{}13"])
-def test_subgroups_show_no_id_of_a_patient_with_many_images(pattern, count, has_patients):
+def test_subgroup_names_do_not_leak_patient_ids(pattern, count, has_patients):
     cells = [pattern.format(100 + 7 * k) for k in range(count)] * 30
     patients = cells if has_patients else [*map(str, range(len(cells)))]
     groups, order = name_subgroups(cells, patients, has_patients=has_patients)
@@ -58,6 +58,6 @@ def test_subgroups_show_no_id_of_a_patient_with_many_images(pattern, count, has_
     assert not any(cell in name for cell in {*cells} for name in order)
 
 
-def test_rare_values_are_joined():
+def test_rare_subgroup_values_are_pooled_into_one_group():
     order = name_subgroups([*"fFFFFMMMM"], [*"123456789"], has_patients=True)[1]
     assert order == ["F", RARE_GROUP]

@@ -29,7 +29,7 @@ def split(rule: PatientSplit, fold: Fold, seed: int = 1) -> dict[str, Shard]:
 
 @pytest.mark.parametrize("rule", [Iid(), Dirichlet(1.0, 5), BySite()])
 @pytest.mark.parametrize(("count", "runs"), [(5, 5), ("sites", 3)])
-def test_folds_test_each_patient_once_and_never_train_on_it(rule, count, runs) -> None:
+def test_cross_validation_tests_each_patient_once_without_leakage(rule, count, runs) -> None:
     tested, homes = Counter[Sample](), set()
     for number in range(1, runs + 1):
         shards = split(rule, Fold(count, number))
@@ -63,7 +63,7 @@ def test_empty_fold_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("policy", [Ring, Star, Line, Exponential])
-def test_topology_stays_connected_without_any_twin(policy) -> None:
+def test_topology_stays_connected_after_removing_any_one_twin(policy) -> None:
     topology = policy(twins=6).build(1)
     for name in topology.names:
         graph = topology.without(name).union_graph()
@@ -71,7 +71,7 @@ def test_topology_stays_connected_without_any_twin(policy) -> None:
         assert nx.is_connected(graph)
 
 
-def test_unshuffled_folds_take_the_patients_of_each_highest_label_in_turn() -> None:
+def test_unshuffled_folds_assign_patients_round_robin_by_highest_label() -> None:
     labels = {"a": (0, 1), "b": (1,), "c": (0,), "d": (0,)}
     patients = {key: [Sample("", 0, label, key) for label in own] for key, own in labels.items()}
     assert Fold(2, 2, False).select_patients(patients, {"x": list(labels)}, 1) == {"b", "d"}

@@ -37,19 +37,21 @@ CLASSES = ("well", "ill")
         (SyntheticCT(), "E128", "data.use"),
     ],
 )
-def test_classes_must_be_declared(source: DataSource, code: str, where: str) -> None:
+def test_site_data_source_requires_valid_declared_classes(
+    source: DataSource, code: str, where: str
+) -> None:
     with pytest.raises(ScenarioError) as caught:
         get_declared_classes(source)
     assert (caught.value.code, caught.value.where) == (code, where)
 
 
-def test_boxes_and_targets_need_no_classes() -> None:
+def test_dicom_boxes_and_target_columns_provide_implicit_classes() -> None:
     assert get_declared_classes(DicomBoxes("x", "x")) == ("no lesion", "lesion")
     assert get_declared_classes(Images(manifest="x", targets=("age",))) == ("age",)
 
 
 @pytest.mark.parametrize("kind", [Images, Dicom, LabelledVolumes])
-def test_a_site_may_have_one_class_but_no_other(
+def test_site_may_lack_declared_class_but_rejects_undeclared_class(
     kind: type[Images | Dicom | LabelledVolumes], tmp_path: Path
 ) -> None:
     if kind is Images:
@@ -72,13 +74,13 @@ def test_a_site_may_have_one_class_but_no_other(
     assert source.read(catalogue.samples[:1]).targets[0, 1] == 1
 
 
-def test_an_archive_may_have_one_class(tmp_path: Path) -> None:
+def test_single_class_npz_is_accepted_at_site_with_warning(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", train_images=np.zeros((2, 8, 8), np.uint8), train_labels=[1, 1])
     catalogue = list_site_samples(Npz(str(tmp_path / "a.npz"), classes=CLASSES), 0)
     assert catalogue.notes[-1].endswith("of well")
 
 
-def test_labels_of_nnunet_are_mapped_by_name(tmp_path: Path) -> None:
+def test_nnunet_labels_map_to_declared_structures_by_name(tmp_path: Path) -> None:
     hu, mask = make_volume()
     write_nifti(tmp_path / "imagesTr/a_0000.nii", hu)
     write_nifti(tmp_path / "labelsTr/a.nii", mask)
@@ -92,7 +94,7 @@ def test_labels_of_nnunet_are_mapped_by_name(tmp_path: Path) -> None:
         list_site_samples(replace(source, structures={"liver": "liver", "tumor": "tumor"}), 0)
 
 
-def test_categories_of_coco_are_mapped_by_name(tmp_path: Path) -> None:
+def test_coco_categories_map_to_declared_classes_by_name(tmp_path: Path) -> None:
     folder(tmp_path, 1, ("a",))
     document = {
         "categories": [{"id": 1, "name": "mass"}],

@@ -56,7 +56,7 @@ def list_parts(shard: Shard) -> list[set[str]]:
     return [{s.file for s in part} for part in (shard.train, shard.validation, shard.test)]
 
 
-def test_shares_are_as_asked_and_depend_on_the_key() -> None:
+def test_site_split_matches_requested_fractions_and_depends_on_secret_key() -> None:
     catalogue = make_catalogue((k // 2, k) for k in range(2000))
     shard, record = split_site(catalogue, KEY, 0.2, 0.25, {})
     assert [len(part) / 2000 for part in list_parts(shard)] == pytest.approx(
@@ -71,7 +71,7 @@ def test_shares_are_as_asked_and_depend_on_the_key() -> None:
         split_site(catalogue, b"other", 0.2, 0.25, record)
 
 
-def test_stratified_first_split_has_the_shares_and_is_kept() -> None:
+def test_stratified_site_split_matches_fractions_and_is_stable_as_data_grows() -> None:
     few, more = (make_catalogue((k, k) for k in range(count)) for count in (26, 40))
     for key in (b"%d" % number for number in range(20)):
         shard, record = split_site(few, key, 0.2, 0.2, {}, is_stratified=True)
@@ -81,7 +81,7 @@ def test_stratified_first_split_has_the_shares_and_is_kept() -> None:
         assert all(map(set.issubset, list_parts(shard), list_parts(later)))
 
 
-def test_new_patients_move_nobody_even_without_the_record() -> None:
+def test_site_split_keeps_existing_assignments_when_patients_are_added() -> None:
     few, more = (
         list_parts(
             split_site(make_catalogue((k, k) for k in range(start, 200)), KEY, 0.2, 0.2, {})[0]
@@ -92,7 +92,7 @@ def test_new_patients_move_nobody_even_without_the_record() -> None:
 
 
 @pytest.mark.parametrize("block", [0, 3])
-def test_no_change_brings_a_trained_image_into_the_test(block: int) -> None:
+def test_site_split_never_moves_training_image_to_test_set_as_data_changes(block: int) -> None:
     for seed in range(10):
         rng, trained, record = random.Random(seed), set[str](), dict[str, str]()
         pool = sorted((rng.randrange(60), rng.randrange(600)) for _ in range(120))  # with copies
@@ -113,7 +113,7 @@ def test_no_change_brings_a_trained_image_into_the_test(block: int) -> None:
 
 
 @pytest.mark.parametrize("patients", ["abc", "aab", "aaabb", "abcd"])
-def test_a_small_site_gets_a_test_patient_and_keeps_it(patients: str) -> None:
+def test_site_split_gives_small_site_stable_nonempty_test_set(patients: str) -> None:
     catalogue = make_catalogue(zip(patients, range(9), strict=False))
     for key in range(30):
         shard, record = split_site(catalogue, bytes([key]), 0.4, 0.4, {})
@@ -123,12 +123,12 @@ def test_a_small_site_gets_a_test_patient_and_keeps_it(patients: str) -> None:
 
 
 @pytest.mark.parametrize("patients", ["ab", "aaaa"])
-def test_too_small_a_site_is_refused(patients: str) -> None:
+def test_site_split_rejects_site_with_too_little_data(patients: str) -> None:
     with pytest.raises(DataError, match="E304"):
         split_site(make_catalogue(zip(patients, range(9), strict=False)), KEY, 0.2, 0.2, {})
 
 
-def test_a_column_is_obeyed_as_in_a_simulation_unless_it_tests_trained_images() -> None:
+def test_site_split_follows_split_column_unless_it_leaks_training_data_to_test() -> None:
     catalogue = make_catalogue((k * 5 % 7, k) for k in range(21))
     marked = mark(catalogue, {"p0002": "test", "p0006": "test", "p0003": "val"})
     shard, record = split_site(marked, KEY, 0.5, 0.5, {})
@@ -161,7 +161,7 @@ def write_site(kind: str, root: Path, studies: Mapping[str, int]) -> DataSource:
 
 
 @pytest.mark.parametrize("kind", ["images", "dicom", "labelled", "volumes"])
-def test_readers_know_patients_and_images_in_a_moved_and_grown_folder(
+def test_patient_and_image_identities_are_stable_when_folder_moves_and_grows(
     kind: str, tmp_path: Path
 ) -> None:
     old = list_site_samples(write_site(kind, tmp_path / "old", {"b": 1, "c": 2}), 0).identities
@@ -175,7 +175,7 @@ def test_readers_know_patients_and_images_in_a_moved_and_grown_folder(
     assert (others[1].patient == old[1].patient) == (kind == "dicom")  # by its PatientID
 
 
-def test_an_archive_is_known_by_its_pixels(tmp_path: Path) -> None:
+def test_npz_site_split_detects_train_test_leakage_by_pixel_content(tmp_path: Path) -> None:
     images, path = np.stack([levels(k) for k in range(5)]), tmp_path / "a.npz"
     source = Npz(str(path), classes=CLASSES)
 

@@ -88,7 +88,7 @@ def catch_split_error(code: str, *arguments: object) -> DataError:
     test=st.floats(0.1, 0.4),
     validation=st.floats(0, 0.4),
 )
-def test_every_image_stands_on_one_side_of_one_twin_and_no_patient_on_two(
+def test_split_assigns_every_image_once_without_patient_overlap(
     split: PatientSplit, seed: int, count: int, classes: int, test: float, validation: float
 ) -> None:
     whole = catalogue(seed, count, classes)
@@ -109,7 +109,7 @@ def test_every_image_stands_on_one_side_of_one_twin_and_no_patient_on_two(
 
 
 @pytest.mark.parametrize("split", SPLITS, ids=lambda split: type(split).__name__)
-def test_the_seed_alone_decides_not_the_order_of_twins_or_files(split: PatientSplit) -> None:
+def test_split_depends_on_seed_but_not_on_twin_or_file_order(split: PatientSplit) -> None:
     whole = catalogue(1)
     order = make_generator(9, "order").permutation(len(whole.samples))
     shuffled = Catalogue(tuple(whole.samples[i] for i in order), whole.classes, False, "grey")
@@ -128,7 +128,7 @@ def test_the_seed_alone_decides_not_the_order_of_twins_or_files(split: PatientSp
 
 
 @pytest.mark.parametrize("split", SPLITS, ids=lambda split: type(split).__name__)
-def test_the_common_test_set_holds_every_class_in_proportion(split: PatientSplit) -> None:
+def test_shared_test_set_preserves_class_proportions(split: PatientSplit) -> None:
     whole = catalogue(2, 120)
     test = split_into_shards(whole, TWINS, split, 0.25, 0.1, 3)["ct-01"].test
     everywhere, here = Counter(s.label for s in whole.samples), Counter(s.label for s in test)
@@ -136,7 +136,7 @@ def test_the_common_test_set_holds_every_class_in_proportion(split: PatientSplit
         assert here[label] / len(test) == pytest.approx(count / len(whole.samples), abs=0.1)
 
 
-def test_the_sources_own_test_and_validation_parts_are_kept() -> None:
+def test_split_keeps_predefined_test_and_validation_sets() -> None:
     whole = catalogue(3, 120, parts=("train", "train", "val", "test"))
     made = split_into_shards(whole, TWINS, Iid(), 0.3, 0.3, 1)
     assert set(made["ct-01"].test) == {s for s in whole.samples if s.split == "test"}
@@ -144,7 +144,7 @@ def test_the_sources_own_test_and_validation_parts_are_kept() -> None:
     assert {s.split for shard in made.values() for s in shard.validation} == {"val"}
 
 
-def test_validation_leaves_a_patient_of_every_class_to_train_on() -> None:
+def test_validation_split_leaves_every_class_in_training_set() -> None:
     whole = catalogue(4, 48, classes=4)
     for shard in split_into_shards(whole, TWINS, Iid(), 0.2, 0.5, 1).values():
         assert {s.label for s in shard.train} == {0, 1, 2, 3}
@@ -179,9 +179,7 @@ def grouped(whole: Catalogue) -> dict[str, list[Sample]]:
 
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), count=st.integers(4, 150))
-def test_iid_twins_differ_by_at_most_one_patient_in_every_class_and_in_all(
-    seed: int, count: int
-) -> None:
+def test_iid_split_balances_patient_counts_per_class_and_in_total(seed: int, count: int) -> None:
     whole = grouped(catalogue(seed, count))
     table = by_class(Iid().assign_patients(whole, TWINS, 3, seed), whole, 3)
     assert (np.ptp(table, axis=0) <= 1).all()
@@ -198,7 +196,7 @@ def skew(alpha: float) -> float:
     return float(np.mean([(table.max(1) / table.sum(1)).mean() for table in tables]))
 
 
-def test_a_smaller_alpha_makes_a_stronger_label_skew() -> None:
+def test_smaller_dirichlet_alpha_increases_label_skew() -> None:
     measured = [skew(alpha) for alpha in (1000, 10, 1, 0.1)]
     assert measured == sorted(measured)
     assert measured[0] < 0.4
@@ -206,7 +204,7 @@ def test_a_smaller_alpha_makes_a_stronger_label_skew() -> None:
 
 
 @pytest.mark.slow
-def test_dirichlet_shares_have_the_mean_and_variance_of_their_law() -> None:
+def test_dirichlet_split_proportions_match_theoretical_mean_and_variance() -> None:
     whole = grouped(catalogue(5, 600))
     shares = []
     for seed in range(200):
@@ -220,7 +218,7 @@ def test_dirichlet_shares_have_the_mean_and_variance_of_their_law() -> None:
     assert found.var() == pytest.approx(0.25 * 0.75 / (4 * 2.0 + 1), rel=0.15)
 
 
-def test_a_dirichlet_draw_that_starves_a_twin_is_not_used() -> None:
+def test_dirichlet_split_guarantees_min_patients_per_twin() -> None:
     whole = grouped(catalogue(6, 60))
     for seed in range(30):
         assert (
@@ -253,14 +251,14 @@ def test_quantity_skew_follows_the_power_law_and_keeps_the_mix_of_classes(
     assert len(largest) > 2
 
 
-def test_one_class_twins_hold_one_class() -> None:
+def test_one_class_split_gives_each_twin_single_class() -> None:
     whole = grouped(catalogue(8, 90))
     table = by_class(OneClass().assign_patients(whole, [f"t{i}" for i in range(7)], 3, 1), whole, 3)
     assert ((table > 0).sum(1) == 1).all()
     assert (table.sum(0) == by_class({"all": list(whole)}, whole, 3)[0]).all()
 
 
-def test_by_scanner_twins_hold_their_own_scanner() -> None:
+def test_scanner_split_gives_each_twin_data_from_one_scanner() -> None:
     whole = catalogue(9, 96)
     made = split_into_shards(whole, TWINS, ByScanner(), 0.2, 0.2, 1)
     for twin, vendor in zip(TWINS, VENDORS, strict=True):
@@ -273,7 +271,7 @@ def test_by_scanner_twins_hold_their_own_scanner() -> None:
     ]
 
 
-def test_twins_named_with_their_scanner_share_it() -> None:
+def test_scanner_split_divides_patients_between_twins_mapped_to_same_scanner() -> None:
     whole = catalogue(10, 96)
     mine = {
         "ct-01": "SIEMENS",
@@ -288,7 +286,7 @@ def test_twins_named_with_their_scanner_share_it() -> None:
     assert abs(len(patients(made["ct-01"].train)) - len(patients(made["ct-03"].train))) <= 1
 
 
-def test_a_patient_of_two_scanners_goes_to_one_twin_with_the_images_of_that_scanner_only() -> None:
+def test_scanner_split_assigns_multi_scanner_patient_to_single_twin() -> None:
     whole = catalogue(11, 96)
     extra = [Sample(f"x{i}", 0, 0, "p0000", "TOSHIBA B0") for i in range(20)]
     both = Catalogue((*whole.samples, *extra), whole.classes, False, "grey")
@@ -333,7 +331,7 @@ class Sloppy(PatientSplit):
 @pytest.mark.parametrize(
     ("fault", "code"), [("twice", "E306"), ("forgotten", "E304"), ("stranger", "E304")]
 )
-def test_a_split_from_outside_is_held_to_its_contract(fault: str, code: str) -> None:
+def test_custom_split_with_invalid_patient_assignment_is_rejected(fault: str, code: str) -> None:
     catch_split_error(code, catalogue(), TWINS, Sloppy(fault), 0.2, 0.2, 1)
 
 
@@ -348,7 +346,7 @@ def test_a_split_from_outside_is_held_to_its_contract(fault: str, code: str) -> 
     ],
     ids=lambda value: str(value),
 )
-def test_too_few_patients_for_the_twins_are_refused(
+def test_split_rejects_too_few_patients_or_twins(
     split: PatientSplit, count: int, twins: int
 ) -> None:
     error = catch_split_error(
@@ -357,7 +355,7 @@ def test_too_few_patients_for_the_twins_are_refused(
     assert error.fix
 
 
-def test_a_twin_left_with_one_image_is_named() -> None:
+def test_split_error_names_twin_with_only_one_training_image() -> None:
     samples = [Sample(f"f{i}", 0, i % 2, f"p{i}") for i in range(10)]
     error = catch_split_error(
         "E304",
@@ -372,7 +370,7 @@ def test_a_twin_left_with_one_image_is_named() -> None:
     assert has_parts(error.problem, " 1 training image ", " 1 patient")
 
 
-def test_a_class_with_a_single_patient_is_refused_because_it_cannot_be_tested() -> None:
+def test_split_rejects_class_with_single_patient() -> None:
     samples = [
         Sample(f"f{i}{k}", 0, 2 if i == 9 else i % 2, f"p{i}") for i in range(40) for k in range(2)
     ]
@@ -388,7 +386,7 @@ def test_a_class_with_a_single_patient_is_refused_because_it_cannot_be_tested() 
     assert "class rare" in error.problem
 
 
-def test_a_patient_in_train_and_test_is_refused() -> None:
+def test_split_rejects_patient_in_both_train_and_test() -> None:
     whole = catalogue(13, 40, parts=("train", "test"))
     mixed = (*whole.samples[:-1], Sample("x", 0, 0, whole.samples[0].patient, "GE B0", "test"))
     catch_split_error(
@@ -396,11 +394,11 @@ def test_a_patient_in_train_and_test_is_refused() -> None:
     )
 
 
-def test_a_test_fraction_of_nothing_is_refused() -> None:
+def test_split_rejects_zero_test_fraction() -> None:
     catch_split_error("E304", catalogue(), TWINS, Iid(), 0.0, 0.2, 1)
 
 
-def test_scanners_that_do_not_match_the_twins_are_listed() -> None:
+def test_scanner_split_error_lists_scanners_when_twin_count_differs() -> None:
     whole = catalogue(14)
     assert (
         "GE, PHILIPS, SIEMENS, TOSHIBA"
@@ -426,7 +424,7 @@ def test_scanners_that_do_not_match_the_twins_are_listed() -> None:
     ],
     ids=["twin without", "not a twin", "two texts fit", "scanner without", "no such scanner"],
 )
-def test_a_mapping_of_twins_to_scanners_that_does_not_fit_is_refused(
+def test_scanner_split_rejects_invalid_twin_to_scanner_mapping(
     mapping: dict[str, str],
 ) -> None:
     error = catch_split_error("E303", catalogue(15), TWINS, ByScanner(twins=mapping), 0.2, 0.2, 1)
@@ -446,7 +444,7 @@ def mixed_up(made: Mapping[str, Shard]) -> set[str]:
 
 
 @needs("dicom_ct")
-def test_four_real_vendors_need_slice_blocks_by_name_because_two_have_one_patient() -> None:
+def test_scanner_split_requires_block_option_when_vendor_has_one_patient() -> None:
     folder = str(DATA / "dicom_ct")
     error = catch_split_error(
         "E304",
@@ -472,7 +470,7 @@ def test_four_real_vendors_need_slice_blocks_by_name_because_two_have_one_patien
 
 @needs("sars_cov2_ct")
 @pytest.mark.slow
-def test_real_covid_blocks_are_dealt_to_six_twins_by_dirichlet() -> None:
+def test_dirichlet_split_of_real_covid_data_has_no_patient_overlap() -> None:
     whole = Images(str(DATA / "sars_cov2_ct"), block=10).list_samples({}, 0)
     for seed in range(5):
         made = split_into_shards(
@@ -491,7 +489,7 @@ def test_real_covid_blocks_are_dealt_to_six_twins_by_dirichlet() -> None:
 
 
 @pytest.mark.parametrize("split", SPLITS, ids=lambda split: type(split).__name__)
-def test_a_sites_own_test_patients_are_like_its_other_patients(split: PatientSplit) -> None:
+def test_local_test_set_matches_training_distribution_of_its_site(split: PatientSplit) -> None:
     whole = catalogue(4, 240)
     made = split_into_shards(whole, TWINS, split, 0.25, 0.2, 3)
     label = {
@@ -511,7 +509,7 @@ def test_a_sites_own_test_patients_are_like_its_other_patients(split: PatientSpl
         assert own.keys() <= others.keys()
 
 
-def test_nobody_trains_or_is_commonly_tested_on_a_site_that_is_left_out() -> None:
+def test_held_out_site_is_excluded_from_training_and_shared_test_set() -> None:
     made = split_into_shards(catalogue(4, 120), TWINS, Iid(), 0.25, 0.2, 3, ["north"])
     left_out = patients(made["north"].test)
     assert len(left_out) == pytest.approx(120 / 5, abs=2)

@@ -39,7 +39,7 @@ def pictures(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_table_has_a_column_for_each_value(pictures: Path) -> None:
+def test_image_source_reads_target_columns_with_missing_values(pictures: Path) -> None:
     manifest = save_table(pictures, TABLE, ".png")
     source = Images(manifest=manifest, targets=("opacity", "dose"), size=32)
     catalogue = source.list_samples({}, 0)
@@ -51,7 +51,7 @@ def test_a_table_has_a_column_for_each_value(pictures: Path) -> None:
     assert cohort.target_names == ("opacity", "dose")
 
 
-def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
+def test_dicom_source_reads_target_columns_from_manifest(tmp_path: Path) -> None:
     for number in range(3):
         write(tmp_path / f"{number}.dcm", elements(patient=str(number), instance=f"1.2.{number}"))
     manifest = save_table(tmp_path, TABLE, ".dcm")
@@ -75,19 +75,21 @@ def test_slices_of_dicom_have_them_too(tmp_path: Path) -> None:
         ("empty", "E333 .*table.csv: .*empty"),
     ],
 )
-def test_what_is_wrong_in_a_table_is_said(pictures: Path, targets: str, problem: str) -> None:
+def test_manifest_rejects_non_numeric_missing_or_empty_target_column(
+    pictures: Path, targets: str, problem: str
+) -> None:
     text = TABLE.replace("\n", ",\n").replace("note,", "note,empty")
     with pytest.raises(DataError, match=problem):
         Images(manifest=save_table(pictures, text, ".png"), targets=(targets,)).list_samples({}, 0)
 
 
-def test_targets_need_a_table(pictures: Path) -> None:
+def test_targets_option_requires_manifest(pictures: Path) -> None:
     with pytest.raises(DataError, match=r"E333 data.targets.*file,dose"):
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
 @render_volumes_here()
-def test_synthetic_slices_have_the_targets_of_their_masks(synthetic_cache: Path) -> None:
+def test_synthetic_slice_targets_match_segmentation_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]
     scanners = {"ct-01": AcquisitionSettings()}
@@ -114,7 +116,9 @@ def test_synthetic_slices_have_the_targets_of_their_masks(synthetic_cache: Path)
     assert (mean, deviation) == (cohort.targets[:, 0].mean(), cohort.targets[:, 0].std() or 1)
 
 
-def test_a_site_does_not_know_what_it_did_not_contour(synthetic_cache: Path) -> None:
+def test_partial_annotation_hides_training_targets_but_not_test_targets(
+    synthetic_cache: Path,
+) -> None:
     source = SyntheticSlices(
         patients=4, slices=8, size=32, contoured=0.4, cache=str(synthetic_cache)
     )

@@ -37,22 +37,22 @@ FOUND = {
 
 
 @pytest.mark.parametrize("seed", FOUND)
-def test_what_a_seed_has_found_is_fixed(seed: int) -> None:
+def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 
 
-def test_all_invariants_hold_in_random_scenarios() -> None:
+def test_protocol_invariants_hold_under_random_faults() -> None:
     assert not [failure for seed in range(15) if (failure := check_seed(seed))]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 5000, 1000))
-def test_all_invariants_hold_in_many_random_scenarios(first: int) -> None:
+def test_protocol_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 1000) if (failure := check_seed(seed))]
 
 
 @pytest.mark.parametrize("offset", [14, 29, 33, 37])
-def test_secure_sums_hold_in_scenarios_with_faults(
+def test_secure_aggregation_invariants_hold_under_faults(
     offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -62,7 +62,7 @@ def test_secure_sums_hold_in_scenarios_with_faults(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 400, 100))
-def test_secure_sums_hold_in_many_random_scenarios(first: int) -> None:
+def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
 
 
@@ -70,7 +70,7 @@ def test_secure_sums_hold_in_many_random_scenarios(first: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_twin_that_forgets_its_answer_in_a_crash_is_found(
+def test_fault_simulator_detects_secure_aggregation_state_lost_in_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Contributor, "restore", lambda self: None)
@@ -130,14 +130,16 @@ BREAKAGES = {
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
 @pytest.mark.slow_after_first
-def test_a_broken_part_is_found(breakage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_simulator_detects_injected_bug(
+    breakage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     owner, name, broken, pattern = BREAKAGES[breakage]
     monkeypatch.setattr(owner, name, broken)
     found = next(failure for seed in range(40, 240) if (failure := check_seed(seed)))
     assert re.search(pattern, found.problem)
 
 
-def test_a_seed_alone_shows_its_scenario(
+def test_fault_simulator_prints_scenario_and_failure_details_for_seed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert explain_seed(3) == 0

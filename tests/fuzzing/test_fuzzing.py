@@ -24,7 +24,9 @@ from tests.fuzzing.fuzz import Mode
     ],
 )
 @pytest.mark.slow_after_first
-def test_bad_messages_harm_nobody(mode: Mode, messages: int, codes: set[str]) -> None:
+def test_fuzzed_messages_do_not_disrupt_honest_participants(
+    mode: Mode, messages: int, codes: set[str]
+) -> None:
     outcomes, failed = fuzz_messages(mode, messages)
     assert not failed
     assert codes <= outcomes.keys()
@@ -32,7 +34,9 @@ def test_bad_messages_harm_nobody(mode: Mode, messages: int, codes: set[str]) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("defence", ["signatures", "round limit", "integer ranges"])
-def test_the_fuzzer_finds_a_missing_defence(defence: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_fuzzer_detects_disabled_security_check(
+    defence: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if defence == "signatures":
         monkeypatch.setattr(ParticipantKeys, "is_signed_by", lambda *_: True)
     elif defence == "round limit":

@@ -32,7 +32,7 @@ def measure_return(site: Hospital, witness: Hospital, revivals: int) -> int:
     return max(0, min(wait_until(find_merges, 20 * DEADLINE)) - ready)
 
 
-def test_all_finish_after_twenty_kills(net: Network) -> None:
+def test_live_sites_finish_after_twenty_process_kills(net: Network) -> None:
     sites, draw, delays = add_three(net), random.Random(6), []
     federate(sites, rounds=100, live={"round_seconds": 5}, evaluate={"every": 20})
     executors = {site: "ray" if site.name == "north" else "local" for site in sites}
@@ -59,7 +59,7 @@ def test_all_finish_after_twenty_kills(net: Network) -> None:
         site.finish(seconds=600)
 
 
-def test_all_finish_after_an_outage_and_the_loss_of_the_cloud_and_a_relay(net: Network) -> None:
+def test_live_sites_finish_despite_outage_and_loss_of_server_and_relay(net: Network) -> None:
     twins = [Hospital(net, name, f"ct-0{n}", "a,b") for n, name in enumerate("xyz", 1)]
     first, second, cloud = Hospital(net, "a"), Hospital(net, "b"), Hospital(net, "c", via="a,b")
     cloud.options.append("--cloud")
@@ -91,7 +91,7 @@ def test_all_finish_after_an_outage_and_the_loss_of_the_cloud_and_a_relay(net: N
         assert len(site.grep("cannot reach a: connection refused")) == 1
 
 
-def test_a_site_with_a_full_disk_waits_and_says_why(net: Network) -> None:
+def test_live_site_reports_full_disk_and_rejoins_when_space_is_freed(net: Network) -> None:
     north, south, west = sites = add_three(net)
     west.site.mkdir()
     # in the host's mount namespace only, so that it ends with the host
@@ -115,7 +115,7 @@ def test_a_site_with_a_full_disk_waits_and_says_why(net: Network) -> None:
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
-def test_a_restored_site_continues_above_its_incarnation_and_privacy(
+def test_backup_restore_does_not_roll_back_privacy_spend_or_restart_counter(
     net: Network, restarts: int
 ) -> None:
     north, _, west = sites = add_three(net)
@@ -151,7 +151,7 @@ def test_a_restored_site_continues_above_its_incarnation_and_privacy(
     assert west.find(events.PrivacySpent)[-1].epsilon <= 8
 
 
-def test_a_node_continues_after_sigterm_and_ctrl_c(net: Network) -> None:
+def test_live_node_rejoins_when_restarted_after_sigterm_or_ctrl_c(net: Network) -> None:
     north, south, _ = sites = add_three(net)
     launch(sites, rounds=30)
     north.reach(2)
@@ -166,7 +166,7 @@ def test_a_node_continues_after_sigterm_and_ctrl_c(net: Network) -> None:
         site.finish()
 
 
-def test_a_member_in_under_half_of_the_rounds_gives_exit_code_3(net: Network) -> None:
+def test_live_run_exits_3_when_member_misses_over_half_of_rounds(net: Network) -> None:
     north, south, west = sites = add_three(net)
     launch(sites, rounds=12)
     west.reach(2)

@@ -55,7 +55,7 @@ def simulate(net: Network, sites: list[Hospital], **changes: object) -> dict[str
     return {event.twin: event.model for event in found if isinstance(event, events.TwinDone)}
 
 
-def test_sites_behind_firewalls_and_with_wrong_clocks_get_the_simulators_models(
+def test_live_models_match_simulation_despite_firewalls_and_clock_skew(
     net: Network,
 ) -> None:
     _, south, west = sites = add_three(net)
@@ -109,7 +109,7 @@ def test_sites_behind_firewalls_and_with_wrong_clocks_get_the_simulators_models(
     assert models == simulate(net, sites, **changes)
 
 
-def test_one_site_joins_and_another_is_removed(net: Network) -> None:
+def test_live_federation_adds_site_after_consent_and_cuts_off_removed_site(net: Network) -> None:
     north, south, west = sites = add_three(net)
     east = Hospital(net, "east", "ct-04", "north")
     card = shutil.copy(east.init(), north.home)

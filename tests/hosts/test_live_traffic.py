@@ -1,4 +1,4 @@
-"""What a site sends in live mode: nothing of a patient, and not much twice."""
+"""Test that live traffic leaks no patient data, and that interrupted transfers resume."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def decrypt(content: bytes, sender: str, receiver: Hospital) -> Message:
     return MessageCipher(keys.get_keys(receiver.twin)).open(message, sender)
 
 
-def test_no_patient_and_no_model_leaves_in_the_clear(net: Network) -> None:
+def test_live_traffic_contains_no_patient_data_or_plaintext_weights(net: Network) -> None:
     north, south, west = sites = add_three(net)
     for site in sites:
         shutil.rmtree(site.data)
@@ -162,7 +162,7 @@ def test_no_patient_and_no_model_leaves_in_the_clear(net: Network) -> None:
 
 
 @pytest.mark.parametrize("route", ["direct", "relayed"])
-def test_a_large_message_is_resumed_after_resets(net: Network, route: str) -> None:
+def test_large_message_transfer_resumes_after_connection_resets(net: Network, route: str) -> None:
     north, south, west = sites = add_three(net)
     federate(sites)
     path = [south, north] if route == "direct" else [south, north, west]

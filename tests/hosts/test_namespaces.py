@@ -1,4 +1,4 @@
-"""The hosts that other tests run on."""
+"""Test the virtual hosts (Linux namespaces) that the multi-host tests run on."""
 
 from __future__ import annotations
 
@@ -68,26 +68,26 @@ def south(net: Network) -> Host:
     return host
 
 
-def test_hosts_have_their_own_sockets_and_folders(north: Host, south: Host) -> None:
+def test_virtual_hosts_have_isolated_sockets_and_folders(north: Host, south: Host) -> None:
     assert north.listening_sockets() == [f"{north.address}:80"]
     north.run(["sh", "-c", 'touch ~/mine "$TMPDIR/mine"'])
     show = ["sh", "-c", 'find ~ "$TMPDIR" -name mine | wc -l']
     assert (north.run(show).stdout, south.run(show).stdout) == ("2\n", "0\n")
 
 
-def test_two_networks_do_not_meet(north: Host) -> None:
+def test_virtual_networks_are_isolated_from_each_other(north: Host) -> None:
     with Network() as other:
         assert not send(other.add_host("north", "10.0.0.9"), north)
 
 
-def test_a_hidden_folder_is_empty_for_one_command(north: Host, tmp_path: Path) -> None:
+def test_virtual_host_can_hide_folder_from_single_command(north: Host, tmp_path: Path) -> None:
     (tmp_path / "key").touch()
     assert north.run(["ls", tmp_path], hide=[tmp_path]).stdout == ""
     assert north.run(["ls"], hide=[tmp_path], cwd=tmp_path).stdout == ""
     assert north.run(["ls", tmp_path]).stdout == "key\n"
 
 
-def test_a_signal_reaches_the_command(north: Host, tmp_path: Path) -> None:
+def test_signal_is_delivered_to_command_on_virtual_host(north: Host, tmp_path: Path) -> None:
     script = "trap 'exit 7' TERM; echo ready; sleep 60 & wait"
     process = north.start(["sh", "-c", script], log=tmp_path / "log", hide=[north.home])
     wait_until(lambda: "ready" in (tmp_path / "log").read_text())
@@ -95,7 +95,7 @@ def test_a_signal_reaches_the_command(north: Host, tmp_path: Path) -> None:
     assert process.wait(10) == 7
 
 
-def test_nothing_is_left_after_an_error() -> None:
+def test_virtual_network_cleans_up_processes_and_files_after_exception() -> None:
     net = Network().__enter__()
     host = net.add_host("north")
     started = host.start(["sleep", 60], log=host.home / "log")
@@ -110,18 +110,20 @@ def test_nothing_is_left_after_an_error() -> None:
     assert not net.folder.exists()
 
 
-def test_drop_inbound_lets_answers_in(north: Host, south: Host) -> None:
+def test_virtual_host_firewall_blocks_inbound_but_allows_outbound_connections(
+    north: Host, south: Host
+) -> None:
     north.drop_inbound()
     assert (send(north, south), send(south, north)) == (True, False)
 
 
-def test_allow_outbound_only_to_one_port(north: Host, south: Host) -> None:
+def test_virtual_host_firewall_restricts_outbound_to_one_port(north: Host, south: Host) -> None:
     serve(south, 81)
     north.allow_outbound_only_to(south.address, 81)
     assert (send(north, south, 81), send(north, south), send(south, north)) == (True, False, True)
 
 
-def test_cut_and_restore(north: Host, south: Host) -> None:
+def test_virtual_host_can_be_disconnected_and_reconnected(north: Host, south: Host) -> None:
     assert send(north, south)
     north.cut()
     assert (send(north, south), send(south, north)) == (False, False)
@@ -129,7 +131,7 @@ def test_cut_and_restore(north: Host, south: Host) -> None:
     assert send(north, south)
 
 
-def test_limit_uplink_and_bytes_sent(north: Host, south: Host) -> None:
+def test_virtual_host_throttles_uplink_and_counts_bytes_sent(north: Host, south: Host) -> None:
     north.limit_uplink(2e6)
     before, began = north.bytes_sent, time.monotonic()
     assert send(north, south, size=250_000)
@@ -137,7 +139,7 @@ def test_limit_uplink_and_bytes_sent(north: Host, south: Host) -> None:
     assert 250_000 < north.bytes_sent - before < 350_000
 
 
-def test_reset_connections_ends_both_sides(north: Host, south: Host) -> None:
+def test_virtual_host_connection_reset_hits_client_and_server(north: Host, south: Host) -> None:
     log = south.home / "log"
     client = north.start(["python", "-c", CLIENT, south.address, 80, 1, "hold"], log=log)
     wait_until(lambda: "received" in log.read_text())

@@ -100,7 +100,7 @@ def local_digest(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.parametrize("driver", ["head", "worker"])
-def test_the_commands_of_the_page_give_the_digest_of_a_local_run(
+def test_documented_ray_cluster_commands_reproduce_local_run(
     cluster: Cluster, local_digest: str, driver: str
 ) -> None:
     ran = cluster.run(driver, f"/shared/runs/{driver}")
@@ -109,7 +109,7 @@ def test_the_commands_of_the_page_give_the_digest_of_a_local_run(
     assert cluster.locate_twins() == {"10.0.0.5", cluster.net.hosts["worker"].address}
 
 
-def test_a_relative_run_folder_is_the_same_for_all_hosts(cluster: Cluster) -> None:
+def test_cluster_run_with_relative_output_path_resumes_from_another_host(cluster: Cluster) -> None:
     first = cluster.run("worker", "relative", "--set rounds=3")
     assert first.code == 0, first.out
     second = cluster.run("head", "relative", "--resume --set rounds=4")
@@ -117,14 +117,16 @@ def test_a_relative_run_folder_is_the_same_for_all_hosts(cluster: Cluster) -> No
     assert "continuing after round" in second.out
 
 
-def test_a_driver_outside_the_cluster_is_told_to_join(cluster: Cluster) -> None:
+def test_driver_outside_ray_cluster_fails_with_join_command_hint(cluster: Cluster) -> None:
     cluster.net.add_host("laptop")
     ran = cluster.run("laptop", "/shared/runs/laptop")
     assert ran.code == 2, ran.out
     assert re.search(r"^E604 .*ray start --address=10\.0\.0\.5:6379", ran.out, re.MULTILINE)
 
 
-def test_images_that_the_worker_cannot_see_point_to_live_mode(cluster: Cluster) -> None:
+def test_data_unreadable_on_ray_worker_fails_with_multi_site_tutorial_hint(
+    cluster: Cluster,
+) -> None:
     images = np.random.default_rng(0).integers(0, 256, (40, 32, 32), np.uint8)
     for number, image in enumerate(images):
         folder = cluster.shared / "only-head" / "ab"[number % 2]

@@ -20,7 +20,7 @@ prepare_torch()
 IMAGES = make_generator(1, "images").random((64, 1, 16, 16), np.float32)
 
 
-def test_every_image_is_one_of_the_shifts_and_mirrors_the_recipe_allows() -> None:
+def test_augmentation_applies_only_configured_shifts_and_flips() -> None:
     seen = augment_images(IMAGES, TrainingConfig(shift=2, flip=True), make_generator(1, "augment"))
     found = set()
     for image, target in zip(IMAGES[:, 0], seen[:, 0], strict=True):
@@ -36,7 +36,7 @@ def test_every_image_is_one_of_the_shifts_and_mirrors_the_recipe_allows() -> Non
     assert {mirrored for _, _, mirrored in found} == {0, 1}
 
 
-def test_the_same_key_gives_the_same_images_and_another_key_others() -> None:
+def test_augmentation_is_deterministic_per_seed() -> None:
     training_config = TrainingConfig(shift=3)
     first = augment_images(IMAGES, training_config, make_generator(1, "augment", "ct-01", 0, 0))
     assert np.array_equal(
@@ -47,7 +47,7 @@ def test_the_same_key_gives_the_same_images_and_another_key_others() -> None:
     )
 
 
-def test_a_shift_alone_never_mirrors() -> None:
+def test_shift_only_augmentation_never_flips() -> None:
     ramp = np.tile(np.arange(16, dtype=np.float32), (8, 1, 16, 1))
     seen = augment_images(ramp, TrainingConfig(shift=2), make_generator(1, "augment"))
     assert (np.diff(seen, axis=3) >= 0).all()
@@ -80,9 +80,7 @@ def trained(training_config: TrainingConfig, *, round: int, moved: int | None = 
     ).vector
 
 
-def test_a_fixed_view_is_a_cohort_that_was_moved_beforehand_and_comes_again_after_the_others() -> (
-    None
-):
+def test_training_cycles_through_fixed_augmented_views() -> None:
     still = TrainingConfig(lr=0.02, batch=8)
     views = replace(still, shift=3, flip=True, views=3)
     for round in (0, 1, 4):
@@ -91,6 +89,6 @@ def test_a_fixed_view_is_a_cohort_that_was_moved_beforehand_and_comes_again_afte
         )
 
 
-def test_views_without_any_movement_are_the_images_themselves() -> None:
+def test_fixed_views_setting_has_no_effect_without_augmentation() -> None:
     still = TrainingConfig(lr=0.02, batch=8, epochs=2)
     assert np.array_equal(trained(replace(still, views=5), round=0), trained(still, round=0))

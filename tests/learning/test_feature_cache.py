@@ -79,7 +79,7 @@ def equal(one: Tensor, other: Tensor) -> bool:
 
 @pytest.mark.parametrize("name", BACKBONES)
 @pytest.mark.slow_after_first
-def test_a_feature_depends_on_its_image_alone_not_on_place_or_company(
+def test_frozen_features_are_independent_of_batch_composition(
     models: dict[str, FlatModule], name: str
 ) -> None:
     model = models[name]
@@ -95,7 +95,7 @@ def test_a_feature_depends_on_its_image_alone_not_on_place_or_company(
 
 
 @pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact", "squeezenet1_1"))
-def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
+def test_cached_features_equal_recomputed_features_at_every_depth(
     models: dict[str, FlatModule], name: str
 ) -> None:
     model, cohort = models[name], blobs(67)
@@ -119,7 +119,7 @@ def test_kept_features_cannot_be_told_from_the_network_s_own_at_any_depth(
 @pytest.mark.parametrize(
     "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")
 )
-def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
+def test_local_training_is_bit_identical_with_and_without_feature_cache(
     models: dict[str, FlatModule], name: str, policy: Transfer
 ) -> None:
     model, start = models[name], models[name].to_vector()
@@ -157,13 +157,13 @@ def test_local_training_gives_the_same_bytes_with_and_without_what_was_kept(
     assert stores[-1].stats.computed > 0
 
 
-def test_a_network_that_is_trained_whole_keeps_nothing(model: FlatModule) -> None:
+def test_feature_cache_is_unused_when_all_layers_are_trained(model: FlatModule) -> None:
     features = CachedFeatures(model, FeatureCache())
     study(model, features, policy=Full())
     assert features.stats.computed == 0
 
 
-def test_a_change_in_the_frozen_values_counts_even_of_a_statistic_but_one_above_does_not(
+def test_feature_cache_is_invalidated_only_by_changes_to_frozen_layers(
     model: FlatModule,
 ) -> None:
     features, start = CachedFeatures(model, FeatureCache()), START
@@ -182,7 +182,7 @@ def test_a_change_in_the_frozen_values_counts_even_of_a_statistic_but_one_above_
         assert features.stats.computed == 21 * misses
 
 
-def test_twins_that_froze_the_same_layers_share_the_features_of_a_common_cohort(
+def test_twins_with_same_frozen_layers_share_cached_features(
     model: FlatModule,
 ) -> None:
     features, start = CachedFeatures(model, FeatureCache()), START
@@ -193,7 +193,7 @@ def test_twins_that_froze_the_same_layers_share_the_features_of_a_common_cohort(
     assert features.stats.computed == 9 + 2 * 30
 
 
-def test_memory_stays_within_its_bounds_and_who_was_not_used_for_longest_goes(
+def test_feature_cache_evicts_least_recently_used_at_memory_limit(
     model: FlatModule,
 ) -> None:
     row = 192 * 4 + ENTRY_BYTES
@@ -223,7 +223,9 @@ def run_on_disk(
     return result.vector.tobytes(), features.stats.computed, features.stats.loaded
 
 
-def test_later_runs_read_features_from_a_private_folder(model: FlatModule, tmp_path: Path) -> None:
+def test_disk_feature_cache_is_reused_across_runs_and_readable_only_by_owner(
+    model: FlatModule, tmp_path: Path
+) -> None:
     expected = study(model, None).vector.tobytes()
     assert run_on_disk(tmp_path / "features") == (expected, 21, 0)
     assert run_on_disk(tmp_path / "features") == (expected, 0, 21)
@@ -235,7 +237,7 @@ def test_later_runs_read_features_from_a_private_folder(model: FlatModule, tmp_p
 
 
 @pytest.mark.parametrize("damage", ["cut", "flip"])
-def test_a_damaged_file_is_computed_again(tmp_path: Path, damage: str) -> None:
+def test_corrupt_feature_cache_file_is_recomputed(tmp_path: Path, damage: str) -> None:
     first = run_on_disk(tmp_path)
     (file,) = tmp_path.glob("*/*.safetensors")
     content = bytearray(file.read_bytes())
@@ -245,19 +247,19 @@ def test_a_damaged_file_is_computed_again(tmp_path: Path, damage: str) -> None:
     assert run_on_disk(tmp_path)[1:] == (0, 21)
 
 
-def test_features_of_a_body_that_was_trained_stay_off_the_disk(tmp_path: Path) -> None:
+def test_features_of_fine_tuned_backbone_are_not_cached_on_disk(tmp_path: Path) -> None:
     model = build_model(ModelSpec(), 2, 1)
     study(model, CachedFeatures(model, FeatureCache(), tmp_path), start=2 * START)
     assert not list(tmp_path.iterdir())
 
 
-def test_a_folder_that_cannot_be_written_is_one_error(tmp_path: Path) -> None:
+def test_unwritable_feature_cache_folder_raises_data_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DataError, match="E307"):
         run_on_disk(tmp_path / "file" / "features")
 
 
-def test_images_that_move_anew_each_time_are_never_kept(model: FlatModule) -> None:
+def test_randomly_augmented_images_bypass_feature_cache(model: FlatModule) -> None:
     features, training_config = (
         CachedFeatures(model, FeatureCache()),
         replace(TRAINING_CONFIG, shift=2, flip=True),
@@ -270,7 +272,7 @@ def test_images_that_move_anew_each_time_are_never_kept(model: FlatModule) -> No
     assert (features.stats.computed, features.stats.memory_bytes) == (0, 0)
 
 
-def test_fixed_views_are_kept_each_and_change_no_byte(model: FlatModule) -> None:
+def test_fixed_augmented_views_are_cached_without_changing_training(model: FlatModule) -> None:
     features, training_config = (
         CachedFeatures(model, FeatureCache()),
         replace(TRAINING_CONFIG, shift=2, flip=True, views=3, epochs=2),
@@ -290,7 +292,7 @@ def test_fixed_views_are_kept_each_and_change_no_byte(model: FlatModule) -> None
     )
 
 
-def test_half_precision_features_are_kept_as_they_are() -> None:
+def test_feature_cache_stores_bfloat16_features_without_conversion() -> None:
     model = build_model(ModelSpec(), 2, 1, Compute(precision="bf16", device="cpu"))
     features, start = CachedFeatures(model, FeatureCache()), model.to_vector()
     ends = [
@@ -300,7 +302,7 @@ def test_half_precision_features_are_kept_as_they_are() -> None:
     assert features.stats.memory_bytes == 21 * (192 * 2 + ENTRY_BYTES)
 
 
-def test_the_frozen_depth_is_the_lowest_group_with_a_trained_entry(model: FlatModule) -> None:
+def test_frozen_depth_is_index_of_first_trainable_layer_group(model: FlatModule) -> None:
     layout = model.layout
     assert count_frozen_groups(layout, layout.names) == 0
     assert count_frozen_groups(layout, ("block2.1.running_mean", "head.bias")) == 2
@@ -308,7 +310,7 @@ def test_the_frozen_depth_is_the_lowest_group_with_a_trained_entry(model: FlatMo
     assert count_frozen_groups(layout, ()) == layout.depth - 1
 
 
-def test_probe_images_pass_a_frozen_body_once_and_a_changed_one_again() -> None:
+def test_probe_image_features_are_recomputed_only_when_backbone_changes() -> None:
     model = build_model(ModelSpec(), 2, 1)
     features = CachedFeatures(model, FeatureCache())
     task = build_classifier("ct-01", model, START, {}, TRAINING_CONFIG, Head(), 1, 2, features)

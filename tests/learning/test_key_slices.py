@@ -66,14 +66,14 @@ def choose_rows(task: LdaLearner, cohort: Cohort) -> tuple[Vector, np.ndarray]:
     return vector, task.select_batch(marked, np.ones(len(cohort), bool))
 
 
-def test_site_finds_the_slices_with_the_finding_at_home() -> None:
+def test_key_slice_selection_picks_lesion_slice_of_each_positive_study() -> None:
     cohort = draw_studies(range(40))
     rows = choose_rows(build_task(cohort, LdaHead()), cohort)[1].reshape(40, SLICES)
     assert rows[::2].all()
     assert np.argwhere(rows[1::2])[:, 1].tolist() == [3] * 20
 
 
-def test_mean_of_the_twins_holds_each_present_choice_once() -> None:
+def test_averaged_class_statistics_count_reselected_key_slices_once() -> None:
     cohorts = draw_studies(range(0, 20, 2)), draw_studies(range(1, 20, 2))
     tasks = [build_task(cohort, LdaHead()) for cohort in cohorts]
     vectors = [task.initial_parameters() for task in tasks]
@@ -90,7 +90,7 @@ def test_mean_of_the_twins_holds_each_present_choice_once() -> None:
     assert (2 * get_class_counts(mean, 2)).tolist() == [10 * SLICES, 10]
 
 
-def test_head_that_lacks_a_class_chooses_nothing() -> None:
+def test_key_slice_selection_keeps_all_slices_when_head_lacks_a_class() -> None:
     cohort = draw_studies([1, 3])
     logits = np.column_stack((np.full(40, -1e6), np.arange(40.0)))
     assert cohort.bags is not None
@@ -98,7 +98,7 @@ def test_head_that_lacks_a_class_chooses_nothing() -> None:
     assert measure_offsets(logits, cohort.labels, cohort.bags) == ()
 
 
-def test_offset_is_half_of_what_key_slices_add_to_negative_bags() -> None:
+def test_key_slice_logit_offset_is_half_of_score_gain_on_negative_studies() -> None:
     cohort = draw_studies([0, 1, 2])
     logits = np.zeros((60, 2))
     logits[[5, 25, 45], 1] = 20, 1000, 60
@@ -107,7 +107,7 @@ def test_offset_is_half_of_what_key_slices_add_to_negative_bags() -> None:
 
 
 @pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
-def test_later_versions_show_no_single_slices_of_released_patients(
+def test_key_slices_of_released_patients_stay_fixed_in_later_releases(
     min_patients: int, is_exposed: bool
 ) -> None:
     # The finding is faint, so that a head from more patients would choose other slices.
@@ -122,7 +122,7 @@ def test_later_versions_show_no_single_slices_of_released_patients(
 
 @pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
 @pytest.mark.parametrize("patient", [18, 19])
-def test_calibration_does_not_show_the_further_series_of_one_patient(
+def test_shared_calibration_losses_do_not_leak_added_series_of_one_patient(
     min_patients: int, is_exposed: bool, patient: int
 ) -> None:
     first = draw_studies(range(20), finding=20)
@@ -143,7 +143,7 @@ def test_calibration_does_not_show_the_further_series_of_one_patient(
     assert (before != after).any() == is_exposed
 
 
-def test_one_patient_changes_a_private_release_by_at_most_one() -> None:
+def test_dp_key_slice_statistics_have_per_patient_sensitivity_of_one() -> None:
     policy = LdaHead(privacy=Privacy(epsilon=3))
     projection, releases = Projection(np.zeros(SIDE**2), np.eye(SIDE**2)), []
     for patients in (range(41), range(42), [*range(41), 99]):
@@ -155,7 +155,7 @@ def test_one_patient_changes_a_private_release_by_at_most_one() -> None:
         assert np.linalg.norm(other - releases[0]) == pytest.approx(1, abs=1e-3)
 
 
-def test_batch_of_a_patient_does_not_depend_on_others_and_its_loss_is_pooled() -> None:
+def test_multiple_instance_batch_ignores_other_patients_and_loss_pools_slices() -> None:
     batches = []
     for patients in ([5, 6], [2, 3, 5]):
         cohort = draw_studies(patients)
@@ -173,7 +173,7 @@ def test_batch_of_a_patient_does_not_depend_on_others_and_its_loss_is_pooled() -
     assert objective.compute_loss(outputs, batches[0].targets) == pytest.approx(np.log(2))
 
 
-def test_layer_that_mixes_its_batch_lets_no_patient_choose_the_key_slices_of_others() -> None:
+def test_key_slice_selection_ignores_other_patients_despite_batch_norm() -> None:
     inputs = []
     for finding in (0, 150):
         cohort = draw_studies([1, 2, 4, 6])
@@ -212,7 +212,7 @@ def test_augmentation_may_return_soft_labels_but_not_more_images() -> None:
         compute_first_loss(cohort, doubled, [0.0, 0.0])
 
 
-def test_balanced_loss_counts_classes_as_the_batches_do() -> None:
+def test_balanced_loss_uses_class_frequencies_of_sampled_key_slices() -> None:
     cohort = draw_studies([0, 2, 4, 6, 1, 3, 5, 7])
     keys = np.append(np.zeros(4 * SLICES, np.int64), cohort.get_patients()[4 * SLICES :])
     cohort = replace(cohort, bags=Bags("study", keys, keys, Pooling(0.05, negative=0)))

@@ -54,7 +54,7 @@ def make_spec(kind: str, folder: Path) -> ModelSpec:
 
 @pytest.mark.parametrize("kind", ["test_resnet", "test_vit", "built-in", "own"])
 @pytest.mark.slow_after_first
-def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
+def test_lora_trains_only_adapters_and_head_and_merges_into_base_weights(
     tmp_path: Path, kind: str
 ) -> None:
     spec, policy = make_spec(kind, tmp_path), Lora(rank=2, alpha=3)
@@ -76,13 +76,13 @@ def test_it_trains_only_its_updates_and_they_merge_into_the_weights(
         torch.testing.assert_close(plain(IMAGES), model(IMAGES), atol=1e-4, rtol=1e-4)
 
 
-def test_a_layer_whose_weight_is_also_used_directly_is_refused() -> None:
+def test_lora_rejects_layer_whose_weight_is_accessed_directly() -> None:
     spec = CustomModelSpec(f"{__name__}:Attention", arguments='{"twice": true}', image_size=32)
     with pytest.raises(ScenarioError, match="without calling"):
         build_model(spec, 2, 1, transfer=Lora())
 
 
-def test_targets_choose_the_layers_by_the_end_of_their_name(tmp_path: Path) -> None:
+def test_lora_targets_select_layers_by_name_suffix(tmp_path: Path) -> None:
     spec = make_spec("test_vit", tmp_path)
     layout = build_model(spec, 2, 1, transfer=Lora(targets=("attn.proj",))).layout
     assert {name.split(".", 3)[3] for name in layout.names[:-2]} == {
@@ -93,7 +93,7 @@ def test_targets_choose_the_layers_by_the_end_of_their_name(tmp_path: Path) -> N
     assert caught.value.code == codes.OUT_OF_RANGE
 
 
-def test_every_process_draws_the_same_updates(tmp_path: Path) -> None:
+def test_lora_initialisation_is_deterministic_per_seed(tmp_path: Path) -> None:
     spec, transfer = make_spec("test_resnet", tmp_path), Lora()
     first, second, other = (build_model(spec, 2, k, transfer=transfer) for k in (1, 1, 2))
     assert first.to_vector().tobytes() == second.to_vector().tobytes()

@@ -26,7 +26,7 @@ def logits(guesses: list[int], classes: int) -> torch.Tensor:
     return torch.nn.functional.one_hot(torch.tensor(guesses), classes).float() * 4
 
 
-def test_a_worked_example_by_hand() -> None:
+def test_classification_metrics_match_hand_computed_example() -> None:
     found = compute_classification_metrics(
         logits([0, 0, 1, 1, 1, 1], 2), torch.tensor([0, 0, 0, 1, 1, 0])
     )
@@ -41,25 +41,25 @@ def test_a_worked_example_by_hand() -> None:
     assert found["loss"] == pytest.approx((4 * right + 2 * wrong) / 6)
 
 
-def test_classes_that_never_occur_count_as_zero_but_not_in_balanced_accuracy() -> None:
+def test_absent_classes_lower_macro_metrics_but_not_balanced_accuracy() -> None:
     found = compute_classification_metrics(logits([0, 0, 1, 1], 4), torch.tensor([0, 0, 1, 1]))
     assert found["accuracy"] == found["balanced_accuracy"] == 1
     assert found["precision"] == found["recall"] == found["f1"] == 0.5
     assert found["auroc"] == 1  # over the two classes that occur
 
 
-def test_the_area_is_missing_where_one_class_is_alone() -> None:
+def test_auroc_is_none_when_only_one_class_is_present() -> None:
     assert compute_classification_metrics(logits([0, 1], 2), torch.tensor([1, 1]))["auroc"] is None
     assert compute_classification_metrics(logits([0, 1], 3), torch.tensor([2, 2]))["auroc"] is None
 
 
-def test_nobody_to_score_leaves_everything_undefined() -> None:
+def test_classification_metrics_are_none_for_empty_dataset() -> None:
     found = compute_classification_metrics(torch.empty(0, 3), torch.empty(0, dtype=torch.int64))
     assert found.pop("confusion") == [[0] * 3] * 3
     assert set(found.values()) == {None}
 
 
-def test_scores_of_a_broken_model_are_missing_not_nan() -> None:
+def test_loss_and_auroc_are_none_for_nan_logits() -> None:
     found = compute_classification_metrics(
         torch.full((4, 2), float("nan")), torch.tensor([0, 1, 0, 1])
     )
@@ -81,7 +81,9 @@ def answers(draw: st.DrawFn) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 @given(answers())
-def test_every_metric_follows_its_definition(case: tuple[torch.Tensor, torch.Tensor]) -> None:
+def test_classification_metrics_match_reference_formulas(
+    case: tuple[torch.Tensor, torch.Tensor],
+) -> None:
     given_logits, labels = case
     found = compute_classification_metrics(given_logits, labels)
     classes, guessed = given_logits.shape[1], given_logits.argmax(1)
@@ -118,7 +120,7 @@ def pairwise_area(given_logits: torch.Tensor, labels: torch.Tensor) -> float:
 
 
 @pytest.mark.parametrize("levels", [3, 10, 1000])
-def test_auroc_has_the_bits_of_torchmetrics(levels: int) -> None:
+def test_auroc_matches_torchmetrics_exactly(levels: int) -> None:
     from torchmetrics.functional.classification import binary_auroc
 
     rng = np.random.default_rng(levels)
@@ -129,7 +131,7 @@ def test_auroc_has_the_bits_of_torchmetrics(levels: int) -> None:
         assert compute_binary_auroc(scores, positive).item() == expected.item()
 
 
-def test_a_cohort_scores_the_same_in_batches_of_any_size_and_the_model_is_not_changed() -> None:
+def test_evaluation_is_independent_of_batch_size_and_leaves_model_unchanged() -> None:
     model, cohort = build_model(ModelSpec(), 2, 3), blobs(10)
     vector = model.to_vector()
     whole = score_model(model, vector, cohort, 2)
@@ -142,7 +144,7 @@ def test_a_cohort_scores_the_same_in_batches_of_any_size_and_the_model_is_not_ch
 
 
 @pytest.mark.parametrize("classes", [2, 7])
-def test_single_answers_are_those_of_the_confusion_matrix(classes: int) -> None:
+def test_recorded_predictions_match_confusion_matrix(classes: int) -> None:
     rng = np.random.default_rng(classes)
     truth, given = rng.integers(0, classes, 50), torch.from_numpy(rng.normal(size=(50, classes)))
     said = np.frombuffer(encode_predictions(given)["classes"], np.uint8)
@@ -156,7 +158,7 @@ def test_single_answers_are_those_of_the_confusion_matrix(classes: int) -> None:
     np.testing.assert_allclose(recorded, given.numpy(), rtol=1e-6)
 
 
-def test_single_answers_are_told_when_asked_for_and_change_nothing_else() -> None:
+def test_recording_predictions_does_not_change_metrics() -> None:
     model, cohort = build_model(ModelSpec(), 2, 3), blobs(12)
     vector = model.to_vector()
     plain, told = (

@@ -87,7 +87,7 @@ def make_torch_optimizers(name: str, plain: Any, arguments: dict[str, Any]) -> l
         ("rmsprop", {"momentum": 0.5, "weight_decay": 0.1}, {"centered": True}),
     ],
 )
-def test_rounds_with_saved_state_are_a_plain_torch_loop(
+def test_training_with_restored_optimizer_state_matches_plain_pytorch_loop(
     name: str, keys: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
     """The convolution joins in the second round, and pauses in the third."""
@@ -120,7 +120,7 @@ def test_rounds_with_saved_state_are_a_plain_torch_loop(
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, 0.01), (0.001, 0.001), (0.1, 0.1)])
-def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
+def test_configured_gradient_clipping_overrides_task_default_in_distillation(
     given: float | None, expected: float
 ) -> None:
     class Limited(Regression):
@@ -138,7 +138,7 @@ def test_the_recipe_replaces_the_gradient_norm_of_the_task_also_for_a_peer(
         assert np.linalg.norm(vector - start) == pytest.approx(expected, rel=1e-3)
 
 
-def test_dp_sgd_clips_the_gradient_with_its_noise() -> None:
+def test_dp_sgd_applies_max_gradient_norm_after_adding_noise() -> None:
     network, _ = make_networks()
     start, training_config = network.to_vector(), TrainingConfig(lr=1.0, max_gradient_norm=0.5)
     mechanism = GaussianMechanism(Privacy(noise=100.0), ((0, 1, 2), (3, 4, 5)), 1.0, 100.0)
@@ -155,7 +155,7 @@ def load(folder: Path, training: str, *overrides: str, **keys: str) -> Any:
 
 
 @pytest.mark.parametrize("after", ["schedule: cosine", "decay: 0.5"])
-def test_the_schedule_is_that_of_torch(after: str, tmp_path: Path) -> None:
+def test_learning_rate_schedule_matches_pytorch_schedulers(after: str, tmp_path: Path) -> None:
     training_config = load(tmp_path, f"{{lr: 0.1, warmup: 3, {after}}}", "rounds=10").training
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], 0.1)
     parts = [
@@ -171,7 +171,7 @@ def test_the_schedule_is_that_of_torch(after: str, tmp_path: Path) -> None:
         scheduler.step()
 
 
-def test_a_run_with_cosine_decay_resumes_but_gets_no_more_rounds(tmp_path: Path) -> None:
+def test_run_with_cosine_schedule_can_resume_but_not_add_rounds(tmp_path: Path) -> None:
     training = (
         "{optimizer: NAdam, optimizer_args: {betas: [0.8, 0.9], eps: 1e-6}, schedule: cosine}"
     )
@@ -196,7 +196,7 @@ def test_a_run_with_cosine_decay_resumes_but_gets_no_more_rounds(tmp_path: Path)
         ("{max_gradient_norm: 1}", {"method": "scaffold"}),
     ],
 )
-def test_keys_that_would_be_ignored_or_mislead_are_refused(
+def test_conflicting_training_settings_are_rejected(
     training: str, keys: dict[str, str], tmp_path: Path
 ) -> None:
     with pytest.raises(ScenarioError) as caught:
@@ -219,7 +219,7 @@ def test_keys_that_would_be_ignored_or_mislead_are_refused(
         (TrainingConfig("adam", optimizer_args={"differentiable": True}), "E118"),
     ],
 )
-def test_an_optimizer_that_cannot_work_is_refused(
+def test_unsupported_optimizer_or_invalid_arguments_are_rejected(
     training_config: TrainingConfig, code: str
 ) -> None:
     with pytest.raises(ScenarioError) as caught:
@@ -227,13 +227,13 @@ def test_an_optimizer_that_cannot_work_is_refused(
     assert caught.value.code == code
 
 
-def test_a_plan_checks_the_optimizer(tmp_path: Path) -> None:
+def test_compile_plan_rejects_unknown_optimizer(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as caught:
         compile_plan(load(tmp_path, "{optimizer: adamv}"))
     assert caught.value.code == "E126"
 
 
-def test_switching_to_scaffold_drops_the_arguments_of_the_optimizer_it_replaces(
+def test_switching_method_to_scaffold_resets_optimizer_to_plain_sgd(
     tmp_path: Path,
 ) -> None:
     load(tmp_path, "{optimizer: nadam, optimizer_args: {eps: 1e-6}}")

@@ -64,7 +64,9 @@ def get_statistics(task, vector):
     ],
     ids=str,
 )
-def test_standardised_head_learns_and_is_saved_as_a_plain_one(file, tmp_path, settings):
+def test_head_on_standardised_features_learns_and_exports_without_statistics(
+    file, tmp_path, settings
+):
     run = p2pftl.run(file, out=tmp_path, quiet=True, report=False, **settings)
     assert run.summary["mean"]["accuracy"] > 0.9
     answers = run.twin(run.twins[0]).predict(file.parent / "data/b")  # checked against the run
@@ -73,7 +75,7 @@ def test_standardised_head_learns_and_is_saved_as_a_plain_one(file, tmp_path, se
     assert not any(name.endswith(STATISTICS) for name in saved)
 
 
-def test_plain_features_learn_less_and_a_slow_run_is_flagged(file, tmp_path):
+def test_unstandardised_head_underfits_and_unconverged_run_warns(file, tmp_path):
     options = {"quiet": True, "report": False}
     plain = p2pftl.run(file, out=tmp_path / "a", transfer={"standardise": False}, **options)
     assert plain.summary["mean"]["loss"] > 0.6
@@ -82,7 +84,7 @@ def test_plain_features_learn_less_and_a_slow_run_is_flagged(file, tmp_path):
     assert state.judge_convergence() in state.list_warnings()
 
 
-def test_mean_of_models_standardises_all_images_even_with_an_untrained_twin(file):
+def test_averaged_feature_statistics_match_pooled_data_despite_untrained_twin(file):
     tasks = build_tasks(compile_plan(load_scenario(file)))
     vectors = [task.train_locally(task.start, 0, CurrentData(), None).vector for task in tasks]
     merged = np.average([*vectors, tasks[0].start], 0, [*(task.samples for task in tasks), 50])
@@ -93,7 +95,7 @@ def test_mean_of_models_standardises_all_images_even_with_an_untrained_twin(file
     assert np.linalg.norm(features.std(0) * factor) == pytest.approx(LENGTH * varying**0.5, 0.15)
 
 
-def test_site_shows_no_single_patient_to_a_peer_that_resets_the_statistics(file):
+def test_feature_statistics_do_not_leak_single_patient_when_peer_resets_them(file):
     plan = compile_plan(load_scenario(file))
     assert DISCLOSURE in outline_plan(plan).disclosure
     task = build_tasks(plan, min_patients=10)[0]
@@ -110,7 +112,7 @@ def test_site_shows_no_single_patient_to_a_peer_that_resets_the_statistics(file)
 
 
 @pytest.mark.parametrize(("secure", "is_shown"), [("null", True), ("{}", False)])
-def test_two_secure_means_do_not_show_the_features_of_a_late_site(file, secure, is_shown):
+def test_secure_aggregation_hides_feature_mean_of_late_joining_site(file, secure, is_shown):
     scenario = load_scenario(file, ["method=fedavg", f"secure_aggregation={secure}"])
     *early, late = build_tasks(compile_plan(scenario))
 
@@ -125,7 +127,7 @@ def test_two_secure_means_do_not_show_the_features_of_a_late_site(file, secure, 
     assert any(found) == is_shown
 
 
-def test_baselines_of_a_secure_run_have_its_plain_head(file, tmp_path):
+def test_baselines_of_secure_aggregation_run_skip_feature_standardisation(file, tmp_path):
     def summarize(name, **settings):
         return p2pftl.run(file, out=tmp_path / name, quiet=True, report=False, **settings).summary
 
@@ -138,7 +140,7 @@ def test_baselines_of_a_secure_run_have_its_plain_head(file, tmp_path):
 
 
 @pytest.mark.parametrize("setting", ["privacy={epsilon: 8}", "model.head=true", "knowledge=lda"])
-def test_private_given_and_closed_form_heads_hold_no_statistics(file, setting):
+def test_feature_standardisation_is_off_for_dp_pretrained_and_lda_heads(file, setting):
     assert find_standardised_head(compile_plan(load_scenario(file, [setting])).layout) is None
 
 
@@ -146,7 +148,7 @@ def test_private_given_and_closed_form_heads_hold_no_statistics(file, setting):
     ("losses", "is_flagged"),
     [([0.7, 0.6, 0.5], True), ([0.7, 0.5, 0.499], False), ([0.4, 0.9, 0.5], False), ([], False)],
 )
-def test_convergence_is_judged_by_the_last_rounds(losses, is_flagged):
+def test_convergence_check_warns_when_loss_still_improves_in_last_rounds(losses, is_flagged):
     history = {round: {"a": {"loss": loss}} for round, loss in enumerate(losses)}
     assert bool(judge_convergence(history, CLASSIFICATION_METRICS["loss"])) == is_flagged
 
@@ -160,7 +162,9 @@ def test_convergence_is_judged_by_the_last_rounds(losses, is_flagged):
         (["knowledge=lda"], (False, 3, False)),
     ],
 )
-def test_rival_of_the_closed_form_head_is_trained_until_it_converges(file, settings, expected):
+def test_fedavg_gets_more_rounds_and_early_stopping_when_compared_with_lda(
+    file, settings, expected
+):
     rows = load_methods(file, ["method=gossip_lda", *settings], "gossip_lda,fedavg,local")
     lda, fedavg, local = (
         (r.scenario.trains_linear_probe, r.scenario.rounds, bool(r.scenario.stop)) for r in rows

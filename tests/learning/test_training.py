@@ -67,7 +67,7 @@ def study(
     )  # type: ignore[arg-type]
 
 
-def test_it_learns(model: FlatModule, start: Vector) -> None:
+def test_local_training_improves_auroc_on_held_out_data(model: FlatModule, start: Vector) -> None:
     cohort, unseen = blobs(96), blobs(64, seed=1)
     before = score_model(model, start, unseen, 2)
     vector = start
@@ -85,7 +85,7 @@ def test_it_learns(model: FlatModule, start: Vector) -> None:
     [replace(TRAINING_CONFIG, epochs=2, weight_decay=0.01), ADAM],
     ids=["sgd", "adam"],
 )
-def test_it_equals_the_plain_torch_loop_bit_for_bit(
+def test_local_training_matches_plain_pytorch_loop(
     model: FlatModule, start: Vector, training_config: TrainingConfig
 ) -> None:
     """Adam to the last bits only: it takes torch's fused step, which rounds in another order."""
@@ -121,7 +121,7 @@ def test_it_equals_the_plain_torch_loop_bit_for_bit(
         assert found.tobytes() == expected.tobytes()
 
 
-def test_the_same_key_gives_the_same_bytes_and_another_name_others(
+def test_local_training_is_deterministic_per_twin_and_round(
     model: FlatModule, start: Vector
 ) -> None:
     first = study(model, start)
@@ -133,7 +133,7 @@ def test_the_same_key_gives_the_same_bytes_and_another_name_others(
     assert study(model, start, round=1).vector.tobytes() != first.vector.tobytes()
 
 
-def test_dropout_draws_from_the_key_and_torch_gets_its_random_state_back() -> None:
+def test_dropout_is_seeded_and_global_torch_rng_is_restored() -> None:
     model = build_model(ModelSpec("squeezenet1_1_linear"), 2, 0)
     start = model.to_vector()
     state = torch.random.get_rng_state()
@@ -143,7 +143,9 @@ def test_dropout_draws_from_the_key_and_torch_gets_its_random_state_back() -> No
     assert study(model, start).vector.tobytes() == first.vector.tobytes()
 
 
-def test_nothing_given_is_changed(model: FlatModule, start: Vector) -> None:
+def test_local_training_does_not_mutate_input_weights_or_optimizer_state(
+    model: FlatModule, start: Vector
+) -> None:
     keep = replace(ADAM, reset_optimizer=False)
     given = start.copy()
     given.flags.writeable = False
@@ -156,7 +158,7 @@ def test_nothing_given_is_changed(model: FlatModule, start: Vector) -> None:
 
 
 @pytest.mark.parametrize("training_config", [TRAINING_CONFIG, ADAM], ids=["sgd", "adam"])
-def test_kept_memory_makes_two_rounds_one_long_fit(
+def test_two_rounds_with_kept_optimizer_state_match_one_long_round(
     model: FlatModule, start: Vector, training_config: TrainingConfig
 ) -> None:
     """Full-batch steps: with the whole cohort in a batch the order of the images hardly matters."""
@@ -201,7 +203,7 @@ def test_optimizer_state_survives_unfreezing(model: FlatModule, start: Vector) -
     ("n", "batch", "steps"), [(1, 16, 1), (9, 8, 1), (17, 8, 2), (3, 1, 3), (10, 8, 2)]
 )
 @pytest.mark.slow_after_first
-def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
+def test_epoch_uses_every_image_and_handles_single_leftover_image(
     backbone: str, n: int, batch: int, steps: int
 ) -> None:
     model = build_model(ModelSpec(backbone), 2, 0)  # type: ignore[arg-type]
@@ -221,7 +223,7 @@ def test_every_image_is_seen_once_and_a_lone_one_does_no_harm(
 )
 @pytest.mark.parametrize("policy", [Full(), HeadThenBody(head_epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
-def test_the_images_seen_are_those_predicted(
+def test_predicted_sample_count_matches_actual_training(
     model: FlatModule, start: Vector, training_config: TrainingConfig, policy: Transfer, n: int
 ) -> None:
     lesson = policy.plan(0, model.layout)
@@ -231,13 +233,13 @@ def test_the_images_seen_are_those_predicted(
     )
 
 
-def test_steps_take_the_place_of_epochs(model: FlatModule, start: Vector) -> None:
+def test_steps_setting_overrides_epochs(model: FlatModule, start: Vector) -> None:
     assert (
         study(model, start, training_config=replace(TRAINING_CONFIG, epochs=9, steps=4)).steps == 4
     )
 
 
-def test_a_lesson_without_phases_changes_nothing(model: FlatModule, start: Vector) -> None:
+def test_empty_training_plan_leaves_weights_unchanged(model: FlatModule, start: Vector) -> None:
     after = fit_model(
         model,
         start,
@@ -253,7 +255,7 @@ def test_a_lesson_without_phases_changes_nothing(model: FlatModule, start: Vecto
     assert (after.samples, after.steps, after.trained) == (0, 0, ())
 
 
-def test_local_training_that_diverges_says_so(model: FlatModule, start: Vector) -> None:
+def test_local_training_raises_on_divergence(model: FlatModule, start: Vector) -> None:
     with pytest.raises(
         TrainingDiverged,
         match=r"E340 ct-01, round 3: .* 100;.* 10",
@@ -267,14 +269,12 @@ def test_local_training_that_diverges_says_so(model: FlatModule, start: Vector) 
     assert caught.value.code == "E340"
 
 
-def test_a_twin_without_images_cannot_fit(model: FlatModule, start: Vector) -> None:
+def test_local_training_without_images_raises_data_error(model: FlatModule, start: Vector) -> None:
     with pytest.raises(DataError, match="E304 ct-01"):
         study(model, start, blobs(0))
 
 
-def test_the_balanced_loss_is_that_of_logits_plus_log_shares(
-    model: FlatModule, start: Vector
-) -> None:
+def test_balanced_loss_adds_log_class_priors_to_logits(model: FlatModule, start: Vector) -> None:
     """One step by hand on a cohort of 15 to 5."""
     rows = np.concatenate(
         [np.flatnonzero(COHORT.labels == 1)[:10], np.flatnonzero(COHORT.labels == 0)[:5]]
@@ -306,13 +306,13 @@ def test_the_balanced_loss_is_that_of_logits_plus_log_shares(
     )
 
 
-def test_a_class_that_no_image_has_is_not_impossible() -> None:
+def test_class_priors_use_laplace_smoothing() -> None:
     np.testing.assert_allclose(
         np.exp(compute_log_priors(np.array([0, 0, 1]), 3)), [3 / 6, 2 / 6, 1 / 6]
     )
 
 
-def test_the_learning_rate_decays_from_round_to_round(model: FlatModule, start: Vector) -> None:
+def test_learning_rate_decays_exponentially_per_round(model: FlatModule, start: Vector) -> None:
     falling = replace(TRAINING_CONFIG, decay=0.5)
     assert falling.at_round(0).lr == TRAINING_CONFIG.lr
     assert falling.at_round(3).lr == TRAINING_CONFIG.lr / 8

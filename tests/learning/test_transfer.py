@@ -71,7 +71,7 @@ def fit_once(
 
 @pytest.mark.parametrize("policy", POLICIES, ids=str)
 @pytest.mark.parametrize("round", [0, 2])
-def test_what_is_not_trained_is_bit_identical_and_what_is_trained_moves(
+def test_transfer_policy_updates_trainable_and_preserves_frozen_parameters(
     model: FlatModule, start: np.ndarray, policy: Transfer, round: int
 ) -> None:
     after = fit_once(model, start, policy, round)
@@ -81,7 +81,9 @@ def test_what_is_not_trained_is_bit_identical_and_what_is_trained_moves(
 
 
 @pytest.mark.parametrize("policy", POLICIES, ids=str)
-def test_what_is_shared_is_trained_by_then(model: FlatModule, policy: Transfer) -> None:
+def test_transfer_policy_shares_only_trained_parameters(
+    model: FlatModule, policy: Transfer
+) -> None:
     seen: set[str] = set()
     for round in range(12):
         lesson = policy.plan(round, model.layout)
@@ -91,7 +93,7 @@ def test_what_is_shared_is_trained_by_then(model: FlatModule, policy: Transfer) 
             assert lesson.shared == policy.plan(0, model.layout).shared
 
 
-def test_head_shares_the_head_and_leaves_frozen_statistics_alone(
+def test_head_only_transfer_shares_head_and_freezes_batch_norm_statistics(
     model: FlatModule, start: np.ndarray
 ) -> None:
     assert Head().plan(4, model.layout).shared == ("head.weight", "head.bias")
@@ -102,7 +104,7 @@ def test_head_shares_the_head_and_leaves_frozen_statistics_alone(
     assert not any(np.array_equal(after[a:b], start[a:b]) for a, b in statistics)
 
 
-def test_fedper_keeps_the_last_groups() -> None:
+def test_fedper_keeps_last_layer_groups_local() -> None:
     assert FedPer().plan(0, PLAIN).shared == ("a", "b")
     assert FedPer(layers=2).plan(0, PLAIN).shared == ("a",)
     assert FedPer(layers=2).plan(0, PLAIN).phases[0].trained == ("a", "b", "c")
@@ -110,7 +112,7 @@ def test_fedper_keeps_the_last_groups() -> None:
         FedPer(layers=3).plan(0, PLAIN)
 
 
-def test_fedbn_keeps_batch_norm_and_its_statistics(model: FlatModule) -> None:
+def test_fedbn_keeps_batch_norm_parameters_and_statistics_local(model: FlatModule) -> None:
     private = set(model.layout.names) - set(FedBN().plan(0, model.layout).shared)
     assert private == {
         n
@@ -120,7 +122,7 @@ def test_fedbn_keeps_batch_norm_and_its_statistics(model: FlatModule) -> None:
     assert "stem.1.running_mean" in private
 
 
-def test_fedbn_on_a_network_without_batch_norm_is_full() -> None:
+def test_fedbn_without_batch_norm_layers_equals_full_training() -> None:
     squeezenet = build_model(ModelSpec("squeezenet1_1_linear"), 2, 1)
     assert FedBN().plan(3, squeezenet.layout) == Full().plan(3, squeezenet.layout)
     start = squeezenet.to_vector()
@@ -149,14 +151,16 @@ def test_fedbn_on_a_network_without_batch_norm_is_full() -> None:
     assert one.vector.tobytes() == two.vector.tobytes()
 
 
-def test_fedprox_without_a_pull_is_full_bit_for_bit(model: FlatModule, start: np.ndarray) -> None:
+def test_fedprox_with_zero_mu_equals_plain_training(model: FlatModule, start: np.ndarray) -> None:
     assert (
         fit_once(model, start, FedProx(mu=0)).vector.tobytes()
         == fit_once(model, start, Full()).vector.tobytes()
     )
 
 
-def test_a_stronger_pull_ends_nearer_to_the_start(model: FlatModule, start: np.ndarray) -> None:
+def test_fedprox_with_larger_mu_stays_closer_to_initial_weights(
+    model: FlatModule, start: np.ndarray
+) -> None:
     weights, training_config = (
         model.layout.ranges(model.parameters),
         TrainingConfig(lr=0.01, epochs=4, momentum=0),
@@ -175,7 +179,7 @@ def test_a_stronger_pull_ends_nearer_to_the_start(model: FlatModule, start: np.n
     assert len(set(distances)) == 4
 
 
-def test_the_pull_is_half_mu_times_the_squared_distance() -> None:
+def test_fedprox_penalty_is_half_mu_times_squared_distance() -> None:
     params = {"a": torch.tensor([1.0, 2.0]), "b": torch.tensor([[3.0]])}
     start = {"a": torch.tensor([0.0, 0.0]), "b": torch.tensor([[1.0]])}
     assert float(FedProx(mu=0.5).loss(torch.tensor(10.0), params, start)) == 10 + 0.25 * (1 + 4 + 4)
@@ -183,7 +187,7 @@ def test_the_pull_is_half_mu_times_the_squared_distance() -> None:
 
 @pytest.mark.parametrize("name", sorted(list_policies("transfer")))
 @pytest.mark.slow_after_first
-def test_every_registered_policy_plans_every_backbone(name: str) -> None:
+def test_every_transfer_policy_shares_valid_parameter_names(name: str) -> None:
     policy = find_policy("transfer", name)()
     for backbone in ("compact", "mobilenet_v3_small"):
         spec = ModelSpec(backbone, image_size=32)  # type: ignore[arg-type]

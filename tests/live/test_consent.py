@@ -93,7 +93,7 @@ def sign_again(
     write_federation(file.path, terms, files, members)
 
 
-def test_no_private_key_is_in_a_card_or_the_federation_file(desk: Path) -> None:
+def test_site_private_keys_are_owner_only_and_absent_from_shared_files(desk: Path) -> None:
     site = open_site(desk / "north/site")
     public = (desk / "north/north.card").read_bytes() + (desk / "lung.federation").read_bytes()
     secrets = [*site.folder.rglob("*.key"), site.identity_file]
@@ -103,7 +103,7 @@ def test_no_private_key_is_in_a_card_or_the_federation_file(desk: Path) -> None:
     assert stat.S_IMODE(site.folder.stat().st_mode) == 0o700
 
 
-def test_consent_needs_the_fingerprint_once_and_does_not_show_it(desk: Path) -> None:
+def test_consent_asks_for_federation_fingerprint_once_without_displaying_it(desk: Path) -> None:
     fingerprint, command = (
         get_fingerprint(desk),
         ("site", "service", "lung.federation", "--site=west/site"),
@@ -121,7 +121,7 @@ def test_consent_needs_the_fingerprint_once_and_does_not_show_it(desk: Path) -> 
     assert "LimitNOFILE=524288" in unit
 
 
-def test_a_check_passes_at_a_site_that_needs_no_other(desk: Path) -> None:
+def test_site_check_passes_at_relay_and_fails_when_relay_is_unreachable(desk: Path) -> None:
     result = check(desk)
     assert result.exit_code == 0, result.output
     assert read_error(check(desk, site="south")).startswith(codes.SITE_CHECK_FAILED)
@@ -139,7 +139,7 @@ def test_a_check_passes_at_a_site_that_needs_no_other(desk: Path) -> None:
     ],
     ids=["swapped classes", "terms", "truncated", "members", "added code", "path"],
 )
-def test_an_altered_file_is_refused(
+def test_tampered_federation_file_is_rejected(
     desk: Path, entry: str, change: Callable[[bytes], bytes]
 ) -> None:
     fingerprint = get_fingerprint(desk)
@@ -148,7 +148,7 @@ def test_an_altered_file_is_refused(
 
 
 @pytest.mark.slow
-def test_no_damage_to_the_file_gives_a_traceback(desk: Path) -> None:
+def test_corrupt_federation_file_never_causes_traceback(desk: Path) -> None:
     content, fingerprint = (desk / "lung.federation").read_bytes(), get_fingerprint(desk)
     for at in [*range(0, 60, 3), *range(len(content) - 200, len(content), 3)]:
         (desk / "lung.federation").write_bytes(content[:at] + b"\xff" + content[at + 1 :])
@@ -158,7 +158,7 @@ def test_no_damage_to_the_file_gives_a_traceback(desk: Path) -> None:
         assert result.exit_code in (0, 2), result.output
 
 
-def test_code_runs_only_after_approval_and_consent(desk: Path) -> None:
+def test_federation_code_runs_only_after_allowlisting_and_consent(desk: Path) -> None:
     code, ran = f"{CODE}# {desk}\n", desk.parent / "ran"
     sign_again(desk, {"mixing": {"use": "mine:Mine"}}, code)
     assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
@@ -189,7 +189,7 @@ def test_code_runs_only_after_approval_and_consent(desk: Path) -> None:
         ({"knowledge": "scaffold"}, codes.INVALID_FEDERATION),
     ],
 )
-def test_an_organiser_cannot_slip_anything_in(
+def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(
     desk: Path, changes: dict[str, Any], code: str
 ) -> None:
     sign_again(desk, changes)
@@ -207,7 +207,9 @@ def test_an_organiser_cannot_slip_anything_in(
         ({"max_epsilon": 4}, {"epsilon": 2, "unit": "image"}),
     ],
 )
-def test_no_federation_lifts_a_limit(desk: Path, limits: dict[str, Any], privacy: Any) -> None:
+def test_federation_cannot_override_site_privacy_limits(
+    desk: Path, limits: dict[str, Any], privacy: Any
+) -> None:
     sign_again(desk, {"privacy": privacy and {"delta": 1e-5, "unit": "patient"} | privacy})
     set_limits(desk, **limits)
     assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
@@ -230,13 +232,13 @@ def test_no_federation_lifts_a_limit(desk: Path, limits: dict[str, Any], privacy
         ({"topology": {"use": "complete", "twins": 2}}, codes.INVALID_FEDERATION),
     ],
 )
-def test_federate_refuses_what_cannot_run_live(
+def test_federate_command_rejects_settings_unsupported_in_live_mode(
     desk: Path, changes: dict[str, Any], code: str
 ) -> None:
     assert read_error(federate(desk, **changes)).startswith(code)
 
 
-def test_an_approved_file_cannot_stand_for_an_installed_module(desk: Path) -> None:
+def test_approved_code_file_cannot_shadow_installed_module(desk: Path) -> None:
     set_limits(desk, code=[hashlib.sha256(b"# harmless").hexdigest()])
     sign_again(
         desk, {"model": "torchvision.models:resnet18"}, "# harmless", "code/torchvision.models.py"
@@ -244,20 +246,20 @@ def test_an_approved_file_cannot_stand_for_an_installed_module(desk: Path) -> No
     assert read_error(check(desk, "0")).startswith(codes.INVALID_FEDERATION)
 
 
-def test_an_organiser_cannot_supply_a_sites_table(desk: Path) -> None:
+def test_site_rejects_data_manifest_supplied_by_organiser(desk: Path) -> None:
     data = read_federation(desk / "lung.federation").scenario.value["data"]
     sign_again(desk, {"data": data | {"manifest": "files/m.csv"}}, "file,label", "files/m.csv")
     assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_the_folder_of_other_terms_is_never_continued(desk: Path) -> None:
+def test_run_folder_of_different_federation_is_not_resumed(desk: Path) -> None:
     folder = desk / "north/site" / f"lung-{get_fingerprint(desk).replace('-', '')[:8]}"
     folder.mkdir()
     (folder / "fingerprint").write_text("0" * 64)
     assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_a_sum_of_two_sites_does_not_satisfy_secure_aggregation(desk: Path) -> None:
+def test_site_requiring_secure_aggregation_rejects_group_size_of_two(desk: Path) -> None:
     set_limits(desk, require_secure_aggregation=True)
     assert federate(desk, method="gossip_exact", secure_aggregation={"k": 2}).exit_code == 0
     assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
@@ -265,21 +267,21 @@ def test_a_sum_of_two_sites_does_not_satisfy_secure_aggregation(desk: Path) -> N
     assert check(desk).exit_code == 0
 
 
-def test_federate_counts_sites_and_not_twins_for_a_secure_sum(desk: Path) -> None:
+def test_secure_aggregation_group_size_counts_sites_not_twins(desk: Path) -> None:
     options = ("--twin=ct-02=ct", "--twin=ct-03=ct", "--via=north", "--site=both")
     assert p2pftl(desk / "south", "site", "init", "south", *options).exit_code == 0
     result = federate(desk, method="gossip_exact", secure_aggregation={}, sites="north south")
     assert read_error(result).startswith(codes.INVALID_SECURE_GROUP)
 
 
-def test_federate_needs_no_path_to_data(desk: Path) -> None:
+def test_federate_command_does_not_require_data_path(desk: Path) -> None:
     result = federate(desk, data={"use": "dicom", "classes": ["a", "b"], "size": 16})
     assert result.exit_code == 0, result.output
     assert "ignored" not in result.output
     assert read_federation(desk / "lung.federation").scenario.value["data"]["path"] is None
 
 
-def test_federate_refuses_cards_that_do_not_fit(desk: Path) -> None:
+def test_federate_command_rejects_missing_duplicate_or_invalid_site_identities(desk: Path) -> None:
     for sites in ("south west", "north south south"):
         assert read_error(federate(desk, sites=sites)).startswith(codes.INVALID_FEDERATION)
     card = json.loads((desk / "west/west.card").read_text())
@@ -287,7 +289,7 @@ def test_federate_refuses_cards_that_do_not_fit(desk: Path) -> None:
     assert read_error(federate(desk)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_a_new_member_needs_each_operators_confirmation(desk: Path) -> None:
+def test_new_federation_member_requires_site_operator_confirmation(desk: Path) -> None:
     fingerprint = read_fingerprint(federate(desk, sites="north south"))
     join = ("site", "service", "lung.federation", "--accept", fingerprint)
     assert p2pftl(desk, *join, "--site=south/site").exit_code == 0
@@ -315,7 +317,7 @@ def test_a_new_member_needs_each_operators_confirmation(desk: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_federation_that_ends_before_its_first_round_says_so(
+def test_run_reports_error_when_federation_expires_before_first_round(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pftl.live.site_run.get_today", lambda: date(9999, 1, 1))
@@ -325,7 +327,7 @@ def test_a_federation_that_ends_before_its_first_round_says_so(
         assert read_error(result).startswith(codes.FEDERATION_ENDED)
 
 
-def test_an_ended_federation_and_another_version_are_refused(
+def test_expired_or_version_mismatched_federation_is_rejected(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fingerprint = get_fingerprint(desk)
@@ -351,7 +353,7 @@ def test_an_ended_federation_and_another_version_are_refused(
         ("x --twin a=ct --via y --site site", codes.OUTPUT_EXISTS),
     ],
 )
-def test_site_init_refuses_bad_input_and_leaves_nothing(
+def test_site_init_rejects_invalid_options_without_creating_files(
     desk: Path, options: str, code: str
 ) -> None:
     before = {*desk.rglob("*")}
@@ -360,5 +362,5 @@ def test_site_init_refuses_bad_input_and_leaves_nothing(
     assert {*desk.rglob("*")} == before
 
 
-def test_consent_warns_that_images_can_be_reconstructed(desk: Path) -> None:
+def test_consent_screen_warns_of_image_reconstruction(desk: Path) -> None:
     assert "reconstructed" in check(desk, "0000").output

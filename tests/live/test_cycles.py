@@ -1,4 +1,4 @@
-"""A federation without a last round: when twins work, and what cannot be combined with it."""
+"""Test continual learning: when training cycles start, and incompatible settings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.live.nodes import federate, init_sites, p2pftl, read_error
         (3, [(12, 12)], False, 15),  # it missed whole cycles, so the others must send again
     ],
 )
-def test_a_twin_works_to_the_end_of_a_cycle_that_anyone_has_begun(
+def test_twin_completes_training_cycle_started_by_any_peer(
     completed: int, others: list[tuple[int, int]], has_news: bool, goal: int
 ) -> None:
     statuses = [TwinStatus(round=round, goal=their_goal) for round, their_goal in others]
@@ -43,7 +43,9 @@ def test_a_twin_works_to_the_end_of_a_cycle_that_anyone_has_begun(
     ids=lambda changes: next(iter(changes)),
 )
 @pytest.mark.slow_after_first
-def test_what_needs_a_last_round_is_refused(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_continual_learning_rejects_settings_that_need_final_round(
+    tmp_path: Path, changes: dict[str, Any]
+) -> None:
     init_sites(tmp_path)
     result = federate(tmp_path, live={"new_studies": 5}, **changes)
     assert read_error(result)
@@ -51,7 +53,7 @@ def test_what_needs_a_last_round_is_refused(tmp_path: Path, changes: dict[str, A
     assert next(iter(changes)) in result.output
 
 
-def test_site_init_sets_up_a_receiver_on_loopback_without_answers(tmp_path: Path) -> None:
+def test_site_init_defaults_to_loopback_dicom_receiver_without_predictions(tmp_path: Path) -> None:
     command = "site", "init", "north", "--via=south", "--scanner=ct-01=CT01"
     assert read_error(p2pftl(tmp_path, *command)).startswith(codes.INVALID_OPTIONS)
     assert not (tmp_path / "site").exists()

@@ -91,7 +91,9 @@ CLAIMS: dict[str, Callable[[int, int], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("claim", CLAIMS)
-def test_false_claims_cause_at_most_one_cycle_and_name_the_site(sites: Sites, claim: str) -> None:
+def test_false_peer_status_triggers_at_most_one_training_cycle_and_is_flagged(
+    sites: Sites, claim: str
+) -> None:
     north = North(sites)
     for step in range(20):
         north.hear("south", round=north.completed, heard={"n": north.completed, "w1": 4})
@@ -101,7 +103,7 @@ def test_false_claims_cause_at_most_one_cycle_and_name_the_site(sites: Sites, cl
     assert north.suspects == ["west"]
 
 
-def test_false_round_of_a_member_that_takes_part_causes_one_cycle(sites: Sites) -> None:
+def test_false_round_number_from_active_peer_triggers_only_one_training_cycle(sites: Sites) -> None:
     north = North(sites)
     for step in range(20):
         north.hear("west", round=1000 + step)
@@ -112,7 +114,7 @@ def test_false_round_of_a_member_that_takes_part_causes_one_cycle(sites: Sites) 
 
 
 @pytest.mark.parametrize("goal", [6, 1002])
-def test_reply_of_an_honest_twin_to_a_false_round_does_not_spread(sites: Sites, goal: int) -> None:
+def test_false_round_number_does_not_propagate_through_honest_peer(sites: Sites, goal: int) -> None:
     north = North(sites)
     north.hear("south", round=3, goal=goal, state="waiting")
     north.step()
@@ -122,7 +124,7 @@ def test_reply_of_an_honest_twin_to_a_false_round_does_not_spread(sites: Sites, 
 @pytest.mark.parametrize("cycle", [1, 3])
 @pytest.mark.parametrize("witness", ["north", "east"])
 @pytest.mark.parametrize("is_message_first", [False, True])
-def test_honest_twin_gets_every_cycle_that_it_begins(
+def test_twin_joins_every_training_cycle_started_by_honest_peer(
     sites: Sites, cycle: int, witness: str, is_message_first: bool
 ) -> None:
     north = North(sites, cycle)
@@ -145,7 +147,7 @@ def test_honest_twin_gets_every_cycle_that_it_begins(
     assert not north.suspects
 
 
-def test_twin_that_crashed_after_its_claim_is_followed_once_it_is_heard(sites: Sites) -> None:
+def test_training_request_of_crashed_peer_is_honoured_after_its_next_message(sites: Sites) -> None:
     north = North(sites)
     north.hear("south", round=4, goal=6)
     north.step(2)
@@ -155,7 +157,7 @@ def test_twin_that_crashed_after_its_claim_is_followed_once_it_is_heard(sites: S
     assert north.planner.plan(6, False).goal == 8
 
 
-def test_round_that_two_sites_claim_is_believed(sites: Sites) -> None:
+def test_twin_catches_up_only_to_round_confirmed_by_two_sites(sites: Sites) -> None:
     north = North(sites)
     north.hear("south", round=12)
     north.hear("west", round=1000)
@@ -163,7 +165,7 @@ def test_round_that_two_sites_claim_is_believed(sites: Sites) -> None:
     assert (north.completed, north.suspects) == (12, ["west"])
 
 
-def test_false_incarnation_does_not_start_the_first_round(sites: Sites) -> None:
+def test_false_restart_count_from_one_site_does_not_start_first_round(sites: Sites) -> None:
     north = North(sites)
     north.hear("west", incarnation=7)
     assert north.presence.list_awaited() == ["e", "s"]
@@ -171,7 +173,7 @@ def test_false_incarnation_does_not_start_the_first_round(sites: Sites) -> None:
     assert north.presence.list_awaited() == []
 
 
-def test_first_round_starts_after_one_site_that_has_seen_all(sites: Sites) -> None:
+def test_first_round_starts_when_peer_has_started_and_absent_sites_were_ready(sites: Sites) -> None:
     north = North(sites)
     for site in ("south", "east"):  # they have died since
         ready = dict.fromkeys(TWINS[site], TwinStatus(state="ready"))
@@ -180,7 +182,7 @@ def test_first_round_starts_after_one_site_that_has_seen_all(sites: Sites) -> No
     assert north.presence.list_awaited() == []
 
 
-def test_flood_of_statuses_is_slowed_for_its_sender_only(tmp_path: Path) -> None:
+def test_status_flood_throttles_only_its_sender(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, ["a", "b", "c"])
     small = sign_status(sites, "b", {})
     large = small.model_copy(
@@ -271,7 +273,7 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_look_often")
-def test_nodes_follow_a_false_round_once_and_then_only_their_news(tmp_path: Path) -> None:
+def test_nodes_ignore_repeated_false_round_numbers_but_train_on_new_data(tmp_path: Path) -> None:
     cycles, honest = Cycles(tmp_path, 1), ("ct-01", "ct-02")
 
     async def claim_forever() -> None:
@@ -301,7 +303,7 @@ def test_nodes_follow_a_false_round_once_and_then_only_their_news(tmp_path: Path
 @pytest.mark.usefixtures("_look_often")
 @pytest.mark.parametrize("cycle", [1, 2])
 @pytest.mark.parametrize("leaders", [1, 2])
-def test_node_that_has_missed_cycles_catches_up_and_shares_its_news(
+def test_node_that_missed_rounds_catches_up_and_contributes_again(
     tmp_path: Path, cycle: int, leaders: int
 ) -> None:
     cycles = Cycles(tmp_path, cycle)
@@ -330,7 +332,7 @@ def test_node_that_has_missed_cycles_catches_up_and_shares_its_news(
     assert not cycles.list_suspects()
 
 
-def test_absent_member_that_flaps_is_reported_once(tmp_path: Path) -> None:
+def test_absent_peer_with_flapping_status_is_reported_once(tmp_path: Path) -> None:
     cycles = Cycles(tmp_path, 1)
     planned = events.RunPlanned(
         t=0.0, name="x", seed=0, rounds=1, classes=(), synthetic=False, facts={}

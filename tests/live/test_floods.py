@@ -53,7 +53,7 @@ async def wait(holds: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
-def test_gateway_limits_connections_of_strangers_and_serves_members(
+def test_gateway_caps_unauthenticated_connections_and_still_serves_members(
     sites: Sites, port: int, greeting: bytes
 ) -> None:
     async def check() -> None:
@@ -74,7 +74,7 @@ def test_gateway_limits_connections_of_strangers_and_serves_members(
         (b"", b"", "127.0.0.2"),
     ],
 )
-def test_gateway_keeps_a_slow_handshake_during_a_flood(
+def test_gateway_keeps_slow_tls_handshake_during_connection_flood(
     sites: Sites, port: int, first: bytes, greeting: bytes, source: str
 ) -> None:
     async def check() -> None:
@@ -87,7 +87,7 @@ def test_gateway_keeps_a_slow_handshake_during_a_flood(
 
 
 @pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
-def test_gateway_ends_a_stalled_connection(
+def test_gateway_closes_stalled_connection(
     sites: Sites, port: int, greeting: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener, "STALL_SECONDS", 0.1)
@@ -109,7 +109,7 @@ def test_gateway_ends_a_stalled_connection(
     ],
     ids=["slow body", "no end of TLS", "unread body"],
 )
-def test_gateway_limits_the_files_that_a_member_holds(
+def test_gateway_limits_file_descriptors_per_member(
     sites: Sites, port: int, line: str, header: str, body: bytes
 ) -> None:
     count, process = MAX_CONNECTIONS_PER_SITE + 20, psutil.Process()
@@ -132,7 +132,7 @@ def test_gateway_limits_the_files_that_a_member_holds(
     asyncio.run(check())
 
 
-def test_gateway_accepts_again_after_the_files_ran_out(
+def test_gateway_recovers_from_file_descriptor_exhaustion(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail_once(self: socket.socket) -> None:
@@ -147,7 +147,7 @@ def test_gateway_accepts_again_after_the_files_ran_out(
     asyncio.run(check())
 
 
-def test_waiting_connections_count_an_ipv6_network_as_one_caller() -> None:
+def test_connection_limit_treats_ipv6_subnet_as_one_client() -> None:
     waiting = WaitingConnections(2)
     with ExitStack() as stack:
         pairs = [[*map(stack.enter_context, socket.socketpair())] for _ in range(3)]
@@ -159,7 +159,7 @@ def test_waiting_connections_count_an_ipv6_network_as_one_caller() -> None:
 
 
 @pytest.mark.parametrize("greeting", [b"", b"GET /metr"], ids=["silent", "half a request"])
-def test_metrics_port_limits_connections_and_serves_a_scraper(greeting: bytes) -> None:
+def test_metrics_endpoint_stays_available_during_connection_flood(greeting: bytes) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with (
         serve_metrics(0, lambda: None) as url,

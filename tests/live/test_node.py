@@ -81,7 +81,7 @@ def simulate(run: Toy, folder: Path) -> dict[str, str]:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.slow_after_first
-def test_nodes_with_wrong_clocks_give_the_models_of_the_simulator(
+def test_live_nodes_with_clock_skew_produce_same_models_as_simulation(
     kind: str, tmp_path: Path
 ) -> None:
     run = make_toy(**KINDS[kind])
@@ -92,7 +92,7 @@ def test_nodes_with_wrong_clocks_give_the_models_of_the_simulator(
     assert len(live.of(events.CloudMerged)) == {"cloud": 3, "secure cloud": 6}.get(kind, 0)
 
 
-def test_sites_that_only_dial_out_learn_through_a_relay(tmp_path: Path) -> None:
+def test_outbound_only_sites_exchange_models_through_relay(tmp_path: Path) -> None:
     run = make_toy(task=Large, pace=Synchronous(deadline=4.0))
     sites = Sites.create(tmp_path, run.names, via={"ct-02": "ct-01", "ct-03": "ct-01"})
     live = LiveToy(run, sites)
@@ -111,7 +111,9 @@ def test_sites_that_only_dial_out_learn_through_a_relay(tmp_path: Path) -> None:
     ids=["longer than the deadline", "unequal with secure aggregation"],
 )
 @pytest.mark.slow_after_first
-def test_training_times_change_nothing(options: dict[str, Any], tmp_path: Path) -> None:
+def test_slow_or_uneven_training_does_not_change_final_models(
+    options: dict[str, Any], tmp_path: Path
+) -> None:
     run = make_toy(**options)
     live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
     assert live.play() == simulate(
@@ -120,7 +122,7 @@ def test_training_times_change_nothing(options: dict[str, Any], tmp_path: Path) 
     assert not live.of(events.MessageRefused)
 
 
-def test_the_asynchronous_pace_keeps_the_least_round_time(tmp_path: Path) -> None:
+def test_asynchronous_training_respects_minimum_round_duration(tmp_path: Path) -> None:
     run = make_toy(rounds=4, pace=Asynchronous(), round_seconds=0.2)
     live = LiveToy(run, Sites.create(tmp_path, run.names))
     live.play()
@@ -129,7 +131,7 @@ def test_the_asynchronous_pace_keeps_the_least_round_time(tmp_path: Path) -> Non
     assert {event.twin for event in live.of(events.Merged) if event.weights} == set(run.names)
 
 
-def test_a_twin_whose_process_dies_continues_after_its_last_round(tmp_path: Path) -> None:
+def test_crashed_twin_process_resumes_after_last_completed_round(tmp_path: Path) -> None:
     run = make_toy(rounds=8, round_seconds=0.1, pace=Synchronous(deadline=2.0))
     live = LiveToy(run, Sites.create(tmp_path, run.names))
 
@@ -153,7 +155,7 @@ def test_a_twin_whose_process_dies_continues_after_its_last_round(tmp_path: Path
     assert "ct-02" in [e for e in live.of(events.Merged) if e.twin == "ct-01"][-1].weights
 
 
-def test_nobody_waits_for_a_member_that_was_removed(tmp_path: Path) -> None:
+def test_nodes_stop_waiting_for_removed_member(tmp_path: Path) -> None:
     run, release = make_toy(rounds=2, pace=Synchronous(deadline=1000.0)), threading.Event()
     live = LiveToy(
         replace(run, task=partial(Stuck, release=release)), Sites.create(tmp_path, run.names)
@@ -173,7 +175,7 @@ def test_nobody_waits_for_a_member_that_was_removed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_twin_sends_nothing_while_its_disk_is_full(
+def test_twin_sends_no_messages_while_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, full, write = make_toy(rounds=2), [True], host.write_atomically

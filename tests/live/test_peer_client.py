@@ -62,7 +62,7 @@ async def run_client(
 
 
 @pytest.mark.slow
-def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
+def test_uploads_and_downloads_resume_after_connection_resets(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, "abc", via={"b": "a", "c": "a"})
     message, up, down = make_id("c", "b"), BreakingProxy(), BreakingProxy()
     sender, receiver = sites.make_transport("b"), sites.make_transport("c")
@@ -87,7 +87,7 @@ def test_uploads_and_downloads_resume_after_resets(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_second_relay_carries_a_message_when_the_first_is_down(tmp_path: Path) -> None:
+def test_message_delivery_fails_over_to_second_relay(tmp_path: Path) -> None:
     sites = Sites.create(tmp_path, "abcd", via={"c": "a,b", "d": "a,b"})
     message, sender, receiver = (
         make_id("d", "c"),

@@ -69,7 +69,7 @@ def forge_identity(sites: Sites, file: Path) -> None:
     file.write_bytes(secret + chain)
 
 
-def test_a_stranger_a_forged_certificate_and_a_removed_site_are_refused(
+def test_gateway_rejects_non_members_forged_certificates_and_removed_sites(
     sites: Sites, tmp_path: Path
 ) -> None:
     forge_identity(sites, tmp_path / "forged.pem")
@@ -91,7 +91,7 @@ def test_a_stranger_a_forged_certificate_and_a_removed_site_are_refused(
     asyncio.run(check())
 
 
-def test_a_client_refuses_a_server_with_another_certificate(sites: Sites) -> None:
+def test_peer_client_rejects_server_with_wrong_certificate(sites: Sites) -> None:
     impostor = sites.get_card("c").model_copy(update={"url": sites.get_card("a").url})
 
     async def check() -> None:
@@ -104,7 +104,7 @@ def test_a_client_refuses_a_server_with_another_certificate(sites: Sites) -> Non
     asyncio.run(check())
 
 
-def test_a_site_with_other_terms_is_told_both_fingerprints(sites: Sites) -> None:
+def test_federation_mismatch_error_shows_both_fingerprints(sites: Sites) -> None:
     async def check() -> None:
         async with sites.serve("a"), sites.dial("b", "a", terms=bytes(32)) as remote:
             with pytest.raises(RequestFailed) as refusal:
@@ -116,7 +116,7 @@ def test_a_site_with_other_terms_is_told_both_fingerprints(sites: Sites) -> None
     asyncio.run(check())
 
 
-def test_a_member_reaches_only_its_own_messages(sites: Sites) -> None:
+def test_gateway_lets_members_access_only_their_own_messages(sites: Sites) -> None:
     message = make_id("b", "c")
 
     async def check() -> None:
@@ -138,7 +138,7 @@ def test_a_member_reaches_only_its_own_messages(sites: Sites) -> None:
     asyncio.run(check())
 
 
-def test_a_transfer_resumes_at_its_offset_and_is_not_repeated(sites: Sites) -> None:
+def test_message_upload_resumes_at_offset_and_is_idempotent(sites: Sites) -> None:
     message = make_id("a", "b")
 
     async def check() -> None:
@@ -155,7 +155,7 @@ def test_a_transfer_resumes_at_its_offset_and_is_not_repeated(sites: Sites) -> N
     asyncio.run(check())
 
 
-def test_sizes_and_disk_are_limited(sites: Sites) -> None:
+def test_gateway_enforces_message_size_limit_and_disk_quota(sites: Sites) -> None:
     largest = bytes(MESSAGE_BYTES)
 
     async def check() -> None:
@@ -180,7 +180,7 @@ def test_sizes_and_disk_are_limited(sites: Sites) -> None:
 @pytest.mark.parametrize(
     ("path", "limit"), [("/status", MAX_SWAP_BYTES), ("/probe", MAX_PIECE_BYTES)]
 )
-def test_a_body_that_is_too_large_is_refused_before_it_is_read(
+def test_gateway_rejects_oversized_request_before_reading_body(
     sites: Sites, path: str, limit: int
 ) -> None:
     async def check() -> None:
@@ -197,7 +197,7 @@ def test_a_body_that_is_too_large_is_refused_before_it_is_read(
     asyncio.run(check())
 
 
-def test_a_member_cannot_hold_more_connections_than_its_share(sites: Sites) -> None:
+def test_gateway_limits_connections_per_member(sites: Sites) -> None:
     async def check() -> None:
         async with sites.serve("a"), sites.dial("c", "a") as other:
             streams = [await connect(sites, "b") for _ in range(MAX_CONNECTIONS_PER_SITE + 5)]
@@ -211,7 +211,7 @@ def test_a_member_cannot_hold_more_connections_than_its_share(sites: Sites) -> N
     asyncio.run(check())
 
 
-def test_a_relay_cannot_forge_or_replay_a_status(sites: Sites) -> None:
+def test_relay_cannot_forge_or_replay_site_status(sites: Sites) -> None:
     a, b, c = (sites.make_transport(name).board for name in MEMBERS)
     old, new = b.make_swap(1), b.make_swap(1)
     status = SiteStatus(version=(9, 9), process=b"", leaving=True, twins={})
@@ -227,7 +227,7 @@ def test_a_relay_cannot_forge_or_replay_a_status(sites: Sites) -> None:
     assert c.get_status("b").version == (1, 2)
 
 
-def test_a_member_cannot_make_another_look_absent(sites: Sites) -> None:
+def test_relayed_stale_status_cannot_make_online_site_appear_offline(sites: Sites) -> None:
     a, b = (sites.make_transport(name).board for name in "ab")
     direct, polled = a.make_swap(1), a.make_swap(1)
     aged = polled.model_copy(
@@ -240,7 +240,7 @@ def test_a_member_cannot_make_another_look_absent(sites: Sites) -> None:
     assert b.is_present("a")
 
 
-def test_a_restored_site_continues_above_its_newest_status(sites: Sites) -> None:
+def test_restored_site_continues_with_higher_status_version(sites: Sites) -> None:
     a, before, restored = (sites.make_transport(name).board for name in "abb")
     a.take_swap([before.make_swap(1) for _ in range(5)][-1])
     restored.take_swap(a.make_swap(1))
@@ -336,7 +336,7 @@ _Raw.__name__ = SiteStatus.__name__
 
 @pytest.mark.parametrize("requests", [300, pytest.param(20_000, marks=pytest.mark.slow)])
 @pytest.mark.slow
-def test_no_mutated_request_causes_a_server_error_or_a_stray_file(
+def test_fuzzed_gateway_requests_cause_no_server_errors_or_stray_files(
     sites: Sites, requests: int
 ) -> None:
     generator, statuses = np.random.default_rng(requests), []

@@ -80,7 +80,7 @@ def count_connections(sites: Sites) -> int:
     return sum(one.raddr == address for one in psutil.Process().net_connections())
 
 
-def test_a_relay_that_closes_no_connection_holds_few_files_and_none_at_the_end(
+def test_peer_client_leaks_no_sockets_when_relay_never_closes_connections(
     sites: Sites,
 ) -> None:
     async def check(requests: list[str]) -> None:
@@ -98,7 +98,7 @@ def test_a_relay_that_closes_no_connection_holds_few_files_and_none_at_the_end(
         asyncio.run(check(requests))
 
 
-def test_a_relay_that_is_removed_during_an_upload_ends_no_node(sites: Sites) -> None:
+def test_upload_fails_over_when_relay_is_removed_mid_transfer(sites: Sites) -> None:
     sender, message = sites.make_transport("c"), make_id("d", "c")
 
     async def check(requests: list[str]) -> None:
@@ -115,7 +115,7 @@ def test_a_relay_that_is_removed_during_an_upload_ends_no_node(sites: Sites) -> 
 
 
 @pytest.mark.parametrize("forged", [make_id("c", "d"), make_id("c", "d", 2, round=99)], ids=str)
-def test_a_relay_neither_replaces_nor_displaces_what_came_another_way(
+def test_malicious_relay_cannot_overwrite_or_evict_messages_from_other_relay(
     sites: Sites, forged: MessageId
 ) -> None:
     receiver = sites.make_transport("c")
@@ -144,14 +144,14 @@ def measure_load(sites: Sites, seconds: float) -> float:
     return asyncio.run(run())
 
 
-def test_a_list_of_a_million_messages_keeps_no_node_busy(sites: Sites) -> None:
+def test_huge_message_list_from_relay_does_not_exhaust_cpu(sites: Sites) -> None:
     replies = {"POST /status": EMPTY_SWAP, "GET /messages": b"\n" * 10**6}
     with serve_falsely(sites, replies.get) as requests:
         assert measure_load(sites, 1.0) < 0.2
     assert "GET /messages" in requests
 
 
-def test_replies_with_many_statuses_keep_no_node_busy(sites: Sites) -> None:
+def test_peer_client_backs_off_after_huge_status_reply(sites: Sites) -> None:
     junk = {"status": {"content": "", "signature": ""}, "age": 0}
     swap = {"statuses": {f"s{n}": junk for n in range(20_000)}, "members_version": 1}
 
@@ -167,7 +167,7 @@ def test_replies_with_many_statuses_keep_no_node_busy(sites: Sites) -> None:
     assert requests.count("POST /status") == 1
 
 
-def test_a_relay_that_confirms_single_bytes_does_not_hold_up_a_message(sites: Sites) -> None:
+def test_upload_fails_over_when_relay_accepts_one_byte_at_a_time(sites: Sites) -> None:
     message = make_id("d", "c")
 
     def reply(request: str) -> bytes | None:
@@ -185,7 +185,7 @@ def test_a_relay_that_confirms_single_bytes_does_not_hold_up_a_message(sites: Si
         asyncio.run(check(requests))
 
 
-def test_a_relay_cannot_keep_a_silent_site_present(sites: Sites) -> None:
+def test_replayed_status_cannot_make_offline_site_appear_online(sites: Sites) -> None:
     c, d = (sites.make_transport(name).board for name in "cd")
     c.absent_after = 0.05
     older, last = d.make_swap(1), d.make_swap(1)
@@ -221,7 +221,7 @@ def attack_node(folder: Path, attack: Callable[[LiveToy, Node], Any]) -> LiveToy
     return live
 
 
-def test_a_flood_of_forged_messages_leaves_a_twin_no_backlog(
+def test_forged_message_flood_causes_only_bounded_backlog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inputs, handle = [], Host.handle
@@ -240,7 +240,7 @@ def test_a_flood_of_forged_messages_leaves_a_twin_no_backlog(
     assert 0 < sum(isinstance(one, Arrival) for one in inputs) <= MAX_FILES_PER_PAIR
 
 
-def test_forged_messages_frame_nobody_name_the_relay_and_hide_no_evidence(
+def test_forged_messages_are_attributed_to_relay_and_log_is_rate_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def flood(live: LiveToy, node: Node) -> None:

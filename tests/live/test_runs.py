@@ -70,12 +70,12 @@ def make_scenario(folder: Path, **changes: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("kind", keep_fast(KINDS, "plain", "cloud", "secure"))
 @pytest.mark.slow_after_first
-def test_a_rehearsal_gives_the_models_of_the_simulator(kind: str, tmp_path: Path) -> None:
+def test_local_live_run_produces_same_models_as_simulation(kind: str, tmp_path: Path) -> None:
     rehearse_and_simulate(tmp_path, make_scenario(tmp_path, **KINDS[kind]), "--executor=local")
 
 
 @pytest.mark.slow
-def test_a_rehearsal_of_segmentation_gives_the_models_of_the_simulator(tmp_path: Path) -> None:
+def test_live_segmentation_run_produces_same_models_as_simulation(tmp_path: Path) -> None:
     data = {"use": "synthetic_volumes", "patients": 9, "slices": 8, "size": 32, "cache": "cache"}
     scenario = {key: part for key, part in SCENARIO.items() if key != "model"}
     rehearse_and_simulate(
@@ -85,7 +85,7 @@ def test_a_rehearsal_of_segmentation_gives_the_models_of_the_simulator(tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_a_rehearsal_on_ray_gives_the_models_of_the_simulator(tmp_path: Path) -> None:
+def test_live_run_on_ray_produces_same_models_as_simulation(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(make_scenario(tmp_path)))
     command = [sys.executable, "-m", "p2pftl", "run", "s.yaml", "--live", "--out=live"]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
@@ -93,7 +93,7 @@ def test_a_rehearsal_on_ray_gives_the_models_of_the_simulator(tmp_path: Path) ->
     assert read_models(tmp_path / "live") == read_models(tmp_path / "simulated")
 
 
-def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_path: Path) -> None:
+def test_single_site_dp_federation_runs_end_to_end_and_tracks_budget(tmp_path: Path) -> None:
     """One site holds all three twins, so that no other process is needed."""
     for number in (1, 2, 3):
         write_pictures(tmp_path / f"north/ct{number}", number)
@@ -133,7 +133,7 @@ def test_a_site_learns_alone_keeps_its_privacy_account_and_predicts_the_run(tmp_
 
 
 @pytest.mark.slow
-def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) -> None:
+def test_three_site_processes_finish_with_same_shared_scores(tmp_path: Path) -> None:
     init_sites(tmp_path, "--share-scores", "--share-profile", "--files-per-patient=1")
     for file in tmp_path.glob("*th/site/site.yaml"):  # west has too few patients for a profile
         file.write_text(file.read_text().replace("min_patients: 10", "min_patients: 5"))
@@ -176,7 +176,9 @@ def test_three_sites_in_their_own_processes_end_with_all_scores(tmp_path: Path) 
 @pytest.mark.parametrize(
     "arguments", ["s.yaml --live --resume", "s.yaml --accept 1", "x.federation --seed 0"]
 )
-def test_options_of_the_other_mode_are_refused(arguments: str, tmp_path: Path) -> None:
+def test_run_command_rejects_mixing_live_and_simulation_options(
+    arguments: str, tmp_path: Path
+) -> None:
     assert read_error(p2pftl(tmp_path, "run", *arguments.split())).startswith(codes.INVALID_OPTIONS)
 
 
@@ -209,7 +211,7 @@ def init_one_site(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_site_segments_its_own_volumes(tmp_path: Path) -> None:
+def test_live_site_trains_segmentation_on_local_volumes(tmp_path: Path) -> None:
     for seed in range(8):
         case, (hu, mask) = tmp_path / "north" / "ab"[seed % 2] / f"case-{seed}", make_volume(seed)
         write_nifti(case / "ct.nii.gz", hu)
@@ -225,7 +227,7 @@ def test_a_site_segments_its_own_volumes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_stopped_node_continues_with_more_patients_and_damaged_events(tmp_path: Path) -> None:
+def test_stopped_node_resumes_despite_new_patients_and_corrupt_event_log(tmp_path: Path) -> None:
     write_pictures(tmp_path / "north/a", 1)
     write_pictures(tmp_path / "north/b", 2)
     init_one_site(tmp_path)
@@ -256,7 +258,7 @@ def test_a_stopped_node_continues_with_more_patients_and_damaged_events(tmp_path
     )
 
 
-def test_a_site_below_its_least_number_of_patients_publishes_no_record(tmp_path: Path) -> None:
+def test_twin_below_minimum_patient_count_shares_no_class_statistics(tmp_path: Path) -> None:
     # The site's random key draws the split, so ct-01 and ct-03 need many more than the least.
     for number, count in ((1, 30), (2, 3), (3, 30)):
         write_pictures(tmp_path / f"north/ct{number}", number, learnable=True, count=count)

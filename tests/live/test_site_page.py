@@ -111,7 +111,7 @@ def desk(tmp_path: Path) -> Iterator[Desk]:
         yield desk
 
 
-def test_each_study_counts_once_by_its_most_advanced_series(desk: Desk) -> None:
+def test_site_dashboard_counts_each_study_once_by_most_advanced_series(desk: Desk) -> None:
     store = desk.store
     store.set_scanner("ct-01", STOPPED)
     with store.transaction():
@@ -132,7 +132,7 @@ def test_each_study_counts_once_by_its_most_advanced_series(desk: Desk) -> None:
     assert counts.received == 12
 
 
-def test_studies_are_kept_out_exactly_when_the_twin_keeps_them_out(desk: Desk) -> None:
+def test_site_dashboard_counts_studies_excluded_by_scanner_quarantine(desk: Desk) -> None:
     status, expected = ScannerStatus(quarantines=((10, 20), (30, None))), 0
     desk.store.set_scanner("ct-01", status)
     for t in (9, 10, 19, 20, 30, 2e9):
@@ -141,7 +141,7 @@ def test_studies_are_kept_out_exactly_when_the_twin_keeps_them_out(desk: Desk) -
         assert read_twin(desk.store).studies.kept_out == expected
 
 
-def test_labels_without_a_study_and_series_without_an_answer_are_counted(desk: Desk) -> None:
+def test_site_dashboard_counts_unmatched_labels_and_pending_predictions(desk: Desk) -> None:
     store, patients = (
         desk.store,
         [desk.store.pseudonymize_patient("p", one) for one in ("", "A", "B")],
@@ -163,7 +163,7 @@ def test_labels_without_a_study_and_series_without_an_answer_are_counted(desk: D
     assert figures["Unreadable files"] == "3,000"
 
 
-def test_the_chart_follows_the_model_that_answers(desk: Desk) -> None:
+def test_site_dashboard_chart_shows_scores_of_new_and_deployed_models(desk: Desk) -> None:
     for t, score, present in ((1, 0.7, None), (2, 0.6, 0.75), (3, 0.9, 0.8)):
         add_model(desk.store, t, score, present)
     figure = build_model_figure("ct-01", read_twin(desk.store))
@@ -175,7 +175,7 @@ def test_the_chart_follows_the_model_that_answers(desk: Desk) -> None:
     ]
 
 
-def test_a_pinned_model_is_listed_however_old_it_is(desk: Desk) -> None:
+def test_site_dashboard_lists_pinned_model_regardless_of_age(desk: Desk) -> None:
     with desk.store.transaction():
         for t in range(MAX_MODELS + 5):
             add_model(desk.store, t, 0.5, 0.5)
@@ -185,7 +185,7 @@ def test_a_pinned_model_is_listed_however_old_it_is(desk: Desk) -> None:
     assert (oldest[0].text, oldest[1].text) == ("0", "answers, pinned")
 
 
-def test_the_verdict_follows_the_site(desk: Desk) -> None:
+def test_site_dashboard_health_reflects_scanner_peer_and_pacs_problems(desk: Desk) -> None:
     assert list_verdicts(desk.show()) == ["none"]
     add_series(desk.store, "2.25.777")
     assert list_verdicts(desk.show()) == ["warn"]  # no phantom
@@ -207,7 +207,7 @@ def test_the_verdict_follows_the_site(desk: Desk) -> None:
     assert f"p2pftl twin service {desk.store.scanners} ct-01" in page
 
 
-def test_the_page_is_written_after_a_change_or_before_it_is_old(desk: Desk) -> None:
+def test_site_dashboard_refreshes_on_change_or_after_maximum_interval(desk: Desk) -> None:
     assert desk.show()
     assert not desk.show(make_view(age=2.0))
     assert desk.show(after=MAX_PAUSE_S)
@@ -217,7 +217,9 @@ def test_the_page_is_written_after_a_change_or_before_it_is_old(desk: Desk) -> N
     assert "&lt;b&gt;" in desk.show(log=[(0.0, "<b>", "warn")])
 
 
-def test_a_chart_is_drawn_only_for_new_numbers(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_site_dashboard_redraws_chart_only_when_data_changes(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     drawn: list[Figure] = []
     monkeypatch.setattr(Figure, "to_html", lambda figure: drawn.append(figure) or "")
     for t, charts in ((1, 0), (2, 1), (3, 2)):
@@ -227,7 +229,9 @@ def test_a_chart_is_drawn_only_for_new_numbers(desk: Desk, monkeypatch: pytest.M
         assert len(drawn) == charts
 
 
-def test_a_full_disk_only_delays_the_page(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_site_dashboard_update_is_retried_after_disk_full_error(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*arguments: object, **options: object) -> None:
         raise OSError(errno.ENOSPC, "full")
 
@@ -237,7 +241,7 @@ def test_a_full_disk_only_delays_the_page(desk: Desk, monkeypatch: pytest.Monkey
     assert desk.show()
 
 
-def test_a_scanners_page_follows_its_log(desk: Desk) -> None:
+def test_scanner_dashboard_shows_new_device_log_entries(desk: Desk) -> None:
     log = DeviceLog.create("ct-01", time.time(), source="header")
     logs = {"ct-01": log, "removed-from-the-site": log}
     (link,) = re.findall(r'href="(pacs/[^"]+)"', desk.show(scanners=logs))
@@ -247,7 +251,7 @@ def test_a_scanners_page_follows_its_log(desk: Desk) -> None:
     assert "too warm" in (desk.site.folder / link).read_text()
 
 
-def test_the_status_has_the_main_counts(desk: Desk, tmp_path: Path) -> None:
+def test_site_status_summarises_study_and_prediction_counts(desk: Desk, tmp_path: Path) -> None:
     add_series(desk.store, "a")
     add_answer(desk.store, "a", "sent", age=0)
     desk.store.count_outcome("broken", 3)
@@ -261,6 +265,6 @@ def test_the_status_has_the_main_counts(desk: Desk, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_page_needs_no_torch() -> None:
+def test_site_dashboard_does_not_import_torch() -> None:
     code = "import sys, p2pftl.live.site_page; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

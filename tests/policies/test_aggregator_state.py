@@ -34,7 +34,7 @@ def make_update(sender: str, *values: float) -> WeightedUpdate:
     return WeightedUpdate(sender, 0, SharedModel(np.array(values, np.float32)), 0.25, 10, 0.0)
 
 
-def test_centred_clipping_limits_an_outlier_around_the_last_merge(centred_clipping: Any) -> None:
+def test_centred_clipping_clips_outlier_around_previous_aggregate(centred_clipping: Any) -> None:
     policy = centred_clipping(radius=5.0)
     own = SharedModel(np.zeros(2, np.float32))
     first, influence = policy.merge(
@@ -49,7 +49,7 @@ def test_centred_clipping_limits_an_outlier_around_the_last_merge(centred_clippi
     assert second.vector.tolist() == [1.75 - 0.25, 2 + 0.25 * 5]
 
 
-def test_a_crash_in_which_nothing_was_lost_changes_no_bit_of_the_state(
+def test_aggregator_state_is_restored_exactly_after_crash(
     centred_clipping: Any, tmp_path: Path
 ) -> None:
     run: dict[str, Any] = {
@@ -98,7 +98,7 @@ class Thawing(Pull):
         return RoundWorkload(self.layout.names[round == 0 :], self.samples, self.samples)
 
 
-def test_arrays_of_the_state_follow_what_is_shared(tmp_path: Path) -> None:
+def test_aggregator_state_is_resized_when_more_layers_become_shared(tmp_path: Path) -> None:
     run = toy(rounds=2, task=Thawing, aggregator=Remembering())
     play(run, tmp_path)
     twin = run("ct-01")

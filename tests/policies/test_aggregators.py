@@ -1,4 +1,4 @@
-"""Every registered aggregator: order changes no bit, nothing leaves the hull of what was given.
+"""Test the properties of all registered aggregators: order independence, bounded results.
 
 Each then equals its publication.
 """
@@ -73,7 +73,7 @@ def vector(*values: float) -> Vector:
 @every
 @calm
 @given(scene=scenes(), data=st.data())
-def test_the_order_of_what_was_received_changes_no_bit(
+def test_aggregation_is_independent_of_update_order(
     policy: Aggregator, scene: tuple[SharedModel, list[WeightedUpdate]], data: st.DataObject
 ) -> None:
     own, updates = scene
@@ -87,7 +87,7 @@ def test_the_order_of_what_was_received_changes_no_bit(
 @every
 @calm
 @given(scene=scenes())
-def test_a_merge_stays_within_what_was_given_and_changes_none_of_it(
+def test_aggregation_stays_within_input_range_and_does_not_mutate_inputs(
     policy: Aggregator, scene: tuple[SharedModel, list[WeightedUpdate]]
 ) -> None:
     own, updates = scene
@@ -105,14 +105,16 @@ def test_a_merge_stays_within_what_was_given_and_changes_none_of_it(
 @every
 @calm
 @given(own=copies())
-def test_nothing_received_is_no_change(policy: Aggregator, own: SharedModel) -> None:
+def test_aggregation_without_updates_leaves_model_unchanged(
+    policy: Aggregator, own: SharedModel
+) -> None:
     merged, weights = policy.merge(own, [])
     assert (merged.vector == own.vector).all()
     assert (merged.age, merged.mass, weights) == (own.age, own.mass, {})
 
 
 @every
-def test_the_largest_finite_numbers_stay_finite(policy: Aggregator) -> None:
+def test_aggregation_does_not_overflow_at_float32_maximum(policy: Aggregator) -> None:
     largest = SharedModel(np.full(SIZE, np.finfo(np.float32).max), 3.0, 2.0)
     merged, _ = policy.merge(largest, make_updates(*[largest] * 6, weight=1 / 7))
     assert np.isfinite(merged.vector).all()
@@ -121,7 +123,7 @@ def test_the_largest_finite_numbers_stay_finite(policy: Aggregator) -> None:
 @every
 @calm
 @given(own=copies(), fanout=st.integers(1, 9), data=st.data())
-def test_sharing_creates_and_loses_no_mass(
+def test_sending_model_conserves_total_push_sum_weight(
     policy: Aggregator, own: SharedModel, fanout: int, data: st.DataObject
 ) -> None:
     failed = data.draw(st.integers(0, fanout))
@@ -135,7 +137,9 @@ def test_sharing_creates_and_loses_no_mass(
 
 @calm
 @given(scene=scenes())
-def test_weighted_mean_is_one_row_of_w_x(scene: tuple[SharedModel, list[WeightedUpdate]]) -> None:
+def test_weighted_mean_equals_mixing_matrix_row_times_models(
+    scene: tuple[SharedModel, list[WeightedUpdate]],
+) -> None:
     own, updates = scene
     merged, weights = WeightedMean().merge(
         own, [replace(update, sender=f"s{i}") for i, update in enumerate(updates)]
@@ -145,7 +149,7 @@ def test_weighted_mean_is_one_row_of_w_x(scene: tuple[SharedModel, list[Weighted
     assert np.allclose(merged.vector, row @ models, rtol=1e-6, atol=1e-6 * np.abs(models).max())
 
 
-def test_push_sum_sums_masses_and_products() -> None:
+def test_push_sum_merge_matches_published_formula() -> None:
     """x = w z and w are summed, z = x / w (Assran 2019, algorithm 1)."""
     own, others = (
         SharedModel(vector(2.0, 4.0), mass=0.5),
@@ -158,7 +162,7 @@ def test_push_sum_sums_masses_and_products() -> None:
     assert weights == {"t0": 0.125, "t1": 0.625}
 
 
-def test_push_sum_weighs_a_sender_of_two_updates_by_both() -> None:
+def test_push_sum_adds_weights_of_two_updates_from_same_sender() -> None:
     twice = [
         WeightedUpdate("a", round, SharedModel(vector(1.0), mass=0.5), 0.0, 1, 0.0)
         for round in (1, 2)
@@ -169,7 +173,7 @@ def test_push_sum_weighs_a_sender_of_two_updates_by_both() -> None:
 
 @calm
 @given(st.integers(1, 400), st.integers(1, 8))
-def test_push_sum_keeps_the_model_of_a_twin_that_only_sends(rounds: int, fanout: int) -> None:
+def test_push_sum_model_does_not_underflow_when_twin_only_sends(rounds: int, fanout: int) -> None:
     """Its weight becomes tiny.
 
     What it stands for must not (as w z it would underflow float32 after some eighty rounds).

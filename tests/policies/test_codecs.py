@@ -57,9 +57,7 @@ def there_and_back(codec: Codec, values: Vector) -> Vector:
 @every
 @calm
 @given(values=numbers)
-def test_what_comes_of_a_round_trip_is_within_the_stated_error(
-    codec: Codec, values: Vector
-) -> None:
+def test_codec_round_trip_stays_within_error_bound(codec: Codec, values: Vector) -> None:
     part = codec.decode(codec.encode(values).data, len(values))
     assert part.values.dtype == np.float32
     assert within(codec, part.values, values)
@@ -68,7 +66,7 @@ def test_what_comes_of_a_round_trip_is_within_the_stated_error(
 @every
 @calm
 @given(values=numbers)
-def test_encoding_repeats_leaves_its_input_alone_and_gives_flat_bytes(
+def test_codec_encoding_is_deterministic_and_does_not_mutate_input(
     codec: Codec, values: Vector
 ) -> None:
     before = values.tobytes()
@@ -82,7 +80,7 @@ def test_encoding_repeats_leaves_its_input_alone_and_gives_flat_bytes(
 @every
 @calm
 @given(size=st.integers(0, 30), wrong=st.integers(0, 200))
-def test_any_other_number_of_bytes_is_refused(codec: Codec, size: int, wrong: int) -> None:
+def test_codec_rejects_payload_of_wrong_length(codec: Codec, size: int, wrong: int) -> None:
     payload = codec.encode(np.ones(size, np.float32))
     if wrong == payload.nbytes:
         return
@@ -94,7 +92,7 @@ def test_any_other_number_of_bytes_is_refused(codec: Codec, size: int, wrong: in
 @every
 @calm
 @given(size=st.integers(0, 70), payload=st.binary(max_size=80))
-def test_any_bytes_are_the_elements_of_a_vector_or_refused(
+def test_codec_decodes_random_bytes_to_expected_length_or_rejects_them(
     codec: Codec, size: int, payload: bytes
 ) -> None:
     try:
@@ -105,18 +103,18 @@ def test_any_bytes_are_the_elements_of_a_vector_or_refused(
 
 
 @every
-def test_every_other_element_of_a_larger_vector_can_be_encoded(codec: Codec) -> None:
+def test_codec_encodes_non_contiguous_arrays(codec: Codec) -> None:
     strided = np.arange(10, dtype=np.float32)[::2]
     assert codec.encode(strided).tobytes() == codec.encode(strided.copy()).tobytes()
 
 
 @calm
 @given(st.lists(st.floats(width=32), max_size=40).map(lambda values: np.array(values, np.float32)))
-def test_dense_is_exact_for_every_float32(values: Vector) -> None:
+def test_dense_codec_is_lossless_for_float32(values: Vector) -> None:
     assert there_and_back(Dense(), values).tobytes() == values.tobytes()
 
 
-def test_half_sends_what_it_cannot_hold_as_its_largest_and_half_the_bytes() -> None:
+def test_float16_codec_clamps_overflow_and_halves_payload() -> None:
     assert there_and_back(Half(), np.array([1e30, -70_000, 65_504], np.float32)).tolist() == [
         65_504,
         -65_504,
@@ -129,7 +127,7 @@ def test_half_sends_what_it_cannot_hold_as_its_largest_and_half_the_bytes() -> N
 
 
 @every
-def test_not_a_number_does_not_become_one(codec: Codec) -> None:
+def test_codec_round_trip_preserves_nan(codec: Codec) -> None:
     """Byzantine values must still be there to be refused (E415)."""
     assert np.isnan(there_and_back(codec, np.array([np.nan, 1.0], np.float32))[0])
 
@@ -137,11 +135,11 @@ def test_not_a_number_does_not_become_one(codec: Codec) -> None:
 # ---------------------------------------------------------------------- int8
 
 
-def test_int8_takes_one_byte_an_element_and_one_scale_a_block() -> None:
+def test_int8_codec_uses_one_byte_per_element_and_one_scale_per_block() -> None:
     assert Int8(block=4).encode(np.ones(10, np.float32)).nbytes == 10 + 3 * 4
 
 
-def test_int8_blocks_are_scaled_on_their_own_and_extremes_stay_finite() -> None:
+def test_int8_codec_scales_blocks_independently_without_overflow() -> None:
     values = np.array([1000, -254, 0.5, 0.001, 3e-45, 0, np.finfo(np.float32).max, 1], np.float32)
     back = there_and_back(Int8(block=2), values)
     assert np.isfinite(back).all()
@@ -153,7 +151,7 @@ def test_int8_blocks_are_scaled_on_their_own_and_extremes_stay_finite() -> None:
     assert back[6] == pytest.approx(3.4e38)
 
 
-def test_an_int8_scale_below_zero_is_e414_and_one_that_is_not_finite_is_told() -> None:
+def test_int8_codec_rejects_negative_scale_and_propagates_non_finite_scale() -> None:
     payload = Int8().encode(np.ones(3, np.float32))
     for scale, outcome in ((-1.0, None), (np.inf, False), (np.nan, False)):
         payload[:4] = np.array([scale], "<f4").view(np.uint8)

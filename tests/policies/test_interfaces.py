@@ -47,7 +47,7 @@ def test_built_in_policies_implement_the_exported_interface(interface: str) -> N
 
 
 @pytest.mark.parametrize("interface", INTERFACES)
-def test_interface_has_an_example_that_runs(interface: str) -> None:
+def test_policy_interface_docstring_example_runs(interface: str) -> None:
     base = BASES[interface]
     text = base.__doc__ or ""
     test = doctest.DocTestParser().get_doctest(text, {"__name__": __name__}, interface, None, 0)
@@ -58,13 +58,13 @@ def test_interface_has_an_example_that_runs(interface: str) -> None:
     check_policy_class(test.globs[name], base)
 
 
-def test_exports_equal_those_of_the_type_stub() -> None:
+def test_policy_package_exports_match_type_stub() -> None:
     stub = runpy.run_path(f"{policies.__file__}i")
     typed = {name: value for name, value in stub.items() if not name.startswith("_")}
     assert typed == {name: getattr(policies, name) for name in dir(policies)}
 
 
-def test_exports_are_lazy_and_need_no_torch() -> None:
+def test_policy_package_exports_are_lazy_and_do_not_import_torch() -> None:
     program = (
         "import sys, p2pftl.policies; print('numpy' in sys.modules);"
         "from p2pftl.policies import *; print('numpy' in sys.modules, 'torch' in sys.modules)"

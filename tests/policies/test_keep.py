@@ -16,7 +16,7 @@ def make_aged_update(sender: str, value: float, weight: float, age: float = 5.0)
     )
 
 
-def test_keep_own_changes_nothing_and_says_that_nobody_had_influence() -> None:
+def test_no_op_aggregator_keeps_local_model_and_gives_peers_zero_weight() -> None:
     merged, weights = KeepOwn().merge(
         OWN, [make_aged_update("b", 4, 0.5), make_aged_update("a", 1, 0.2)]
     )

@@ -53,7 +53,7 @@ def exponential_round(n: int, round: int) -> nx.DiGraph:
 @pytest.mark.parametrize("policy", REGISTERED, ids=lambda policy: type(policy).__name__)
 @calm
 @given(graph=graphs())
-def test_rows_of_every_mixing_sum_to_one_and_every_twin_keeps_a_share(
+def test_mixing_matrix_is_row_stochastic_with_positive_diagonal(
     policy: Metropolis | Uniform, graph: nx.Graph
 ) -> None:
     weights = build_mixing_matrix(graph, policy).toarray()
@@ -68,7 +68,7 @@ def test_rows_of_every_mixing_sum_to_one_and_every_twin_keeps_a_share(
 
 @calm
 @given(graphs())
-def test_metropolis_is_symmetric_so_columns_sum_to_one_too(graph: nx.Graph) -> None:
+def test_metropolis_matrix_is_symmetric_and_doubly_stochastic(graph: nx.Graph) -> None:
     weights = build_mixing_matrix(graph, Metropolis()).toarray()
     assert (weights == weights.T).all() or np.abs(weights - weights.T).max() <= 1e-15
     assert np.abs(weights.sum(axis=0) - 1).max() <= 1e-12
@@ -76,7 +76,7 @@ def test_metropolis_is_symmetric_so_columns_sum_to_one_too(graph: nx.Graph) -> N
 
 @calm
 @given(graph=graphs(), data=st.data())
-def test_similarity_and_quality_keep_the_mixing_symmetric_doubly_stochastic_and_q_0_isolates(
+def test_similarity_mixing_is_doubly_stochastic_and_isolates_zero_quality_twins(
     graph: nx.Graph, data: st.DataObject
 ) -> None:
     names = sorted(graph)
@@ -112,7 +112,7 @@ SOFT, STANDARD, BONE = (
 )
 
 
-def test_similarity_falls_with_the_distance_of_the_fingerprints_down_to_its_floor() -> None:
+def test_scanner_similarity_decreases_with_distance_down_to_floor() -> None:
     policy = Similarity()
     alike, near, far = (
         policy.fingerprint_similarity(STANDARD, other) for other in (STANDARD, SOFT, BONE)
@@ -126,7 +126,7 @@ def test_similarity_falls_with_the_distance_of_the_fingerprints_down_to_its_floo
     )
 
 
-def test_unknown_scanner_keeps_its_weight_and_both_halves_can_be_switched_off() -> None:
+def test_similarity_mixing_equals_metropolis_if_disabled_or_scanner_unknown() -> None:
     known, unknown, doubtful = (
         EdgeEnd(2, DeviceStatus(BONE)),
         EdgeEnd(2),
@@ -143,7 +143,7 @@ def test_unknown_scanner_keeps_its_weight_and_both_halves_can_be_switched_off() 
 
 @calm
 @given(graphs(connected=True), st.integers(0, 2**32 - 1))
-def test_one_metropolis_step_keeps_the_mean_and_shrinks_disagreement_by_rho_squared(
+def test_metropolis_step_preserves_mean_and_contracts_consensus_error(
     graph: nx.Graph, seed: int
 ) -> None:
     weights = build_mixing_matrix(graph, Metropolis()).toarray()
@@ -157,7 +157,7 @@ def test_one_metropolis_step_keeps_the_mean_and_shrinks_disagreement_by_rho_squa
 
 @calm
 @given(graphs(connected=True))
-def test_the_gap_is_one_minus_the_second_modulus_and_positive_when_connected(
+def test_spectral_gap_matches_eigenvalues_and_is_positive_for_connected_graph(
     graph: nx.Graph,
 ) -> None:
     for policy in (Metropolis(), Uniform()):
@@ -171,14 +171,16 @@ def test_the_gap_is_one_minus_the_second_modulus_and_positive_when_connected(
 
 @calm
 @given(graphs(connected=True))
-def test_uniform_mixing_weights_a_twin_by_its_neighbourhood_in_the_limit(graph: nx.Graph) -> None:
+def test_uniform_mixing_stationary_weights_are_proportional_to_degree_plus_one(
+    graph: nx.Graph,
+) -> None:
     weights = build_mixing_matrix(graph, Uniform()).toarray()
     shares = np.array([1 + graph.degree[name] for name in sorted(graph)], float)
     assert np.allclose(shares / shares.sum() @ weights, shares / shares.sum(), atol=1e-12)
 
 
 @pytest.mark.parametrize("n", [8, 16])
-def test_one_peer_exponential_mixing_gives_the_exact_mean_after_log2_n_steps(n: int) -> None:
+def test_exponential_graph_gossip_reaches_exact_mean_in_log2_n_steps(n: int) -> None:
     product = np.eye(n)
     for round in range(int(math.log2(n))):
         weights = build_mixing_matrix(exponential_round(n, round), Metropolis()).toarray()
@@ -189,7 +191,7 @@ def test_one_peer_exponential_mixing_gives_the_exact_mean_after_log2_n_steps(n: 
 
 
 @pytest.mark.parametrize("n", [5, 12, 100, MAX_DENSE_TWINS + 1, 1000])
-def test_the_gap_of_a_ring_is_the_known_one_dense_and_sparse(n: int) -> None:
+def test_spectral_gap_of_ring_matches_closed_form(n: int) -> None:
     moduli = [abs(1 / 3 + 2 / 3 * math.cos(2 * math.pi * k / n)) for k in range(1, n)]
     expected = 1 - max(moduli)
     for policy in (Metropolis(), Uniform()):
@@ -200,7 +202,7 @@ def test_the_gap_of_a_ring_is_the_known_one_dense_and_sparse(n: int) -> None:
 
 @few
 @given(st.integers(0, 100))
-def test_the_sparse_gap_equals_the_dense_one(seed: int) -> None:
+def test_sparse_spectral_gap_matches_dense_computation(seed: int) -> None:
     graph = nx.relabel_nodes(
         nx.barabasi_albert_graph(MAX_DENSE_TWINS + 20, 2, seed=seed), lambda i: f"t{i:05d}"
     )
@@ -210,7 +212,7 @@ def test_the_sparse_gap_equals_the_dense_one(seed: int) -> None:
     )
 
 
-def test_facts_of_one_graph() -> None:
+def test_graph_summary_reports_size_diameter_and_degrees_of_ring() -> None:
     found = summarize_graph([ring(6)], Metropolis())
     assert found["twins"] == found["edges"] == 6
     assert (found["diameter"], found["diameter_exact"], found["connected"]) == (3, True, True)
@@ -219,7 +221,7 @@ def test_facts_of_one_graph() -> None:
     assert found["notes"] == []
 
 
-def test_facts_of_a_graph_that_changes_say_over_how_many_rounds() -> None:
+def test_time_varying_graph_summary_uses_mean_mixing_matrix() -> None:
     found = summarize_graph([exponential_round(8, round) for round in range(3)], Metropolis())
     assert found["gap_of"] == "the mean of W over 3 rounds"
     assert found["contraction"] is None
@@ -227,7 +229,7 @@ def test_facts_of_a_graph_that_changes_say_over_how_many_rounds() -> None:
     assert 0 < found["spectral_gap"] < 1
 
 
-def test_a_graph_that_falls_apart_is_noted() -> None:
+def test_graph_summary_warns_of_disconnected_graph() -> None:
     graph = nx.Graph([("a", "b"), ("c", "d")])
     found = summarize_graph([graph], Metropolis())
     assert (found["connected"], found["diameter"]) == (False, None)
@@ -235,7 +237,7 @@ def test_a_graph_that_falls_apart_is_noted() -> None:
     assert found["notes"][0].startswith("E208")
 
 
-def test_facts_of_one_twin() -> None:
+def test_graph_summary_handles_single_node() -> None:
     alone = nx.Graph()
     alone.add_node("a")
     found = summarize_graph([alone], Metropolis())

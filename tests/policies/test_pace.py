@@ -20,7 +20,7 @@ times = st.floats(0, 1e9)
 
 @every
 @given(sent_at=times, all_came=st.booleans())
-def test_a_round_closes_when_it_was_sent_or_later(
+def test_round_never_closes_before_update_is_sent(
     pace: Pace, sent_at: float, all_came: bool
 ) -> None:
     assert pace.closing_time(sent_at, all_came) >= sent_at
@@ -29,19 +29,19 @@ def test_a_round_closes_when_it_was_sent_or_later(
 
 @every
 @given(lag=st.integers(-100, 100))
-def test_weight_falls_with_age_from_one_for_the_own_round(pace: Pace, lag: int) -> None:
+def test_staleness_weight_starts_at_one_and_never_increases(pace: Pace, lag: int) -> None:
     assert pace.discount(0) == 1.0
     assert 0.0 <= pace.discount(lag + 1) <= 1.0
     assert lag < 0 or pace.discount(lag + 1) <= pace.discount(lag)
 
 
-def test_synchronous_waits_until_its_deadline_and_drops_every_other_round() -> None:
+def test_synchronous_round_waits_for_deadline_and_drops_wrong_round_updates() -> None:
     assert Synchronous(7.0).closing_time(3.0, all_received=False) == 10.0
     assert Synchronous(7.0).closing_time(3.0, all_received=True) == 3.0
     assert [Synchronous().discount(lag) for lag in (-1, 0, 1)] == [0.0, 1.0, 0.0]
 
 
-def test_asynchronous_never_waits_and_discounts_by_lag_up_to_its_bound() -> None:
+def test_asynchronous_round_never_waits_and_discounts_stale_updates() -> None:
     pace = Asynchronous(max_staleness=4, power=0.5)
     assert pace.closing_time(3.0, all_received=False) == 3.0
     assert [pace.discount(lag) for lag in (-2, 0, 3, 4, 5)] == [

@@ -31,7 +31,7 @@ def others(me: str) -> tuple[str, ...]:
     return tuple(name for name in NAMES if name != me)
 
 
-def test_every_registered_policy_is_covered_here() -> None:
+def test_all_registered_peer_selection_policies_are_tested() -> None:
     assert {type(policy) for policy in EVERY} == {
         find_policy("partners", name) for name in list_policies("partners")
     }
@@ -40,7 +40,7 @@ def test_every_registered_policy_is_covered_here() -> None:
 @pytest.mark.parametrize("policy", EVERY, ids=lambda policy: type(policy).__name__)
 @calm
 @given(round=st.integers(0, 10_000), seed=st.integers(0, 2**31), me=st.sampled_from(NAMES))
-def test_choices_are_sorted_neighbours_without_repetition_and_repeat_with_the_seed(
+def test_peer_selection_is_deterministic_and_returns_sorted_unique_neighbours(
     policy: Partners, round: int, seed: int, me: str
 ) -> None:
     chosen = policy.choose(me, others(me), NAMES, round, seed)
@@ -49,19 +49,19 @@ def test_choices_are_sorted_neighbours_without_repetition_and_repeat_with_the_se
     assert set(chosen) <= set(others(me))
 
 
-def test_all_chooses_all_and_nobody_nobody() -> None:
+def test_peer_selection_supports_all_neighbours_and_no_neighbours() -> None:
     assert AllNeighbours().choose("ct-01", ("ct-02", "ct-16"), NAMES, 3, 0) == ("ct-02", "ct-16")
     assert NoPartners().choose("ct-01", ("ct-02", "ct-16"), NAMES, 3, 0) == ()
 
 
 @calm
 @given(st.integers(1, 20), st.integers(0, 15))
-def test_random_chooses_k_or_all_there_are(k: int, neighbours: int) -> None:
+def test_random_peer_selection_picks_k_neighbours_or_all_if_fewer(k: int, neighbours: int) -> None:
     around = NAMES[1 : 1 + neighbours]
     assert len(RandomNeighbours(k).choose("ct-01", around, NAMES, 0, 0)) == min(k, neighbours)
 
 
-def test_random_is_uniform_over_neighbours_and_differs_by_twin_round_and_seed() -> None:
+def test_random_peer_selection_is_uniform_and_varies_by_twin_round_and_seed() -> None:
     counts = Counter(
         name
         for round in range(3000)
@@ -80,7 +80,7 @@ def test_random_is_uniform_over_neighbours_and_differs_by_twin_round_and_seed() 
     assert len(rows) == 8
 
 
-def test_a_new_neighbour_elsewhere_changes_nobody_elses_choice() -> None:
+def test_random_peer_selection_is_unaffected_by_new_non_neighbour() -> None:
     before = [
         RandomNeighbours(2).choose("ct-05", ("ct-04", "ct-06", "ct-09"), NAMES, round, 1)
         for round in range(10)
@@ -93,5 +93,5 @@ def test_a_new_neighbour_elsewhere_changes_nobody_elses_choice() -> None:
     ]
 
 
-def test_only_the_directed_policies_send_one_way() -> None:
+def test_disjoint_pairs_is_only_directed_peer_selection_policy() -> None:
     assert [policy.directed for policy in EVERY] == [False, False, False, True]

@@ -53,36 +53,38 @@ def merge(rule: Aggregator, rows: Any) -> tuple[Vector, list[float]]:
         (make_rule("nnm", 2), 4 / 3, [1 / 3, 1 / 3, 0, 0]),  # means 4/3, 4/3, 4/3, 11/3, 110/3
     ],
 )
-def test_rules_give_the_values_computed_by_hand(rule: Any, value: float, weights: Any) -> None:
+def test_robust_aggregators_match_hand_computed_values(
+    rule: Any, value: float, weights: Any
+) -> None:
     merged, given = merge(rule, [0, 1, 3, 7, 100])
     assert merged == pytest.approx([value])
     assert given == pytest.approx(weights)
 
 
-def test_the_median_of_an_even_number_is_the_mean_of_the_middle(monkeypatch: Any) -> None:
+def test_coordinate_median_of_even_model_count_matches_numpy(monkeypatch: Any) -> None:
     monkeypatch.setattr(robust, "COLUMNS_AT_ONCE", 7)
     assert merge(make_rule("median"), CLOUD[:6])[0] == pytest.approx(np.median(CLOUD[:6], axis=0))
 
 
-def test_mixing_keeps_a_part_of_every_model_where_none_is_far() -> None:
+def test_nearest_neighbour_mixing_uses_all_models_when_there_is_no_outlier() -> None:
     merged, given = merge(make_rule("nnm", 1), [0, 1, 3, 4])  # means 4/3, 4/3, 8/3, 8/3
     assert (merged, given) == (pytest.approx([2]), pytest.approx([1 / 3, 1 / 3, 1 / 6]))
 
 
-def test_the_geometric_median_is_where_the_directions_to_all_models_cancel() -> None:
+def test_geometric_median_satisfies_optimality_condition() -> None:
     offsets = CLOUD - merge(make_rule("geometric_median", iterations=50), CLOUD)[0]
     pull = (offsets / np.linalg.norm(offsets, axis=1, keepdims=True)).sum(axis=0)
     assert np.linalg.norm(pull) < 1e-4
 
 
 @pytest.mark.parametrize("name", ["trimmed_mean", "nnm"])
-def test_without_attackers_these_rules_are_the_mean(name: str) -> None:
+def test_trimmed_mean_and_neighbour_mixing_equal_mean_with_zero_attackers(name: str) -> None:
     mean = merge(WeightedMean(), CLOUD)[0]
     assert merge(make_rule(name, 0), CLOUD)[0] == pytest.approx(mean, abs=1e-6)
 
 
 @every
-def test_order_changes_no_bit_even_among_equal_models(name: str) -> None:
+def test_robust_aggregation_is_order_independent_even_with_ties(name: str) -> None:
     own, updates = SharedModel(CLOUD[0]), make_updates([*CLOUD[1:5], -CLOUD[1], CLOUD[1]])
     first, weights = make_rule(name).merge(own, updates)
     for seed in range(5):
@@ -92,14 +94,14 @@ def test_order_changes_no_bit_even_among_equal_models(name: str) -> None:
 
 
 @every
-def test_moving_all_models_moves_the_result(name: str) -> None:
+def test_robust_aggregation_is_translation_equivariant(name: str) -> None:
     rule = make_rule(name)
     assert merge(rule, CLOUD + 5)[0] == pytest.approx(merge(rule, CLOUD)[0] + 5, abs=1e-4)
 
 
 @every
 @pytest.mark.parametrize("forged", [1e9, 3e38])
-def test_two_huge_attacks_of_six_move_no_further_than_honest_models(
+def test_robust_aggregation_stays_near_honest_mean_despite_two_huge_outliers(
     name: str, forged: float
 ) -> None:
     rows, honest = CLOUD.copy(), CLOUD[:5]
@@ -111,7 +113,7 @@ def test_two_huge_attacks_of_six_move_no_further_than_honest_models(
 
 
 @every
-def test_with_too_few_updates_the_own_model_stays_and_all_weights_are_zero(name: str) -> None:
+def test_robust_aggregation_keeps_local_model_with_too_few_updates(name: str) -> None:
     rule = make_rule(name)
     needed = 6 if name == "krum" else 4
     assert (rule.count_possible_attackers(needed - 1), rule.count_possible_attackers(needed)) == (
@@ -124,7 +126,7 @@ def test_with_too_few_updates_the_own_model_stays_and_all_weights_are_zero(name:
 
 
 @pytest.mark.parametrize("name", SYMMETRIC)
-def test_one_byzantine_upload_does_not_ruin_the_cloud(name: str) -> None:
+def test_robust_server_tolerates_one_byzantine_upload(name: str) -> None:
     rows = np.random.default_rng(1).standard_normal((6, LAYOUT.size)).astype(np.float32)
     uploads = {f"t{k}": Upload(row, ((0, LAYOUT.size),), 10) for k, row in enumerate(rows)}
     uploads["t0"] = replace(uploads["t0"], values=rows[0] + 1e6, samples=10**9)

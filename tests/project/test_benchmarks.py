@@ -43,7 +43,7 @@ COMMANDS = sorted({module.name for module in pkgutil.iter_modules(benchmarks.__p
 # ---------------------------------------------------------------------- the tables
 
 
-def test_table_writes_what_it_has_and_leaves_other_tables_as_they_are() -> None:
+def test_benchmark_page_update_rewrites_only_tables_with_new_results() -> None:
     shares = [0.9, 0.92, 0.94]
     row = {
         "bench": "barrier",
@@ -64,7 +64,7 @@ def test_table_writes_what_it_has_and_leaves_other_tables_as_they_are() -> None:
     assert table.fill(filled, [{"name": "suite", "rows": [row]}]) == filled
 
 
-def test_a_table_says_when_and_where_its_own_figures_were_taken() -> None:
+def test_benchmark_table_shows_date_of_its_own_measurement() -> None:
     page = (
         "<!-- bench: barrier -->\n<!-- /bench -->\n<!-- bench: start -->\nelsewhere\n<!-- /bench"
         " -->\n"
@@ -90,7 +90,7 @@ def test_a_table_says_when_and_where_its_own_figures_were_taken() -> None:
     assert "elsewhere" in filled
 
 
-def test_the_performance_page_has_only_known_tables() -> None:
+def test_performance_page_contains_only_known_benchmark_tables() -> None:
     page = (ROOT / "docs" / "performance.md").read_text()
     places = {line.split()[2] for line in page.splitlines() if line.startswith("<!-- bench: ")}
     assert {"rounds", "peers"} <= places <= set(table.TABLES)
@@ -99,7 +99,7 @@ def test_the_performance_page_has_only_known_tables() -> None:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_the_commands_of_the_performance_page_fill_all_its_tables(tmp_path: Path) -> None:
+def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Path) -> None:
     """This installs Flower from the registry, in a temporary environment of some GB."""
     options = {
         "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
@@ -125,7 +125,7 @@ def test_the_commands_of_the_performance_page_fill_all_its_tables(tmp_path: Path
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_network_of_the_floor_has_the_tensors_of_ours_and_the_same_logits(name: str) -> None:
+def test_benchmark_reference_network_has_same_parameters_and_logits(name: str) -> None:
     net, ours = build(name).eval(), build_model(ModelSpec(MODELS[name]), 2, 1)
     put(net, ours)
     images = torch.rand(4, 1, 64, 64, generator=torch.Generator().manual_seed(1))
@@ -142,7 +142,7 @@ def put(net: Any, ours: FlatModule) -> None:
             tensor.copy_(values[name])
 
 
-def test_floor_and_p2pftl_do_the_same_arithmetic(tmp_path: Path) -> None:
+def test_plain_pytorch_benchmark_baseline_trains_same_weights_as_framework(tmp_path: Path) -> None:
     work = Workload("M1", twins=4, rounds=1, images=12, side=32, batch=4)
     archive, file = tmp_path / "noise.npz", tmp_path / "bench.yaml"
     write_noise(archive, work)
@@ -176,7 +176,7 @@ def test_floor_and_p2pftl_do_the_same_arithmetic(tmp_path: Path) -> None:
             )
 
 
-def test_heads_count_only_if_all_are_there_equal_and_pooled() -> None:
+def test_scaling_benchmark_rejects_missing_differing_or_inaccurate_heads() -> None:
     head = np.array([1.0, -2.0], np.float32)
     assert scale.check_heads([head, head], 2, head * 1.0001) == pytest.approx(1e-4, rel=0.01)
     for heads, pooled in (
@@ -189,21 +189,21 @@ def test_heads_count_only_if_all_are_there_equal_and_pooled() -> None:
             scale.check_heads(heads, 2, pooled)
 
 
-def test_a_fit_to_volumes_is_measured_beside_a_plain_loop() -> None:
+def test_segmentation_benchmark_reports_time_relative_to_plain_loop() -> None:
     rows = segmentation.measure(steps=1, rounds=1)
     assert [row["training"] for row in rows] == ["p2pftl", "loop", "p2pftl over loop"]
     assert rows[2]["ratio"] == [rows[0]["fit_s"][0] / rows[1]["fit_s"][0]]
 
 
 @pytest.mark.slow
-def test_precisions_are_measured_beside_the_floor() -> None:
+def test_precision_benchmark_compares_fp32_bf16_and_baseline() -> None:
     assert [row["arithmetic"] for row in precision.speed("compact", 1)] == ["floor", "fp32", "bf16"]
     (row,) = precision.accuracy("compact", 1, 1)
     assert row["bf16_minus_fp32"] == row["bf16_percent"] - row["fp32_percent"]
 
 
 @pytest.mark.slow
-def test_a_pretrained_backbone_is_measured_beside_plain_loops(tmp_path: Path) -> None:
+def test_pretrained_backbone_benchmark_reports_ratio_to_plain_loop(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     for measure in (pretrained.measure_features, pretrained.measure_lora):
         row = measure(model, tmp_path, turns=1, images=2)  # asserts that the work was done
@@ -211,7 +211,7 @@ def test_a_pretrained_backbone_is_measured_beside_plain_loops(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_second_run_is_measured_on_the_features_of_the_first(tmp_path: Path) -> None:
+def test_rerun_benchmark_reuses_cached_features_of_first_run(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     pretrained.write_images(tmp_path / "images", 48)
     row = pretrained.Command(model, tmp_path / "images", tmp_path).measure_rerun()
@@ -224,7 +224,7 @@ def test_a_second_run_is_measured_on_the_features_of_the_first(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_watch_sees_output_file_memory_and_processor_time_of_a_grandchild(tmp_path: Path) -> None:
+def test_process_monitor_measures_memory_and_cpu_of_nested_subprocesses(tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     grown = (
         f"b = bytearray(80 << 20); open({str(flag)!r}, 'w').close(); e ="
@@ -242,13 +242,13 @@ def test_watch_sees_output_file_memory_and_processor_time_of_a_grandchild(tmp_pa
     assert seen.cpu(seen.started, seen.ended, lambda title: "nobody" in title) == 0
 
 
-def test_watch_raises_what_a_failing_command_said() -> None:
+def test_process_monitor_raises_with_output_of_failed_command() -> None:
     with pytest.raises(RuntimeError, match="no such luck"):
         watch([sys.executable, "-c", "raise SystemExit('no such luck')"])
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_benchmark_tells_how_it_is_used(
+def test_benchmark_help_option_prints_usage(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", [name, "--help"])

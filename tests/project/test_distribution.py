@@ -1,4 +1,4 @@
-"""What is handed out works: the site, and wheel and sdist far from the checkout."""
+"""Test the documentation site, and the wheel and sdist installed outside the checkout."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run_program(
     return result
 
 
-def test_the_citation_names_this_version() -> None:
+def test_citation_file_version_matches_package_version() -> None:
     assert yaml.safe_load((ROOT / "CITATION.cff").read_text())["version"] == p2pftl.__version__
 
 
@@ -103,7 +103,7 @@ def write_pictures(folder: Path, count: int, spot: bool) -> None:
 
 
 @pytest.mark.slow
-def test_the_wheel_holds_every_file_of_the_package(dist: Path) -> None:
+def test_wheel_contains_all_package_files(dist: Path) -> None:
     files = (ROOT / "p2pftl").rglob("*.*")
     expected = {str(file.relative_to(ROOT)) for file in files if "__pycache__" not in file.parts}
     with zipfile.ZipFile(next(dist.glob("*.whl"))) as wheel:
@@ -112,7 +112,7 @@ def test_the_wheel_holds_every_file_of_the_package(dist: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "extras"), [("*.whl", "[pretrained]"), ("*.tar.gz", "")])
-def test_the_tutorial_runs_from_the_package(
+def test_tutorial_runs_from_installed_wheel_and_sdist(
     dist: Path, tmp_path: Path, pattern: str, extras: str
 ) -> None:
     if extras:
@@ -155,7 +155,7 @@ def source(dist: Path, tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_the_site_is_whole_and_loads_nothing_from_the_internet(source: Path) -> None:
+def test_docs_site_builds_completely_without_external_resources(source: Path) -> None:
     (source / "docs/unlisted.md").write_text("# Not in the navigation\n[a folder](../topologies)")
     run_program(sys.executable, "-m", "mkdocs", "build", folder=source)
     site = source / "site"
@@ -181,7 +181,7 @@ def test_the_site_is_whole_and_loads_nothing_from_the_internet(source: Path) -> 
 
 
 @pytest.mark.slow
-def test_a_broken_link_stops_the_site(source: Path) -> None:
+def test_docs_build_fails_on_broken_links(source: Path) -> None:
     targets = ["nowhere.md", "security.md#no-anchor", "../examples/gone.py", "../README.md#missing"]
     (source / "docs/broken.md").write_text("\n".join(f"[a]({target})" for target in targets))
     result = run_program(sys.executable, "-m", "mkdocs", "build", folder=source, succeeds=False)

@@ -204,7 +204,7 @@ def run_tutorial(desk: Path) -> None:
         if page.startswith("docs/") and page not in RUN_ELSEWHERE
     ],
 )
-def test_every_command_and_snippet_of_a_page_runs(page: str, desk: Path, examples: None) -> None:
+def test_documented_commands_and_python_snippets_run(page: str, desk: Path, examples: None) -> None:
     if page in ("docs/how-to/predict.md", "docs/how-to/external-validation.md"):
         run_tutorial(desk)
     for command in commands(page):
@@ -217,7 +217,7 @@ def test_every_command_and_snippet_of_a_page_runs(page: str, desk: Path, example
             assert said.getvalue().strip()
 
 
-def test_no_command_escapes_the_tests() -> None:
+def test_all_documented_commands_are_covered_by_tests() -> None:
     for page, test in RUN_ELSEWHERE.items():
         assert Path(page).name in text_of(test), page
     for page in PAGES:
@@ -228,9 +228,7 @@ def test_no_command_escapes_the_tests() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_yaml_block_is_a_valid_scenario_or_part_of_one(
-    page: str, desk: Path, examples: None
-) -> None:
+def test_documented_yaml_blocks_are_valid_configs(page: str, desk: Path, examples: None) -> None:
     for block in blocks(page):
         if block.language != "yaml":
             continue
@@ -256,18 +254,18 @@ def _without(base: str, written: Mapping[str, Any]) -> list[str]:
     return [line for line in base.splitlines(keepends=True) if line.split(":")[0] not in written]
 
 
-def test_the_exceptions_named_here_still_occur() -> None:
+def test_docs_test_speedup_overrides_match_documented_commands() -> None:
     shown = {command for page in PAGES for command in commands(page)}
     assert all(any(line.startswith(start) for line in shown) for start in SHORTENED)
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_make_targets_exist(page: str) -> None:
+def test_documented_make_targets_exist(page: str) -> None:
     named = set(re.findall(r"[`$] ?make ([a-z-]+)", text_of(page)))
     assert named <= set(re.findall(r"^([a-z-]+):", text_of("Makefile"), re.MULTILINE))
 
 
-def test_the_generated_reference_is_current(tmp_path: Path) -> None:
+def test_generated_reference_docs_are_up_to_date(tmp_path: Path) -> None:
     """If this fails, run `python docs/tools/reference_pages.py`."""
     # in a process of its own: here the examples may be registered
     subprocess.run([sys.executable, ROOT / "docs/tools/reference_pages.py", tmp_path], check=True)
@@ -275,14 +273,14 @@ def test_the_generated_reference_is_current(tmp_path: Path) -> None:
         assert text_of(page) == (tmp_path / Path(page).name).read_text("utf-8"), page
 
 
-def test_the_documentation_is_short_and_tells_no_history() -> None:
+def test_docs_stay_within_word_limit_and_omit_development_history() -> None:
     written = {page: text_of(page) for page in PAGES if page not in GENERATED}
     for page, text in written.items():
         history = r"earlier (phantom|version of)|commit `?[0-9a-f]{7}|issue #?\d|\baim(ed|s)?\b"
         assert not re.search(history, text), page
 
 
-def test_pages_named_in_the_source_exist() -> None:
+def test_doc_pages_referenced_in_source_code_exist() -> None:
     for folder in ("p2pftl", "scenarios", "examples", "benchmarks", "studies"):
         for file in (ROOT / folder).rglob("*.*"):
             if file.suffix in (".py", ".yaml", ".html", ".sh", ".ipynb"):
@@ -291,7 +289,7 @@ def test_pages_named_in_the_source_exist() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_links_lead_somewhere(page: str) -> None:
+def test_internal_doc_links_and_anchors_resolve(page: str) -> None:
     folder = (ROOT / page).parent
     for target in set(re.findall(r"\]\(([^)\s]+)\)", text_of(page))):
         if target.startswith("https://"):
@@ -312,7 +310,7 @@ def _slug(title: str) -> str:
 @pytest.mark.parametrize(
     "page", [*(page for page in PAGES if page not in GENERATED), "CHANGELOG.md"]
 )
-def test_pages_name_no_machine(page: str) -> None:
+def test_docs_contain_no_machine_specific_paths_or_hosts(page: str) -> None:
     assert not re.search(
         r"/work/|/tmp/|/home/|/root/|localhost|127\.0\.0\.1(?!:8265)|pypi|artifactory",
         text_of(page),
@@ -323,7 +321,7 @@ def test_pages_name_no_machine(page: str) -> None:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_is_short_and_on_its_page(name: str) -> None:
+def test_example_plugin_is_short_and_included_in_docs(name: str) -> None:
     source, page = text_of(f"examples/{name}.py"), "docs/how-to/extend.md"
     shown = [block.text for block in blocks(page) if block.about == f"file=examples/{name}.py"]
     assert shown == [source] or (not shown and f"examples/{name}.py)" in text_of(page))
@@ -331,11 +329,11 @@ def test_an_example_is_short_and_on_its_page(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_runs(name: str, desk: Path) -> None:
+def test_example_scenario_runs_successfully(name: str, desk: Path) -> None:
     carry_out(f"p2pftl run examples/{name}.yaml")
 
 
-def test_an_example_in_turn_chooses_every_neighbour_equally_often(examples: None) -> None:
+def test_round_robin_example_selects_every_neighbour_equally_often(examples: None) -> None:
     policy = registry.find_policy("partners", "in_turn")(k=2)
     chosen = [
         name
@@ -348,7 +346,7 @@ def test_an_example_in_turn_chooses_every_neighbour_equally_often(examples: None
 
 
 @pytest.mark.slow
-def test_an_example_metric_stands_wherever_a_known_one_does(
+def test_custom_metric_example_appears_in_summary_report_and_comparison(
     desk: Path, examples: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # the runs of a comparison are processes of their own
@@ -368,7 +366,7 @@ def test_an_example_metric_stands_wherever_a_known_one_does(
     assert f"Test s{title} by round" in (desk / "pair" / "charts.json").read_text()
 
 
-def test_extending_lists_every_seam_once_with_its_protocol() -> None:
+def test_extension_guide_lists_every_plugin_interface() -> None:
     found = {
         row[0].strip("`"): row[1:] for row in rows(section("docs/how-to/extend.md", "Interfaces"))
     }
@@ -389,17 +387,17 @@ def raised_codes() -> set[str]:
     return {getattr(codes, name) for name in re.findall(r"\bcodes\.([A-Z_]+)\b(?!\.)", source)}
 
 
-def test_error_page_has_every_code_of_the_source_and_no_other() -> None:
+def test_error_reference_lists_exactly_the_codes_used_in_source() -> None:
     shown = [row[0] for row in rows(text_of("docs/reference/errors.md"))]
     assert sorted(shown) == sorted(raised_codes())
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_codes_named_on_a_page_exist(page: str) -> None:
+def test_error_codes_mentioned_in_docs_exist(page: str) -> None:
     assert set(re.findall(r"\bE\d{3}\b", text_of(page))) <= raised_codes()
 
 
-def test_summary_page_lists_every_event_with_its_fields() -> None:
+def test_run_folder_docs_list_every_event_type_and_field() -> None:
     found = {
         row[0].strip("`"): set(re.findall(r"`(\w+)`", row[1].replace("`p2pftl plan`", "")))
         for row in rows(section("docs/reference/run-folder.md", "events.msgpack"))
@@ -411,7 +409,7 @@ def test_summary_page_lists_every_event_with_its_fields() -> None:
     }
 
 
-def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: None) -> None:
+def test_run_folder_docs_list_every_summary_key_and_output_file(desk: Path, examples: None) -> None:
     settings = [
         "rounds=1",
         "local_baseline=true",
@@ -470,7 +468,7 @@ def test_summary_page_lists_every_key_of_a_real_summary(desk: Path, examples: No
 # ---------------------------------------------------------------------- pictures and figures
 
 
-def test_pictures_are_small_and_whole() -> None:
+def test_doc_images_are_small_and_self_contained() -> None:
     drawing = text_of("docs/images/terminal.svg")
     assert "synthetic" in drawing
     assert "@font-face" not in drawing
@@ -478,7 +476,7 @@ def test_pictures_are_small_and_whole() -> None:
     assert 20_000 < os.path.getsize(ROOT / "docs/images/report.png") < 300_000
 
 
-def test_each_promise_of_security_names_tests_that_exist() -> None:
+def test_each_documented_security_guarantee_links_to_existing_tests() -> None:
     page = ROOT / "docs/security.md"
     rows = [row for row in page.read_text().splitlines() if re.match(r"\| (?!promise|\*\*)", row)]
     assert len(rows) > 20

@@ -120,7 +120,7 @@ def renew_and_propose(reader: Reader) -> None:
     reader.run("north", "site approve", "--accept", read_fingerprint(reader.result))
 
 
-def test_three_hospitals_follow_the_tutorial_without_noise(tmp_path: Path) -> None:
+def test_three_hospital_tutorial_runs_without_differential_privacy(tmp_path: Path) -> None:
     reader = Reader(tmp_path, TUTORIAL, NODE)
     make_sites(reader, is_private=False)
     reader.run("north", "federate *privacy=null")
@@ -129,7 +129,9 @@ def test_three_hospitals_follow_the_tutorial_without_noise(tmp_path: Path) -> No
     reader.run("south", "site status --scenario")
 
 
-def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: Path) -> None:
+def test_three_hospital_tutorial_and_node_guide_run_with_differential_privacy(
+    tmp_path: Path,
+) -> None:
     reader, north = Reader(tmp_path, TUTORIAL, NODE), tmp_path / "north"
     make_sites(reader, is_private=True)
     assert codes.DP_NOISE_TOO_LARGE in reader.run(
@@ -155,7 +157,7 @@ def test_three_hospitals_follow_the_tutorial_and_operate_their_nodes(tmp_path: P
     assert not reader.unused
 
 
-def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
+def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
     reader, north = Reader(tmp_path, PACS), tmp_path / "north"
     reader.run("north", "site init")
     node, scanner = Address("P2PFTL", find_free_port()), SimulatedCt("CT01", size=32, slices=1)
@@ -201,7 +203,7 @@ def test_an_engineer_connects_a_pacs(tmp_path: Path) -> None:
     assert not reader.unused
 
 
-def test_an_engineer_pulls_a_cohort(tmp_path: Path) -> None:
+def test_pacs_pull_guide_runs_end_to_end(tmp_path: Path) -> None:
     reader, site = Reader(tmp_path, PULL), HospitalSite(tmp_path / "north", "ct-01", "CT01")
     site.create(answers=None)
     site.check(federate([site], "topology.twins=1"))

@@ -14,7 +14,7 @@ from benchmarks.workload import Workload, scenario, write_noise
 
 
 @pytest.mark.slow
-def test_equal_runs_do_not_differ_and_another_learning_rate_does(tmp_path: Path) -> None:
+def test_run_diff_ignores_identical_runs_and_detects_changed_learning_rate(tmp_path: Path) -> None:
     work = Workload("M1", 2, 1)
     write_noise(tmp_path / "noise.npz", work)
 
@@ -30,7 +30,7 @@ def test_equal_runs_do_not_differ_and_another_learning_rate_does(tmp_path: Path)
     assert all(list(find_differences(first, other, [aspect])) for aspect in ASPECTS)
 
 
-def test_a_renamed_run_is_matched_by_its_models_and_a_missing_one_is_reported() -> None:
+def test_run_diff_matches_renamed_runs_and_reports_missing_runs() -> None:
     before = {"old": {"models": "1"}, "kept": {"models": "2"}}
     renamed = {"new": {"models": "1"}, "kept": {"models": "2"}}
     assert not list(find_differences(before, renamed, ["models"]))
@@ -38,12 +38,12 @@ def test_a_renamed_run_is_matched_by_its_models_and_a_missing_one_is_reported() 
     assert len(list(find_differences(before, renamed | {"new": {"models": "3"}}, ["models"]))) == 2
 
 
-def test_a_run_that_fails_on_both_sides_is_not_the_same(tmp_path: Path) -> None:
+def test_run_diff_does_not_treat_two_failed_runs_as_equal(tmp_path: Path) -> None:
     failed = {"s": read_run(tmp_path)}
     assert list(find_differences(failed, failed, ASPECTS))
 
 
-def test_a_small_scenario_spans_the_virtual_time_of_the_original() -> None:
+def test_shrinking_scenario_preserves_simulated_duration() -> None:
     def duration(document: dict[str, Any]) -> float:
         training = document["training"]
         return float(document["rounds"] * training["steps"] * training["seconds_per_sample"])

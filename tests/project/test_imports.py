@@ -14,7 +14,7 @@ from tests.project.check_source import MAX_CODE_LINES_PER_MODULE, find_faults
 CORE = ("twin.twin", "twin.cloud", "simulation.local", "simulation.scheduler")
 
 
-def test_the_core_loads_without_ray_rich_pydantic_typer_and_torch() -> None:
+def test_core_modules_do_not_import_heavy_dependencies() -> None:
     program = (
         f"import sys, {', '.join(f'p2pftl.{module}' for module in CORE)};"
         "print({'ray', 'rich', 'pydantic', 'typer', 'torch'} & set(sys.modules))"
@@ -33,7 +33,7 @@ def test_the_core_loads_without_ray_rich_pydantic_typer_and_torch() -> None:
         "# a liar",
     ],
 )
-def test_a_forbidden_line_is_found(tmp_path: Path, line: str) -> None:
+def test_source_linter_detects_forbidden_patterns(tmp_path: Path, line: str) -> None:
     (tmp_path / "module.py").write_text(f"re.compile(pattern)\n{line}\n")
     assert [fault.split(":")[1] for fault in find_faults(tmp_path)] == ["2"]
 
@@ -42,7 +42,9 @@ def test_a_forbidden_line_is_found(tmp_path: Path, line: str) -> None:
     "line",
     ["isinstance(policy, Other | LdaHead)", "get_policy_name(policy) == 'lda'", "policy == Head()"],
 )
-def test_only_the_core_must_not_test_for_one_policy(tmp_path: Path, line: str) -> None:
+def test_source_linter_forbids_policy_specific_branches_only_in_core(
+    tmp_path: Path, line: str
+) -> None:
     for folder in ("twin", "policies"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "module.py").write_text(f"isinstance(policy, Aggregator)\n{line}\n")
@@ -50,7 +52,9 @@ def test_only_the_core_must_not_test_for_one_policy(tmp_path: Path, line: str) -
     assert fault.startswith(f"{tmp_path / 'twin' / 'module.py'}:2:")
 
 
-def test_a_crowded_folder_and_an_undescribed_package_are_found(tmp_path: Path) -> None:
+def test_source_linter_detects_oversized_folder_and_missing_package_docstring(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "part").mkdir()
     (tmp_path / "part" / "__init__.py").touch()
     assert len(list(find_faults(tmp_path))) == 1
@@ -64,7 +68,7 @@ def test_module_size_limit_counts_only_code(tmp_path: Path) -> None:
     assert len(list(find_faults(tmp_path))) == 1
 
 
-def test_completion_lists_the_public_names_without_importing_them() -> None:
+def test_package_dir_lists_public_api_without_importing_it() -> None:
     program = (
         "import sys, p2pftl;"
         "print(*dir(p2pftl), *{'torch', 'p2pftl.experiments.api'} & set(sys.modules))"

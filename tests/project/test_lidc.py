@@ -93,7 +93,7 @@ def read_json(folder, name):
     return json.loads((folder / "luna_boxes" / name).read_text())
 
 
-def test_the_sets_hold_the_nodules_by_their_ratings_and_readers(tmp_path, fetched):
+def test_lidc_build_derives_labels_and_boxes_from_radiologist_annotations(tmp_path, fetched):
     agreed = [outline(128 + shift, 320, rating) for shift, rating in ((-1, 1), (0, 4), (1, 4))]
     first = make_series(1, *agreed, outline(400, 100, 3), outline(128, 320, 2, z=40))
     command.build([first, make_series(2, mm=3)], tmp_path)
@@ -116,7 +116,7 @@ def test_the_sets_hold_the_nodules_by_their_ratings_and_readers(tmp_path, fetche
 
 
 @pytest.mark.parametrize("cosines", [[1, 0, 0, 0, 1, 0], [-1, 0, 0, 0, -1, 0], [0, 1, 0, 1, 0, 0]])
-def test_a_crop_follows_the_stored_pixels_and_shows_padding_as_air(tmp_path, cosines):
+def test_lidc_crop_ignores_orientation_and_fills_padding_with_air(tmp_path, cosines):
     series = make_series(1, outline(20, 300))
     write_series(series, tmp_path, ImageOrientationPatient=cosines)
     expected = np.full((64, 64), LUNG_HU)
@@ -125,26 +125,26 @@ def test_a_crop_follows_the_stored_pixels_and_shows_padding_as_air(tmp_path, cos
 
 
 @pytest.mark.parametrize(("number", "centre"), [(1, -1000), (10, NODULE_HU)])
-def test_of_two_slices_at_one_position_the_first_counts(tmp_path, number, centre):
+def test_lidc_duplicate_slice_position_uses_lowest_instance_number(tmp_path, number, centre):
     write_series(THREE[0], tmp_path)
     tags = {"ImagePositionPatient": [0, 0, -10], "InstanceNumber": number}
     save(make_slice(draw_slice(0, (512, 512)), 2, **tags), tmp_path / "0.dcm")
     assert extract_images(THREE[0], tmp_path)["crops"][0, 32, 32] == centre
 
 
-def test_neighbouring_nodules_are_told_apart_by_the_number_of_readers():
+def test_lidc_annotation_grouping_separates_adjacent_nodules():
     series = make_series(1, *[outline(100, 100), outline(124, 100)] * 3, *[outline(300, 9)] * 5)
     assert [len(nodule.readings) for nodule in series.scan.nodules] == [3, 3, 5]
     assert (len(series.crops), len(series.slices)) == (2, 1)
 
 
-def test_a_patient_has_one_series_and_a_limit_spans_the_scanners():
+def test_lidc_selection_takes_one_series_per_patient_and_covers_scanners():
     second = make_series(2, outline(50, 50), outline(200, 200), vendor="TOSHIBA")
     assert [s.uid for s in choose_series([second, *THREE])] == ["1.0.0", "1.1.0", second.uid]
     assert [s.site for s in choose_series([*THREE, second], 2)] == ["Siemens", "Toshiba"]
 
 
-def test_another_limit_fetches_only_what_is_missing(tmp_path, fetched, capsys):
+def test_lidc_rebuild_downloads_only_missing_patients(tmp_path, fetched, capsys):
     for count in (2, 3, 1):
         command.build(THREE[:count], tmp_path)
         assert len(list(tmp_path.glob("*/img/*"))) == 2 * count
@@ -154,7 +154,7 @@ def test_another_limit_fetches_only_what_is_missing(tmp_path, fetched, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("stop", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
-def test_a_stopped_build_continues_to_the_same_files(tmp_path, fetched, stop, code):
+def test_interrupted_lidc_build_resumes_to_identical_files(tmp_path, fetched, stop, code):
     words = [sys.executable, "-c", STOPPED, tmp_path / "stopped", str(stop.value)]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True)
     assert (ended.returncode, "Traceback" in ended.stderr) == (code, False)
@@ -164,7 +164,7 @@ def test_a_stopped_build_continues_to_the_same_files(tmp_path, fetched, stop, co
     assert read_files(tmp_path / "stopped") == read_files(tmp_path / "whole")
 
 
-def test_an_unreadable_series_is_named_and_the_others_are_written(tmp_path, monkeypatch, capsys):
+def test_lidc_build_reports_unreadable_series_and_writes_the_rest(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(output, "download_series", lambda _, to: write_series(THREE[0], to))
     with pytest.raises(DataError, match="1 of 2 patients are left out"):
         command.build([make_series(7, outline(50, 50, z=99)), THREE[0]], tmp_path)
@@ -172,7 +172,7 @@ def test_an_unreadable_series_is_named_and_the_others_are_written(tmp_path, monk
     assert list(pd.read_csv(tmp_path / "lidc_nodules/manifest.csv").patient) == ["P0"]
 
 
-def test_a_folder_in_use_or_with_other_data_is_refused(tmp_path, fetched):
+def test_lidc_build_rejects_locked_or_already_populated_output_folder(tmp_path, fetched):
     with output.Output(tmp_path).lock(), pytest.raises(UsageError, match="E512"):
         command.build(THREE, tmp_path)
     (tmp_path / "luna_boxes").mkdir()
@@ -182,7 +182,7 @@ def test_a_folder_in_use_or_with_other_data_is_refused(tmp_path, fetched):
 
 
 @pytest.mark.slow
-def test_the_command_offline_then_with_a_part_then_with_the_whole_series(
+def test_lidc_command_fails_offline_or_on_partial_download_then_succeeds(
     tmp_path, listed, monkeypatch, capsys
 ):
     [series], bucket = choose_series(listed, 1), tmp_path / "bucket"
@@ -208,7 +208,7 @@ def test_the_command_offline_then_with_a_part_then_with_the_whole_series(
 
 
 @pytest.mark.slow
-def test_our_sources_read_series_drawn_from_the_real_outlines(tmp_path, listed, fetched):
+def test_lidc_dataset_built_from_real_annotations_is_loadable(tmp_path, listed, fetched):
     chosen, folder = choose_series(listed, 9), tmp_path / "luna_boxes"
     assert len({series.scanner for series in chosen}) == 9
     command.build(chosen, tmp_path)
@@ -228,7 +228,7 @@ def test_our_sources_read_series_drawn_from_the_real_outlines(tmp_path, listed, 
 
 
 @pytest.mark.slow
-def test_every_outline_lies_on_a_real_slice_and_the_page_has_the_sizes(listed):
+def test_lidc_annotations_match_slice_positions_and_docs_match_download_sizes(listed):
     query = "SELECT series_instance_uid AS uid, val FROM zvals JOIN scans ON scans.id = scan_id"
     with open_database() as database:
         positions = pd.read_sql(query, database).groupby("uid").val.apply(np.array)
@@ -251,7 +251,7 @@ def pair_rows(used, built, measure_cost):
 
 
 @pytest.mark.slow
-def test_the_page_gives_the_agreement_with_the_studies_nodules(extracts, listed):
+def test_lidc_docs_report_correct_nodule_agreement_with_reference_dataset(extracts, listed):
     used = pd.read_csv(extracts / "lidc_nodules/manifest.csv")
     built = pd.DataFrame(tables.list_crops(choose_series(listed)))
     assert list(used) == tables.CROP_COLUMNS
@@ -271,7 +271,7 @@ def test_the_page_gives_the_agreement_with_the_studies_nodules(extracts, listed)
 
 
 @pytest.mark.slow
-def test_the_page_gives_the_agreement_with_the_studies_boxes(extracts, listed):
+def test_lidc_docs_report_correct_box_agreement_with_reference_dataset(extracts, listed):
     def overlap(a, b):
         return iou(np.stack(a.bbox), np.stack(b.bbox), [0] * len(b))
 

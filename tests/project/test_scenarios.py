@@ -31,7 +31,7 @@ SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
     ],
     ids=lambda path: path.stem,
 )
-def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(
+def test_bundled_scenario_compiles_with_patient_disjoint_splits(
     path: Path, provide_data: Callable[[Path], None]
 ) -> None:
     for name in list_hub_models(path.read_text()):
@@ -51,7 +51,7 @@ def test_a_shipped_scenario_is_valid_and_compiles_into_a_plan(
 
 
 @pytest.mark.parametrize("variant", ["local", "fedavg", "unguarded"])
-def test_the_night_shift_has_its_baselines(variant: str) -> None:
+def test_scanner_drift_scenario_defines_baseline_variants(variant: str) -> None:
     scenario = load_scenario(ROOT / "scenarios" / "night-shift.yaml", variant=variant)
     assert scenario.name == f"night-shift-{variant}"
     assert (scenario.cloud is None) == (variant == "local")
@@ -59,7 +59,7 @@ def test_the_night_shift_has_its_baselines(variant: str) -> None:
     assert (scenario.device.day_s, scenario.device.quarantine) == (10, variant != "unguarded")
 
 
-def test_the_drifting_scanner_of_the_night_shift_is_found_and_serviced_in_time() -> None:
+def test_example_scenario_quarantines_and_repairs_drifting_scanner_in_time() -> None:
     plan = compile_plan(load_scenario(ROOT / "scenarios" / "night-shift.yaml"))
     section = plan.scenario.device
     assert section is not None
@@ -89,7 +89,7 @@ def test_the_drifting_scanner_of_the_night_shift_is_found_and_serviced_in_time()
     )
 
 
-def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
+def test_quickstart_scenario_has_six_twins_baselines_and_network_faults() -> None:
     plan = compile_plan(load_scenario(ROOT / "scenarios" / "quickstart.yaml"))
     kinds = {(row["kind"], row["twins"][0]) for row in plan.simulated_network.timeline()}
     assert len(plan.topology.names) == 6
@@ -99,18 +99,18 @@ def test_the_quickstart_is_the_run_the_readme_tells_of() -> None:
     assert {("outage", "ct-05"), ("slow_link", "ct-01")} <= kinds
 
 
-def test_the_private_example_has_enough_patients_for_its_noise() -> None:
+def test_dp_example_scenario_has_enough_patients_for_noise_level() -> None:
     facts = compile_plan(load_scenario(ROOT / "scenarios" / "private-lda.yaml")).facts()["privacy"]
     assert sum(twin["units"] for twin in facts["twins"].values()) >= count_needed_patients(facts)
 
 
-def test_shipped_scenarios_do_not_point_outside_the_repository() -> None:
+def test_bundled_scenarios_reference_no_paths_outside_repository() -> None:
     for file in [*SCENARIOS, *ROOT.glob("examples/**/*.yaml")]:
         for path in re.findall(r"(?<=: )(?:\.\.|~)?/[\w./-]+", file.read_text()):
             assert (file.parent / Path(path).expanduser()).resolve().is_relative_to(ROOT), file
 
 
-def test_data_variable_is_expanded_in_paths_only(
+def test_data_root_environment_variable_is_expanded_only_in_paths(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = ROOT / "scenarios" / "real-openkbp.yaml"
@@ -125,7 +125,7 @@ def test_data_variable_is_expanded_in_paths_only(
 
 
 @pytest.mark.parametrize("change", ["model=$P2PFTL_DATA/saved", "model={use: $P2PFTL_DATA/saved}"])
-def test_data_variable_finds_a_saved_model(
+def test_data_root_environment_variable_is_expanded_in_model_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     weights = tmp_path / "saved" / "model.safetensors"

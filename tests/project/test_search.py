@@ -23,7 +23,7 @@ SCENARIO = {
 }
 
 
-def test_the_search_has_15_lines() -> None:
+def test_optuna_example_has_at_most_15_lines() -> None:
     source = SCRIPT.read_text()
     assert len([line for line in source.splitlines()[1:] if line]) <= 15
 
@@ -31,7 +31,7 @@ def test_the_search_has_15_lines() -> None:
 # Optuna leaves its database to the garbage collector
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 @pytest.mark.slow
-def test_a_search_continues_and_chooses_by_validation_scores(
+def test_optuna_search_resumes_after_interrupt_and_selects_by_validation_score(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("optuna", reason="optuna is not installed: pip install '.[optuna]'")

@@ -74,7 +74,7 @@ def run_job(
     ("code", "restarts", "requeued"),
     [(0, 0, False), (2, 0, False), (3, 0, False), (124, 18, True), (124, 19, False)],
 )
-def test_a_job_ends_with_the_code_of_the_run_and_is_requeued_only_at_the_time_limit(
+def test_slurm_job_returns_run_exit_code_and_requeues_only_on_time_limit(
     tmp_path: Path, nodes: int, code: int, restarts: int, requeued: bool
 ) -> None:
     commands = {
@@ -102,7 +102,7 @@ def test_a_job_ends_with_the_code_of_the_run_and_is_requeued_only_at_the_time_li
         ({"SLURM_JOB_NUM_NODES": 2}, 1, "Ray did not start"),
     ],
 )
-def test_a_job_without_limit_time_slurm_or_ray(
+def test_slurm_script_handles_time_limit_edge_cases_and_startup_failures(
     tmp_path: Path, environment: dict[str, object], code: int, said: str
 ) -> None:
     commands = {"p2pftl": 'echo "$@"', "ray": "exit 0"}
@@ -114,7 +114,7 @@ def test_a_job_without_limit_time_slurm_or_ray(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_two_jobs_on_ray_end_with_the_digest_of_one_run(
+def test_requeued_slurm_job_on_ray_matches_uninterrupted_run(
     tmp_path: Path, short: Path, nodes: int
 ) -> None:
     # `ray stop` would end every Ray of this user, so two nodes are never tried without namespaces

@@ -33,7 +33,7 @@ each_study = pytest.mark.parametrize("name", NAMES)
 
 
 @each_study
-def test_pages_and_picture_agree_with_the_results_file(name: str) -> None:
+def test_experiment_docs_and_plots_match_results_file(name: str) -> None:
     """If this fails, run `python -m studies NAME --pages-only`."""
     study, results = load_study(name), read_results(name)
     texts = [page.read_text("utf-8") for page in pages.list_pages(name)]
@@ -45,7 +45,7 @@ def test_pages_and_picture_agree_with_the_results_file(name: str) -> None:
 
 
 @each_study
-def test_the_results_have_the_variants_and_seeds_of_the_scenarios(name: str) -> None:
+def test_stored_results_cover_all_configured_variants_and_seeds(name: str) -> None:
     for key, experiment in load_study(name).experiments.items():
         scenario = yaml.safe_load((get_folder(name) / experiment.file).read_text("utf-8"))
         variants = read_results(name)[key]
@@ -54,7 +54,7 @@ def test_the_results_have_the_variants_and_seeds_of_the_scenarios(name: str) -> 
         assert counts == {len(scenario["seeds"])}
 
 
-def test_the_command_restores_a_changed_figure(
+def test_regenerating_results_page_restores_edited_number(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     true = (pages.PAGES / "faults.md").read_text("utf-8")
@@ -69,17 +69,19 @@ def test_the_command_restores_a_changed_figure(
     assert (tmp_path / "faults.png").is_file()
 
 
-def test_missing_data_are_one_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_experiment_command_reports_missing_data_in_one_error_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["detection", "--data", str(tmp_path), "--out", str(tmp_path / "out")]) == 2
     assert re.fullmatch(r"E\d{3} .*\n", capsys.readouterr().err)
 
 
-def test_a_difference_is_in_points_with_its_verdict() -> None:
+def test_score_difference_is_formatted_in_percentage_points_with_verdict() -> None:
     estimate = {"difference": [-0.0512, -0.1, -0.0001], "verdict": "worse"}
     assert format_difference(estimate) == "-5.1 (-10.0 to +0.0), worse"
 
 
-def test_results_are_those_of_the_runs_and_none_may_be_missing(tmp_path: Path) -> None:
+def test_experiment_summary_matches_runs_and_rejects_missing_run(tmp_path: Path) -> None:
     write_pictures(tmp_path / "pictures", 1, learnable=True, count=20)
     more = {"variants": {"gossip": {}, "local": {"method": "local"}}, "seeds": [4, 2]}
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(SCENARIO | more))
@@ -107,7 +109,9 @@ def test_results_are_those_of_the_runs_and_none_may_be_missing(tmp_path: Path) -
 
 @pytest.mark.slow
 @each_study
-def test_a_short_version_gives_all_tables(name: str, real_data: Path, tmp_path: Path) -> None:
+def test_shortened_experiment_produces_all_result_tables(
+    name: str, real_data: Path, tmp_path: Path
+) -> None:
     study, scenarios = load_study(name), copy_scenarios(name, real_data, tmp_path)
     for file in scenarios.glob("*.yaml"):
         for model in list_hub_models(file.read_text()):
@@ -127,13 +131,13 @@ def test_a_short_version_gives_all_tables(name: str, real_data: Path, tmp_path: 
     pages.save_picture(study.build_panels(results), tmp_path / "picture.png")
 
 
-def test_the_privacy_study_reaches_what_its_page_concludes() -> None:
+def test_privacy_experiment_results_support_documented_conclusions() -> None:
     results = read_results("privacy")
     _check_privacy_figures(results)
     assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][1] > 0
 
 
-def test_universal_study_reaches_what_its_page_concludes() -> None:
+def test_universal_encoder_results_support_documented_conclusions() -> None:
     small, member = (read_results("universal")[place] for place in ("small site", "member"))
     assert len(small["merged"]["splits"]) == 2
     assert small["merged"]["minus"]["frozen"][0] >= 0.015
@@ -144,7 +148,7 @@ def test_universal_study_reaches_what_its_page_concludes() -> None:
     assert small["unseen"]["minus"]["frozen"][2] < 0
 
 
-def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> None:
+def test_stratified_auroc_compares_only_images_of_same_site_and_fold() -> None:
     scores, folds = np.array([[0.0, 1, 5, 6, 9, 8]]), np.array([[0, 0, 1, 1, 0, 0]])
     labels, sites = np.array([0, 1, 0, 1, 0, 1]), np.array([0, 0, 0, 0, 1, 1])
     nodules = Nodules(scores.T, labels, np.arange(6))
@@ -152,12 +156,12 @@ def test_the_auroc_of_the_privacy_study_pairs_images_of_one_site_and_fold() -> N
 
 
 @each_study
-def test_page_begins_with_two_sentences(name: str) -> None:
+def test_results_page_starts_with_two_sentence_conclusion(name: str) -> None:
     conclusion = pages.list_pages(name)[0].read_text("utf-8").split("\n\n")[1]
     assert len(re.findall(r"\.\**(?:\s|$)", conclusion)) == 2
 
 
-def test_scanner_study_scores_each_image_with_the_model_of_its_site() -> None:
+def test_scanner_experiment_scores_each_image_with_model_of_its_site() -> None:
     labels, sites = np.array([0, 0, 1, 0, 1, 1]), np.array([*"aaabbb"])
     classes = np.array([[0, 1, 1, 1, 0, 0], [1, 1, 0, 0, 1, 1]])  # wrong at the other site
     twins = RunPredictions(
@@ -170,7 +174,7 @@ def test_scanner_study_scores_each_image_with_the_model_of_its_site() -> None:
     assert list(row[1:]) == ["83.3", "87.5", "83.3", "82.9", 3, 0, 1, 2]
 
 
-def test_convergence_is_after_the_last_dip() -> None:
+def test_convergence_round_is_first_round_after_last_score_drop() -> None:
     curve = [Evaluation(k, 0, 0, x) for k, x in enumerate([0.9, 0.7, 0.895, 0.92, 0.9], 1)]
     assert (find_convergence(curve).round, find_convergence(curve[:1]).round) == (3, 1)
 
@@ -180,7 +184,7 @@ def read_site_aurocs(study: str, experiment: str) -> dict[str, float]:
     return {name: one["site_auroc"]["mean"][0] for name, one in variants.items()}
 
 
-def test_scanner_study_reaches_what_its_page_concludes() -> None:
+def test_scanner_experiment_results_support_documented_conclusions() -> None:
     nodules, slices = (read_site_aurocs("scanner-twins", key) for key in ("nodules", "slices"))
     assert nodules["gossip"] >= max(0.88, nodules["local"] + 0.015, nodules["pooled"] - 0.01)
     assert read_results("scanner-twins")["nodules"]["local"]["site_auroc"]["verdict"] == "worse"
@@ -188,7 +192,7 @@ def test_scanner_study_reaches_what_its_page_concludes() -> None:
     assert slices["fedavg"] >= slices["gossip"] - 0.03
 
 
-def test_joining_study_reaches_what_its_page_concludes() -> None:
+def test_new_site_experiment_results_support_documented_conclusions() -> None:
     results, members = read_results("joining"), read_site_aurocs("scanner-twins", "nodules")
     unlike, left_out = (read_site_aurocs("joining", key) for key in ("unlike", "left-out"))
     assert left_out["shared"] >= members["gossip"] - 0.02

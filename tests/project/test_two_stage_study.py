@@ -10,14 +10,14 @@ from studies.two_stage.cohorts import FOLDS, Cohorts
 from studies.two_stage.measurement import estimate_interval
 
 
-def test_a_first_task_on_size_gains_what_the_page_concludes() -> None:
+def test_pretraining_on_nodule_size_achieves_documented_gain() -> None:
     for arm, least in (("imagenet-lda-12", 0.03), ("lenet-lda-12", 0.06)):
         gain, low, _ = read_results("two-stage")[arm]["size"]["difference"]
         assert gain >= least
         assert low > 0
 
 
-def test_no_patient_is_in_two_of_the_stages_and_the_test() -> None:
+def test_pretraining_fine_tuning_and_test_patients_are_disjoint() -> None:
     lines = [
         {"patient": str(k // 2), "site": "a", "label": "benign" if k % 3 else "malignant"}
         for k in range(400)
@@ -33,7 +33,7 @@ def test_no_patient_is_in_two_of_the_stages_and_the_test() -> None:
     assert sorted(map(int, tested)) == [*range(50, 200)]
 
 
-def test_the_interval_covers_test_patients_and_draws() -> None:
+def test_confidence_interval_accounts_for_test_set_and_training_set_variance() -> None:
     generator = np.random.default_rng(0)
 
     def covers(spread_of_draws: float) -> bool:

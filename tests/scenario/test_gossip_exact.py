@@ -1,4 +1,4 @@
-"""Test what a tree and the drift correction require, and that every trainer applies the latter."""
+"""Test the requirements of tree aggregation and drift correction, and the correction itself."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ CORRECTED = {"training": {"drift_correction": 0.5}}
         (CORRECTED, "knowledge", "scaffold"),
     ],
 )
-def test_what_would_be_ignored_is_refused(
+def test_tree_aggregation_and_drift_correction_reject_incompatible_settings(
     base: dict[str, Any], key: str, value: Any, tmp_path: Path
 ) -> None:
     load_scenario(write(tmp_path, **{key: value}))
@@ -54,7 +54,7 @@ def test_what_would_be_ignored_is_refused(
     assert key != "pace" or "training.drift_correction" in str(raised.value)
 
 
-def test_the_correction_comes_and_goes_with_the_method_and_a_difference_is_marked(
+def test_drift_correction_default_follows_method_and_mismatch_is_flagged(
     tmp_path: Path,
 ) -> None:
     exact = load_scenario(write(tmp_path, method="fedavg"), method="gossip_exact")
@@ -67,7 +67,9 @@ def test_the_correction_comes_and_goes_with_the_method_and_a_difference_is_marke
     assert not list_unequal_settings(dump_method(exact), dump_method(corrected))
 
 
-def test_plan_warns_of_relays_and_claims_no_filter(tmp_path: Path, synthetic_cache: Path) -> None:
+def test_tree_aggregation_under_attack_warns_of_relays_and_filters_no_updates(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
     attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
     scenario = load_scenario(write(tmp_path, method="gossip_exact", attacks=attacks))
     assert scenario.update_filter
@@ -77,7 +79,7 @@ def test_plan_warns_of_relays_and_claims_no_filter(tmp_path: Path, synthetic_cac
 
 
 @pytest.mark.slow
-def test_the_lda_head_is_the_pooled_one_once_an_absent_twin_is_back(
+def test_federated_lda_head_matches_centralised_head_after_twin_outage(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     keys: dict[str, Any] = {"transfer": "head", "knowledge": "lda", "rounds": 1}
@@ -109,7 +111,9 @@ TRAINERS: dict[str, dict[str, Any]] = {
     "trainer", [pytest.param(name, marks=[pytest.mark.slow] * (name != "sgd")) for name in TRAINERS]
 )
 @pytest.mark.slow
-def test_local_training_adds_the_shift(trainer: str, tmp_path: Path, synthetic_cache: Path) -> None:
+def test_every_trainer_applies_drift_correction_to_shared_weights(
+    trainer: str, tmp_path: Path, synthetic_cache: Path
+) -> None:
     shutil.copy(unfreezing.__file__, tmp_path)
     keys = {"method": "gossip_exact"} | TRAINERS[trainer]
     keys["training"] = keys.get("training", {}) | {"lr": 1e-9, "batch": 2}

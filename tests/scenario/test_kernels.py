@@ -18,7 +18,7 @@ def load(folder, text):
     return load_scenario(folder / "s.yaml")
 
 
-def test_the_daily_phantom_shows_an_added_kernel_until_it_is_changed_back(tmp_path):
+def test_daily_phantom_scan_reflects_temporary_switch_to_user_defined_kernel(tmp_path):
     incident = "incidents: [{kind: kernel_change, twin: ct-01, day: 1, kernel: Sharp60}]"
     scanner = load(tmp_path, KERNELS + incident).build_scanner("ct-01")
     fault = ScheduledFault("kernel_change", 1, 2, {"kernel": "Sharp60", "qa": True})
@@ -45,6 +45,6 @@ def test_the_daily_phantom_shows_an_added_kernel_until_it_is_changed_back(tmp_pa
         ("kernels: {A: {group: bone, mtf: [[0.4, 0.5], [0.4, 0.1]]}}", "E118.*do not rise"),
     ],
 )
-def test_a_wrong_kernel_is_refused_with_its_cure(tmp_path, text, message):
+def test_scenario_rejects_invalid_ct_kernel_with_hint(tmp_path, text, message):
     with pytest.raises(ScenarioError, match=message):
         load(tmp_path, text)

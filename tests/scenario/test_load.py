@@ -1,4 +1,4 @@
-"""Bad scenarios: each gets its code, its place and a way out."""
+"""Test scenario loading: each invalid scenario gets an error code, a location and a hint."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVERYBODY_LEAVES = (
 KEYS = ["name", "seed", "rounds", "topology", "data"]
 
 
-def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> None:
+def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
     scenario = load_scenario(write())
     assert (scenario.name, scenario.seed, scenario.rounds, scenario.seed_chosen) == (
         "small",
@@ -208,7 +208,7 @@ def test_the_smallest_scenario_has_everything_else_by_default(write: Write) -> N
         ("topology", "^{use: complete, twins: 20000}", "E209", "at most 10000"),
     ],
 )
-def test_a_bad_scenario_is_refused_with_code_place_and_hint(
+def test_invalid_scenario_raises_with_error_code_location_and_hint(
     refusal: Refusal, key: str, value: str | None, code: str, says: str
 ) -> None:
     """^ marks the place that the message must name; without a mark it is the start of the file."""
@@ -224,7 +224,7 @@ def test_a_bad_scenario_is_refused_with_code_place_and_hint(
     assert says in str(error)
 
 
-def test_push_sum_is_refused_where_the_shared_layers_change(
+def test_scenario_rejects_push_sum_with_gradual_unfreezing(
     refusal: Refusal, tmp_path: Path
 ) -> None:
     shutil.copy(unfreezing.__file__, tmp_path)
@@ -235,7 +235,9 @@ def test_push_sum_is_refused_where_the_shared_layers_change(
 
 
 @pytest.mark.parametrize("kind", ["hu_drift", "dose_change"])
-def test_ct_numbers_cannot_drift_in_grey_images(refusal: Refusal, kind: str) -> None:
+def test_scenario_rejects_hu_drift_and_dose_change_for_non_hu_data(
+    refusal: Refusal, kind: str
+) -> None:
     error = refusal(
         data="{use: npz, path: x.npz}",
         incidents=f"[{{kind: {kind}, twin: ct-01, at: 1}}]",
@@ -281,7 +283,7 @@ def test_ct_numbers_cannot_drift_in_grey_images(refusal: Refusal, kind: str) -> 
         ),
     ],
 )
-def test_a_bad_incident_of_a_scanner_is_refused(
+def test_scenario_rejects_invalid_scanner_incident(
     refusal: Refusal, incident: str, code: str, place: str, says: str
 ) -> None:
     line = f"incidents: [{incident}]"
@@ -293,14 +295,14 @@ def test_a_bad_incident_of_a_scanner_is_refused(
     assert says in str(error)
 
 
-def test_the_cloud_has_no_scanner(refusal: Refusal) -> None:
+def test_scenario_rejects_scanner_incident_targeting_cloud(refusal: Refusal) -> None:
     error = refusal(
         incidents="[{kind: hu_drift, twin: cloud, day: 1}]", device="{}", cloud="{use: fedavg}"
     )
     assert (error.code, error.where.rpartition("s.yaml:")[2]) == ("E120", "6:36")
 
 
-def test_twins_have_no_device_and_no_arrivals_unless_they_are_given(write: Write) -> None:
+def test_scanner_simulation_and_study_arrivals_are_off_by_default(write: Write) -> None:
     assert (load_scenario(write()).device, load_scenario(write()).arrivals) == (None, None)
     scenario = load_scenario(write(device="{}", arrivals="{}"))
     assert scenario.device is not None
@@ -312,7 +314,7 @@ def test_twins_have_no_device_and_no_arrivals_unless_they_are_given(write: Write
     ) == (25, True, 4.0)
 
 
-def test_phantom_follows_the_clinical_settings(write: Write) -> None:
+def test_scenario_derives_phantom_protocol_from_clinical_settings(write: Write) -> None:
     bone = AcquisitionSettings(kernel="bone", dose=0.5, slice_mm=3)
     device = load_scenario(write(device="{}")).device
     assert device is not None
@@ -321,7 +323,7 @@ def test_phantom_follows_the_clinical_settings(write: Write) -> None:
     )
 
 
-def test_the_cloud_can_be_named_where_there_is_one(write: Write) -> None:
+def test_scenario_accepts_cloud_incidents_when_cloud_is_configured(write: Write) -> None:
     incidents = (
         "[{kind: outage, twin: cloud, at: 1, until: 2}, {kind: slow_link, link: [ct-01, cloud],"
         " at: 0}]"
@@ -348,7 +350,7 @@ def test_the_cloud_can_be_named_where_there_is_one(write: Write) -> None:
         ("#" * 1_000_001, "E117", "1 MB"),
     ],
 )
-def test_a_bad_file_is_refused(
+def test_load_scenario_rejects_malformed_file(
     refusal: Refusal, content: str | bytes, code: str, says: str
 ) -> None:
     error = refusal(content)
@@ -357,7 +359,7 @@ def test_a_bad_file_is_refused(
     assert "s.yaml" in error.where
 
 
-def test_a_missing_file_names_the_one_beside_it(write: Write) -> None:
+def test_missing_scenario_file_error_suggests_similar_file_name(write: Write) -> None:
     path = write()
     path.rename(path.with_name("night-shift.yaml"))
     for wrong in ("nightshift.yaml", "night-shift", "night_shift.yml"):
@@ -366,12 +368,12 @@ def test_a_missing_file_names_the_one_beside_it(write: Write) -> None:
 
 
 @pytest.mark.parametrize("name", ["nul\x00byte.yaml", "x" * 300 + ".yaml", "s.yaml/inside.yaml"])
-def test_an_impossible_path_is_refused(write: Write, name: str) -> None:
+def test_load_scenario_rejects_invalid_path(write: Write, name: str) -> None:
     with pytest.raises(ScenarioError, match=r"E10[12]"):
         load_scenario(write().parent / name)
 
 
-def test_thousands_of_variants_are_refused_at_once(write: Write) -> None:
+def test_scenario_rejects_too_many_variants_before_validating_them(write: Write) -> None:
     # each would be refused by itself: that none is shows that they are counted first
     variants = ", ".join(f"v{i}: {i}" for i in range(10_000))
     with pytest.raises(ScenarioError, match=r"E118 .*variants: has 10,000 entries"):
@@ -379,12 +381,12 @@ def test_thousands_of_variants_are_refused_at_once(write: Write) -> None:
 
 
 @pytest.mark.parametrize("name", ["a/" * 2500 + "x", "x" * 300])
-def test_a_path_in_a_scenario_that_is_too_long_is_refused(write: Write, name: str) -> None:
+def test_scenario_rejects_overlong_data_path(write: Write, name: str) -> None:
     with pytest.raises(ScenarioError, match=r"E102 .*data\.path"):
         load_scenario(write(), [f"data={{use: images, path: {name}}}"])
 
 
-def test_a_folder_or_a_pipe_is_no_scenario(tmp_path: Path) -> None:
+def test_load_scenario_rejects_directory_or_named_pipe(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"E102 .*a folder"):
         load_scenario(tmp_path)
     os.mkfifo(tmp_path / "pipe.yaml")
@@ -393,28 +395,28 @@ def test_a_folder_or_a_pipe_is_no_scenario(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root reads everything")
-def test_an_unreadable_file_is_refused_with_its_errno(write: Write) -> None:
+def test_unreadable_scenario_file_error_includes_errno(write: Write) -> None:
     path = write()
     path.chmod(0)
     with pytest.raises(ScenarioError, match=r"E102 .*EACCES"):
         load_scenario(path)
 
 
-def test_a_byte_order_mark_and_windows_line_ends_are_no_problem(write: Write) -> None:
+def test_load_scenario_accepts_bom_and_crlf(write: Write) -> None:
     assert load_scenario(write(b"\xef\xbb\xbf" + text().replace("\n", "\r\n").encode())).rounds == 5
 
 
-def test_a_missing_seed_is_chosen_and_said(write: Write) -> None:
+def test_scenario_without_seed_gets_random_seed(write: Write) -> None:
     first, second = load_scenario(write(seed=None)), load_scenario(write(seed=None))
     assert first.seed_chosen
     assert first.seed != second.seed
 
 
-def test_a_missing_name_is_the_file_s(write: Write) -> None:
+def test_scenario_name_defaults_to_file_stem(write: Write) -> None:
     assert load_scenario(write(name=None)).name == "s"
 
 
-def test_numbers_without_a_dot_are_numbers_everywhere(write: Write) -> None:
+def test_scenario_accepts_scientific_notation_without_decimal_point(write: Write) -> None:
     scenario = load_scenario(write(training="{lr: 1e-3, batch: 1e1}", links="{bandwidth: 5e7}"))
     assert (scenario.training.lr, scenario.training.batch, scenario.links.bandwidth) == (
         0.001,
@@ -423,7 +425,7 @@ def test_numbers_without_a_dot_are_numbers_everywhere(write: Write) -> None:
     )
 
 
-def test_paths_start_at_the_file_else_at_the_working_folder(
+def test_relative_paths_resolve_against_scenario_folder_then_working_directory(
     write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere = tmp_path / "elsewhere"
@@ -437,7 +439,7 @@ def test_paths_start_at_the_file_else_at_the_working_folder(
         )
 
 
-def test_aliases_and_merge_keys_work_within_a_scenario(write: Write) -> None:
+def test_scenario_supports_yaml_aliases_and_merge_keys(write: Write) -> None:
     scenario = load_scenario(
         write(twins="{ct-01: &slow {vendor: GE, speed: 0.5}, ct-02: {<<: *slow, dose: 2}}")
     )
@@ -448,7 +450,7 @@ def test_aliases_and_merge_keys_work_within_a_scenario(write: Write) -> None:
     ) == ("GE", 0.5, 2.0)
 
 
-def test_nothing_but_our_own_errors_comes_out(write: Write) -> None:
+def test_load_scenario_raises_no_unhandled_exception_on_wrong_value_types(write: Write) -> None:
     """Every key with every kind of wrong value."""
     values = [
         "null",

@@ -55,7 +55,9 @@ def name_policies(scenario: Scenario) -> tuple[str, str | None]:
         ("pooled", {"partners": "none", "pooled": True}),
     ],
 )
-def test_a_method_equals_its_keys(tmp_path: Path, method: str, keys: dict[str, Any]) -> None:
+def test_method_preset_equals_its_explicit_settings(
+    tmp_path: Path, method: str, keys: dict[str, Any]
+) -> None:
     by_name = load_scenario(write(tmp_path, method=method))
     by_keys = load_scenario(write(tmp_path, **keys))
     assert dump_scenario(by_name).replace(f"method: {method}", "method: null") == dump_scenario(
@@ -64,7 +66,9 @@ def test_a_method_equals_its_keys(tmp_path: Path, method: str, keys: dict[str, A
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_every_method_is_valid_recognised_and_read_back(tmp_path: Path, method: str) -> None:
+def test_every_method_preset_loads_is_identified_and_round_trips(
+    tmp_path: Path, method: str
+) -> None:
     scenario = load_scenario(write(tmp_path, method=method))
     assert identify_method(dump_method(scenario)) == method
     (tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
@@ -72,7 +76,9 @@ def test_every_method_is_valid_recognised_and_read_back(tmp_path: Path, method: 
 
 
 @pytest.mark.parametrize("former", METHODS)
-def test_nothing_of_the_former_method_is_left_after_a_switch(tmp_path: Path, former: str) -> None:
+def test_switching_method_removes_settings_specific_to_previous_method(
+    tmp_path: Path, former: str
+) -> None:
     """The resolved file spells out every key of the former method."""
     resolved = tmp_path / "resolved.yaml"
     resolved.write_text(dump_scenario(load_scenario(write(tmp_path, method=former))))
@@ -82,7 +88,7 @@ def test_nothing_of_the_former_method_is_left_after_a_switch(tmp_path: Path, for
         assert dump_method(load_scenario(resolved, method=method)) == expected
 
 
-def test_a_mapping_without_use_configures_the_policy_of_the_method(tmp_path: Path) -> None:
+def test_partial_section_sets_parameters_of_method_preset_policy(tmp_path: Path) -> None:
     file = write(tmp_path, method="fedprox", cloud={"every": 2})
     scenario = load_scenario(file, ["transfer.mu=0.5"])
     assert name_policies(scenario) == ("none", "fedavg")
@@ -90,7 +96,7 @@ def test_a_mapping_without_use_configures_the_policy_of_the_method(tmp_path: Pat
     assert not describe_overridden_method(dump_method(scenario))
 
 
-def test_an_explicit_key_wins_and_plan_shows_the_result(tmp_path: Path) -> None:
+def test_explicit_setting_overrides_method_preset_and_plan_warns(tmp_path: Path) -> None:
     file = write(tmp_path, method="fedavg", partners="all")
     assert name_policies(load_scenario(file)) == ("all", "fedavg")
     printed = CliRunner().invoke(app, ["plan", str(file)], env={"COLUMNS": "200"}).output
@@ -98,7 +104,7 @@ def test_an_explicit_key_wins_and_plan_shows_the_result(tmp_path: Path) -> None:
     assert "hybrid (partners: all, cloud: fedavg)" in printed
 
 
-def test_a_switch_keeps_shared_conditions_and_drops_those_of_the_former_method(
+def test_switching_method_keeps_shared_settings_and_drops_method_specific_ones(
     tmp_path: Path,
 ) -> None:
     file = write(
@@ -126,21 +132,23 @@ def test_a_switch_keeps_shared_conditions_and_drops_those_of_the_former_method(
 @pytest.mark.parametrize(
     "setting", ["partners=all", "method=local", "cloud=clustered", "pooled=true"]
 )
-def test_no_setting_makes_a_row_another_method_than_its_name(tmp_path: Path, setting: str) -> None:
+def test_cli_override_cannot_turn_compared_method_into_another_method(
+    tmp_path: Path, setting: str
+) -> None:
     file = write(tmp_path, variants={"fedprox": {"method": "fedprox"}})
     rows = [*load_methods(file, [setting], "gossip,fedavg"), load_variants(file, [setting])[-1]]
     for row in rows:
         assert identify_method(dump_method(row.scenario)) == row.name
 
 
-def test_a_setting_reaches_every_method_that_has_its_policy(tmp_path: Path) -> None:
+def test_cli_override_applies_to_all_variants_using_that_policy(tmp_path: Path) -> None:
     variants = {"lda": {"method": "fedavg", "knowledge": "lda"}, "local": {"method": "local"}}
     file = write(tmp_path, knowledge="lda", variants=variants)
     rows = load_variants(file, ["knowledge.shrink=0.25"])
     assert [row.scenario.knowledge.shrink for row in rows] == [0.25] * 3
 
 
-def test_settings_win_over_the_method_of_a_single_run(tmp_path: Path) -> None:
+def test_cli_override_takes_precedence_over_method_preset_in_single_run(tmp_path: Path) -> None:
     incidents = [{"kind": "outage", "twin": name, "at": 1} for name in ("cloud", "ct-01", "ct-02")]
     file = write(
         tmp_path, method="fedavg", incidents=incidents, variants={"v": {"method": "local"}}
@@ -151,7 +159,7 @@ def test_settings_win_over_the_method_of_a_single_run(tmp_path: Path) -> None:
         assert [(each.twin, each.at) for each in scenario.incidents] == [("ct-01", 9), ("ct-02", 1)]
 
 
-def test_gossip_robust_sets_equal_steps_and_says_so(tmp_path: Path) -> None:
+def test_robust_gossip_preset_fixes_local_steps_and_comparison_flags_it(tmp_path: Path) -> None:
     plain, robust = load_methods(write(tmp_path), (), "gossip,gossip_robust")
     assert (plain.scenario.training.steps, robust.scenario.training.steps) == (None, 5)
     assert {text.split()[1] for text in robust.caveats} == {"training.steps", "training.loss"}
@@ -160,7 +168,7 @@ def test_gossip_robust_sets_equal_steps_and_says_so(tmp_path: Path) -> None:
         assert (row.scenario.training.steps, row.scenario.training.loss) == (9, "balanced")
 
 
-def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> None:
+def test_comparison_flags_method_that_overrides_shared_settings(tmp_path: Path) -> None:
     file = write(tmp_path, transfer="head", training={"optimizer": "adam"})
     rows = load_methods(file, (), "fedavg,fedprox,scaffold")
     assert [len(row.caveats) for row in rows] == [0, 1, 1]
@@ -175,7 +183,7 @@ def test_a_method_that_changes_shared_conditions_is_marked(tmp_path: Path) -> No
     ],
 )
 @pytest.mark.slow_after_first
-def test_what_only_gossip_keeps_is_marked_at_fedavg(
+def test_comparison_flags_gossip_settings_that_fedavg_drops(
     tmp_path: Path, keys: dict[str, Any], caveat: str
 ) -> None:
     file = write(tmp_path, **keys)
@@ -187,7 +195,7 @@ def test_what_only_gossip_keeps_is_marked_at_fedavg(
     assert f"note fedavg has {caveat}" in printed
 
 
-def test_server_methods_share_the_period_or_are_marked(tmp_path: Path) -> None:
+def test_compared_server_methods_share_aggregation_interval_or_are_flagged(tmp_path: Path) -> None:
     file = write(tmp_path, method="fedavg", cloud={"every": 3})
     rows = load_methods(file, (), "fedavg,fedavgm,scaffold")
     assert [(row.scenario.cloud.every, len(row.caveats)) for row in rows] == [
@@ -197,7 +205,7 @@ def test_server_methods_share_the_period_or_are_marked(tmp_path: Path) -> None:
     ]
 
 
-def test_the_bounds_follow_the_compared_method_not_that_of_the_file(tmp_path: Path) -> None:
+def test_local_and_pooled_baselines_do_not_inherit_method_of_scenario_file(tmp_path: Path) -> None:
     rows = load_methods(write(tmp_path, method="scaffold"), (), "local,gossip,pooled")
     assert [(row.bound, row.scenario.knowledge) for row in rows] == [
         ("lower", None),
@@ -206,7 +214,7 @@ def test_the_bounds_follow_the_compared_method_not_that_of_the_file(tmp_path: Pa
     ]
 
 
-def test_a_grid_over_methods_runs_these_methods(tmp_path: Path) -> None:
+def test_grid_search_expands_over_methods(tmp_path: Path) -> None:
     file = write(tmp_path, partners="all", cloud={"use": "fedavg", "every": 3})
     rows = expand_grid(file, (), ["method=gossip,fedavg,local", "rounds=2,3"])
     assert [(identify_method(dump_method(row.scenario)), row.scenario.rounds) for row in rows] == [
@@ -214,7 +222,9 @@ def test_a_grid_over_methods_runs_these_methods(tmp_path: Path) -> None:
     ]
 
 
-def test_the_python_api_replaces_the_method(tmp_path: Path, synthetic_cache: Path) -> None:
+def test_python_api_method_argument_overrides_scenario(
+    tmp_path: Path, synthetic_cache: Path
+) -> None:
     data = {"use": "synthetic_ct", "patients": 12, "slices": 1, "cache": str(synthetic_cache)}
     file = write(tmp_path, partners="all", topology={"use": "ring", "twins": 2}, data=data)
     run = p2pftl.run(file, method="local", out=tmp_path / "run", rounds=1, training={"steps": 1})
@@ -223,7 +233,7 @@ def test_the_python_api_replaces_the_method(tmp_path: Path, synthetic_cache: Pat
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
 @pytest.mark.slow_after_first
-def test_the_four_usual_methods_fit_every_shipped_scenario(
+def test_every_bundled_scenario_loads_with_gossip_fedavg_local_and_pooled(
     file: Path, provide_data: Callable[[Path], None]
 ) -> None:
     provide_data(file)
@@ -247,14 +257,14 @@ def test_the_four_usual_methods_fit_every_shipped_scenario(
         ({"variants": {"mine": {}}}, "mine"),
     ],
 )
-def test_the_unchanged_scenario_has_the_name_of_its_method(
+def test_comparison_names_base_scenario_after_its_method(
     tmp_path: Path, keys: dict[str, Any], name: str
 ) -> None:
     assert load_variants(write(tmp_path, **keys), ())[0].name == name
 
 
 @pytest.mark.parametrize("value", ["fedawg", {"use": "fedavg"}, 3])
-def test_an_unknown_method_is_reported_at_its_place(tmp_path: Path, value: Any) -> None:
+def test_unknown_method_error_includes_file_location(tmp_path: Path, value: Any) -> None:
     for keys in ({"method": value}, {"variants": {"v": {"method": value}}}):
         with pytest.raises(P2pftlError) as caught:
             load_scenario(write(tmp_path, **keys))
@@ -277,7 +287,7 @@ def test_an_unknown_method_is_reported_at_its_place(tmp_path: Path, value: Any) 
         ("gossip_lda", {"device": {}}, {"own_prior": True}),
     ],
 )
-def test_method_defaults_yield_to_given_keys(
+def test_method_preset_defaults_give_way_to_explicit_settings(
     tmp_path: Path, method: str, keys: dict[str, Any], training: dict[str, Any], is_switched: bool
 ) -> None:
     file = write(tmp_path, method="gossip" if is_switched else method, **keys)
@@ -299,7 +309,9 @@ def test_method_defaults_yield_to_given_keys(
         ({"exchange": "records"}, "exchange"),
     ],
 )
-def test_conflict_points_at_a_written_key(tmp_path: Path, keys: dict[str, Any], named: str) -> None:
+def test_settings_conflict_error_points_to_key_written_by_user(
+    tmp_path: Path, keys: dict[str, Any], named: str
+) -> None:
     file = write(tmp_path, **keys)
     with pytest.raises(P2pftlError) as caught:
         load_scenario(file)
@@ -309,12 +321,14 @@ def test_conflict_points_at_a_written_key(tmp_path: Path, keys: dict[str, Any], 
 
 
 @pytest.mark.parametrize("former", METHODS)
-def test_defaults_of_two_methods_do_not_conflict(tmp_path: Path, former: str) -> None:
+def test_any_method_preset_can_be_switched_to_any_other(tmp_path: Path, former: str) -> None:
     rows = load_methods(write(tmp_path, method=former), (), ",".join(METHODS))
     assert [identify_method(dump_method(row.scenario)) for row in rows] == [*METHODS]
 
 
-def test_head_of_the_former_method_yields_unless_it_is_written(tmp_path: Path) -> None:
+def test_differential_privacy_drops_inherited_lda_head_but_rejects_explicit_one(
+    tmp_path: Path,
+) -> None:
     file, privacy = write(tmp_path, method="gossip_lda"), "privacy.epsilon=3"
     assert load_scenario(file, method="fedavg").knowledge is not None
     assert load_scenario(file, [privacy], method="fedavg").knowledge is None
@@ -326,7 +340,7 @@ def test_head_of_the_former_method_yields_unless_it_is_written(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("method", "key"), [("gossip_robust", "training.steps"), ("scaffold", "training.optimizer")]
 )
-def test_python_api_names_overruled_keys(
+def test_python_api_reports_settings_that_conflict_with_method_preset(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], method: str, key: str
 ) -> None:
     file = write(tmp_path, training={"epochs": 2, "optimizer": "adam"})

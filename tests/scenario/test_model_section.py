@@ -1,4 +1,4 @@
-"""`model.use`: a network that is built in, of a file beside the scenario, or of a package."""
+"""Test `model.use` with built-in models, local Python files and installed packages."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def beside(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_built_in_network_can_be_named_in_three_ways(write: Write) -> None:
+def test_builtin_model_accepts_three_equivalent_config_forms(write: Write) -> None:
     for value in ("resnet18", "{use: resnet18}", "{backbone: resnet18}"):
         assert load_scenario(write(model=value)).model == ModelSpec("resnet18")
 
 
-def test_another_network_can_be_named_in_three_ways(beside: Path, write: Write) -> None:
+def test_custom_model_accepts_three_equivalent_config_forms(beside: Path, write: Write) -> None:
     found = {
         load_scenario(write(model=value)).model
         for value in ("my_nets:net", "{use: 'my_nets:net'}", "{backbone: 'my_nets:net'}")
@@ -50,14 +50,14 @@ def test_another_network_can_be_named_in_three_ways(beside: Path, write: Write) 
     assert len(found) == 1
 
 
-def test_a_network_may_have_an_argument_called_backbone(beside: Path, write: Write) -> None:
+def test_custom_model_accepts_argument_named_backbone(beside: Path, write: Write) -> None:
     scenario = load_scenario(write(model="{use: 'my_nets:net', backbone: small}"))
     assert isinstance(scenario.model, CustomModelSpec)
     assert json.loads(scenario.model.arguments) == {"backbone": "small"}
     assert "backbone: small" in dump_scenario(scenario)
 
 
-def test_the_resolved_scenario_has_the_network_and_runs_it_elsewhere(
+def test_saved_scenario_pins_custom_model_code_and_reloads_from_run_folder(
     beside: Path, write: Write, tmp_path: Path
 ) -> None:
     scenario = load_scenario(write(model="{use: 'my_nets:net', widths: [5, 2], mean: [0.4]}"))
@@ -78,7 +78,7 @@ def test_the_resolved_scenario_has_the_network_and_runs_it_elsewhere(
         load_scenario(folder / "scenario.yaml")
 
 
-def test_loading_a_scenario_runs_no_code_of_the_network(beside: Path, write: Write) -> None:
+def test_load_scenario_does_not_execute_custom_model_code(beside: Path, write: Write) -> None:
     (beside / "my_nets.py").write_text("raise RuntimeError('runs')\n")
     scenario = load_scenario(write(model="my_nets:net"))
     shipped = pickle.dumps(scenario.model)
@@ -106,13 +106,13 @@ def test_loading_a_scenario_runs_no_code_of_the_network(beside: Path, write: Wri
         ("{use: 'my_nets:net', std: [0]}", "E118 .*must be > 0"),
     ],
 )
-def test_what_is_wrong_is_said_at_once(
+def test_invalid_model_section_is_rejected_at_load_time(
     beside: Path, refusal: Refusal, value: str, problem: str
 ) -> None:
     assert re.search(problem, str(refusal(model=value)))
 
 
-def test_names_of_our_own_parameters_are_reserved(beside: Path, write: Write) -> None:
+def test_custom_model_with_reserved_parameter_name_is_rejected(beside: Path, write: Write) -> None:
     (beside / "my_nets.py").write_text(
         "from torch import nn\n"
         "def net(classes):\n"
@@ -128,7 +128,7 @@ def test_names_of_our_own_parameters_are_reserved(beside: Path, write: Write) ->
         compile_plan(load_scenario(write(model="my_nets:Net", knowledge="scaffold")))
 
 
-def test_the_schema_knows_both_ways() -> None:
+def test_json_schema_validates_builtin_and_custom_model_sections() -> None:
     editor = jsonschema.Draft202012Validator(json.loads(json.dumps(build_json_schema())))
     for value in (
         "compact",

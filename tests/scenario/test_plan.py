@@ -1,4 +1,4 @@
-"""What a plan promises before anything trains, and whether the run then keeps it.
+"""Test the predictions of a run plan against actual runs.
 
 What scanners and membership do to a run.
 """
@@ -65,7 +65,7 @@ def make_plan(folder: Path, base: dict[str, Any], **changes: Any) -> Plan:
 # ---------------------------------------------------------------------- facts and predictions
 
 
-def test_a_plan_tells_the_graph_the_data_and_draws_no_patient(tmp_path: Path) -> None:
+def test_plan_reports_topology_and_data_without_generating_images(tmp_path: Path) -> None:
     cache = tmp_path / "cache"
     plan = make_plan(tmp_path, {**CALM, "data": {**CALM["data"], "cache": str(cache)}})
     told = plan.facts()
@@ -83,7 +83,9 @@ def test_a_plan_tells_the_graph_the_data_and_draws_no_patient(tmp_path: Path) ->
     assert told["twins"]["ct-01"]["neighbours"] == ["ct-02", "ct-04"]
 
 
-def test_nobody_s_patient_is_on_two_sides(tmp_path: Path, base: dict[str, Any]) -> None:
+def test_patients_do_not_overlap_across_twins_or_splits(
+    tmp_path: Path, base: dict[str, Any]
+) -> None:
     data = {**base["data"], "slices": 3, "split": {"use": "dirichlet", "alpha": 0.5}}
     plan = make_plan(tmp_path, base, data=data)
     parts = [
@@ -120,7 +122,7 @@ PREDICTED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("case", PREDICTED)
 @pytest.mark.slow_after_first
-def test_a_calm_run_costs_what_the_plan_predicts(
+def test_plan_predicts_messages_bytes_and_time_of_fault_free_run(
     case: str, tmp_path: Path, base: dict[str, Any]
 ) -> None:
     file = write_scenario(tmp_path, base, **PREDICTED[case])
@@ -134,7 +136,7 @@ def test_a_calm_run_costs_what_the_plan_predicts(
     assert found["virtual_seconds"] == pytest.approx(predicted["virtual_seconds"], rel=0.1)
 
 
-def test_without_exchange_nothing_is_sent_or_predicted(
+def test_local_only_plan_predicts_no_traffic_and_has_no_cloud(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     alone = make_plan(tmp_path, base, cloud={"use": "fedavg"}).without_exchange()
@@ -149,7 +151,7 @@ def test_without_exchange_nothing_is_sent_or_predicted(
 
 
 @pytest.mark.parametrize(("wait", "noted"), [(30, True), (31, False)])
-def test_a_cloud_that_may_answer_when_everybody_has_gone_on_is_noted(
+def test_plan_warns_when_cloud_deadline_is_not_below_client_timeout(
     tmp_path: Path, base: dict[str, Any], wait: int, noted: bool
 ) -> None:
     plan = make_plan(tmp_path, base, cloud={"use": "fedavg", "wait": wait, "deadline": 30})
@@ -162,7 +164,9 @@ def test_a_cloud_that_may_answer_when_everybody_has_gone_on_is_noted(
     )
 
 
-def test_incidents_after_the_end_are_noted(tmp_path: Path, base: dict[str, Any]) -> None:
+def test_plan_warns_about_incident_scheduled_after_run_ends(
+    tmp_path: Path, base: dict[str, Any]
+) -> None:
     plan = make_plan(tmp_path, base, incidents=[{"kind": "outage", "twin": "ct-01", "at": 1e6}])
     assert [
         note
@@ -171,7 +175,9 @@ def test_incidents_after_the_end_are_noted(tmp_path: Path, base: dict[str, Any])
     ]
 
 
-def test_the_plan_command_shows_it_all(tmp_path: Path, base: dict[str, Any]) -> None:
+def test_plan_command_prints_topology_rounds_incidents_classes_and_seed(
+    tmp_path: Path, base: dict[str, Any]
+) -> None:
     incidents = [{"kind": "outage", "twin": "ct-03", "at": 1, "until": 2}]
     shown = CliRunner().invoke(
         app, ["plan", str(write_scenario(tmp_path, base, incidents=incidents))]
@@ -221,7 +227,7 @@ def from_another(scenario: Scenario, source: type[SyntheticCT]) -> Scenario:
 
 
 @pytest.mark.parametrize("kind", OF_IMAGES, ids=lambda kind: str(kind["kind"]))
-def test_incidents_of_images_are_refused_where_there_are_no_hounsfield_units(
+def test_plan_rejects_image_faults_for_data_without_hounsfield_units(
     kind: dict[str, Any], tmp_path: Path, base: dict[str, Any]
 ) -> None:
     scenario = load_scenario(
@@ -236,7 +242,7 @@ def test_incidents_of_images_are_refused_where_there_are_no_hounsfield_units(
 
 
 @pytest.mark.parametrize("kind", ANEW, ids=lambda kind: str(kind["kind"]))
-def test_images_that_are_acquired_already_cannot_be_given_what_is_not_in_them(
+def test_plan_rejects_higher_dose_or_protocol_change_for_pre_acquired_images(
     kind: dict[str, Any], tmp_path: Path, base: dict[str, Any]
 ) -> None:
     scenario = load_scenario(
@@ -256,7 +262,7 @@ def test_images_that_are_acquired_already_cannot_be_given_what_is_not_in_them(
     assert refused.value.where == "incidents[0]"
 
 
-def test_a_dose_that_no_scanner_has_is_refused_before_anything_runs(
+def test_plan_rejects_cumulative_dose_changes_out_of_range(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     more = [
@@ -268,7 +274,7 @@ def test_a_dose_that_no_scanner_has_is_refused_before_anything_runs(
         make_plan(tmp_path, base, device={}, incidents=more)
 
 
-def test_a_plan_tells_of_the_devices_and_of_what_no_image_will_show(
+def test_plan_lists_scanners_and_warns_when_fault_affects_no_images(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     drift = {"kind": "hu_drift", "twin": "ct-02", "day": 1}
@@ -295,7 +301,7 @@ def test_a_plan_tells_of_the_devices_and_of_what_no_image_will_show(
 
 
 @pytest.mark.parametrize("day_s", [0.1, 0.3, 7.7, 3600.0, 86_400.0 / 7])
-def test_a_device_day_is_the_same_day_after_it_was_seconds(day_s: float) -> None:
+def test_fault_days_round_trip_exactly_through_seconds(day_s: float) -> None:
     section = DeviceSection(day_s=day_s, history=25)
     for day in (0, 1, 3, 29, 30, 365):
         (fault,) = HuDrift("ct-01", day=day, until_day=day + 7).to_seconds(day_s).effects()
@@ -313,7 +319,7 @@ def test_a_device_day_is_the_same_day_after_it_was_seconds(day_s: float) -> None
     packing=st.one_of(st.just("auto"), st.integers(1, 50)),
     data=st.data(),
 )
-def test_everybody_has_one_process_and_who_may_crash_has_it_alone(
+def test_process_packing_assigns_all_twins_and_isolates_cloud_and_crashing_twins(
     twins: int, cores: int, packing: Any, data: st.DataObject
 ) -> None:
     crashing = data.draw(st.sets(st.integers(1, twins), max_size=3))
@@ -336,7 +342,7 @@ def test_everybody_has_one_process_and_who_may_crash_has_it_alone(
 
 
 @given(twins=st.integers(3, 60), actors=st.integers(1, 6))
-def test_neighbours_on_a_ring_share_a_process_as_far_as_it_goes(twins: int, actors: int) -> None:
+def test_process_packing_colocates_ring_neighbours(twins: int, actors: int) -> None:
     topology = Ring(twins=twins).build(1)
     crews = pack_participants(
         dict.fromkeys(order_by_neighbours(topology), 1.0), [], -(-twins // actors), 2
@@ -349,9 +355,7 @@ def test_neighbours_on_a_ring_share_a_process_as_far_as_it_goes(twins: int, acto
 
 
 @given(st.lists(st.floats(0.1, 10), min_size=2, max_size=40), st.integers(2, 5))
-def test_no_process_has_more_twins_than_another_or_all_the_fast_ones(
-    speeds: list[float], each: int
-) -> None:
+def test_process_packing_balances_twin_count_and_speed(speeds: list[float], each: int) -> None:
     crews = pack_participants(
         {f"ct-{place}": speed for place, speed in enumerate(speeds)}, [], each, 2
     ).workers
@@ -377,7 +381,7 @@ def test_no_process_has_more_twins_than_another_or_all_the_fast_ones(
         (1200, 16, 16, 8, "memory"),  # four machines
     ],
 )
-def test_packing_gives_up_to_16_twins_their_own_actors_while_memory_allows(
+def test_process_packing_uses_one_actor_per_twin_up_to_16_if_memory_allows(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     reason: str,
@@ -423,7 +427,7 @@ class Crashing:
 # ---------------------------------------------------------------------- what an actor gets
 
 
-def test_a_recruiter_travels_without_what_belongs_to_a_process(
+def test_participant_factory_pickles_without_cache_or_pixels(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     recruiter = (
@@ -442,7 +446,7 @@ def test_a_recruiter_travels_without_what_belongs_to_a_process(
     assert len(pickle.dumps(recruiter)) < 50_000, "pixels stay where they are"
 
 
-def test_a_twin_gets_its_device_and_its_studies_where_it_lives(
+def test_unpickled_factory_builds_twin_with_scanner_and_study_archive(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     step = {"kind": "hu_step", "twin": "ct-01", "day": 0, "hu": 50.0}
@@ -472,7 +476,7 @@ def test_a_twin_gets_its_device_and_its_studies_where_it_lives(
     )  # type: ignore[attr-defined]
 
 
-def test_an_opposed_twin_numbers_the_classes_of_the_same_images_backwards(
+def test_permuted_labels_reverses_class_indices_of_listed_twin_only(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     plan = make_plan(
@@ -502,7 +506,7 @@ def test_an_opposed_twin_numbers_the_classes_of_the_same_images_backwards(
     assert together[0]["labels"] == together[1]["labels"], "one reader reads all"
 
 
-def test_what_a_twin_tells_of_its_studies_names_no_patient(
+def test_twin_description_contains_no_patient_ids_or_file_names(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     plan = make_plan(tmp_path, base)
@@ -521,7 +525,7 @@ def test_what_a_twin_tells_of_its_studies_names_no_patient(
         ("images", True, True),
     ],
 )
-def test_pictures_of_real_studies_need_to_be_asked_for(
+def test_image_previews_are_opt_in_for_real_data(
     source: str, asked: bool | None, shown: bool, tmp_path: Path, base: dict[str, Any]
 ) -> None:
     plan = make_plan(tmp_path, base)
@@ -550,7 +554,7 @@ def losses(ran: Ran, twin: str) -> dict[float, float]:
     ids=["hu_step", "dose_change"],
 )
 @pytest.mark.slow
-def test_a_scanner_that_changes_brings_other_pictures_from_then_on(
+def test_scanner_fault_changes_training_loss_only_after_onset_on_affected_twin(
     incident: dict[str, Any], tmp_path: Path, base: dict[str, Any]
 ) -> None:
     changes = {
@@ -576,7 +580,7 @@ def test_a_scanner_that_changes_brings_other_pictures_from_then_on(
 
 
 @pytest.mark.slow
-def test_without_arrivals_what_becomes_of_a_scanner_touches_no_picture(
+def test_scanner_fault_does_not_affect_training_without_new_studies(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     changes = {
@@ -595,7 +599,7 @@ def test_without_arrivals_what_becomes_of_a_scanner_touches_no_picture(
 
 
 @pytest.mark.slow
-def test_who_joins_late_does_nothing_before_and_who_leaves_nothing_after(
+def test_twin_is_inactive_before_joining_and_after_leaving(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     incidents = [
@@ -628,7 +632,7 @@ def test_who_joins_late_does_nothing_before_and_who_leaves_nothing_after(
 
 
 @pytest.mark.slow
-def test_nothing_crosses_a_partition_and_the_parts_meet_again(
+def test_network_partition_blocks_messages_until_healed(
     tmp_path: Path, base: dict[str, Any]
 ) -> None:
     cut = (0.35, 1.4)
@@ -657,7 +661,7 @@ def test_nothing_crosses_a_partition_and_the_parts_meet_again(
 
 
 @pytest.mark.slow
-def test_who_is_told_what_only_torch_can_tell_needs_no_torch_for_the_facts(tmp_path: Path) -> None:
+def test_plan_builds_without_importing_torch_given_precomputed_model_info(tmp_path: Path) -> None:
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
     answers: list[Any] = []
 

@@ -1,6 +1,4 @@
-"""Policies in a file beside the scenario: read, refused, kept with the run, and known to processes
-that do not have the file.
-"""
+"""Test custom policy classes in local files: loading, validation, pinning and pickling."""
 
 from __future__ import annotations
 
@@ -84,7 +82,7 @@ def scenario(beside: Path, write: Write) -> Scenario:
     )
 
 
-def test_every_place_of_a_policy_takes_a_class_of_a_file(scenario: Scenario) -> None:
+def test_scenario_loads_custom_policy_classes_from_local_files(scenario: Scenario) -> None:
     source = scenario.data.source
     made = [scenario.topology, source, scenario.aggregator, *scenario.incidents]
     assert [type(one).__name__ for one in made] == ["Wheel", "Stripes", "CentredClipping", "Quake"]
@@ -98,14 +96,14 @@ def test_every_place_of_a_policy_takes_a_class_of_a_file(scenario: Scenario) -> 
     }
 
 
-def test_a_policy_within_a_policy_takes_one_too(beside: Path, write: Write) -> None:
+def test_nested_policy_accepts_custom_class_from_local_file(beside: Path, write: Write) -> None:
     data = "{use: domains, domains: {a: {use: 'own_source:Stripes', images: 90}}}"
     scenario = load_scenario(write(data=data, task="universal", transfer="fedper"))
     assert {file.stem for file in scenario.files} == {"own_source"}
     assert "use: own_source:Stripes@sha256:" in dump_scenario(scenario)
 
 
-def test_the_resolved_scenario_says_which_code_it_was_and_runs_it_elsewhere(
+def test_saved_scenario_pins_custom_policy_code_and_reloads_from_run_folder(
     scenario: Scenario, tmp_path: Path
 ) -> None:
     folder = tmp_path / "run"
@@ -124,7 +122,7 @@ def test_the_resolved_scenario_says_which_code_it_was_and_runs_it_elsewhere(
 
 
 @pytest.mark.slow
-def test_a_process_without_the_files_unpickles_what_a_twin_is_built_from(
+def test_custom_policies_unpickle_in_process_without_source_files(
     beside: Path, write: Write
 ) -> None:
     scenario = load_scenario(
@@ -147,7 +145,9 @@ def test_a_process_without_the_files_unpickles_what_a_twin_is_built_from(
     assert found.stdout.decode().split() == ["CentredClipping(radius=5.0)", "18"]
 
 
-def test_a_source_task_finds_its_files_beside_itself(beside: Path, write: Write) -> None:
+def test_pretraining_scenario_resolves_policy_files_in_its_own_folder(
+    beside: Path, write: Write
+) -> None:
     other = beside / "first"
     other.mkdir()
     source = (beside / "own_source.py").read_text()
@@ -181,7 +181,7 @@ def test_a_source_task_finds_its_files_beside_itself(beside: Path, write: Write)
         ("outdated:X", "E139", "p2pftl.policies"),
     ],
 )
-def test_what_is_wrong_with_a_file_is_said_with_the_place_that_names_it(
+def test_invalid_policy_file_error_points_to_referencing_scenario_line(
     beside: Path, refusal: Refusal, named: str, code: str, says: str
 ) -> None:
     (beside / "faulty.py").write_text(FAULTY)
@@ -196,14 +196,16 @@ def test_what_is_wrong_with_a_file_is_said_with_the_place_that_names_it(
     assert error.code == code
 
 
-def test_policy_without_a_required_attribute_is_refused(tmp_path: Path, refusal: Refusal) -> None:
+def test_custom_policy_missing_required_attribute_is_rejected(
+    tmp_path: Path, refusal: Refusal
+) -> None:
     (tmp_path / "faulty.py").write_text(FAULTY)
     error = refusal(partners="faulty:Undecided")
     assert error.code == "E126"
     assert "directed" in error.problem
 
 
-def test_a_subclass_that_leaves_out_what_has_no_default_is_refused(
+def test_custom_policy_missing_abstract_method_is_rejected(
     tmp_path: Path, refusal: Refusal
 ) -> None:
     (tmp_path / "half.py").write_text(
@@ -222,7 +224,7 @@ def test_a_subclass_that_leaves_out_what_has_no_default_is_refused(
         ("aggregator", "p2pftl.policies.aggregators:WeightedMean", "use"),
     ],
 )
-def test_a_field_that_is_a_key_of_its_section_is_refused(
+def test_custom_policy_field_clashing_with_section_key_is_rejected(
     tmp_path: Path, refusal: Refusal, section: str, base: str, field: str
 ) -> None:
     module, _, name = base.partition(":")

@@ -57,7 +57,9 @@ def refusal(folder: Path, **changes: Any) -> P2pftlError:
     return caught.value
 
 
-def test_a_model_is_downloaded_once_and_pinned(tmp_path: Path, downloads: list[str]) -> None:
+def test_pretrained_model_is_downloaded_once_and_pinned_by_hash(
+    tmp_path: Path, downloads: list[str]
+) -> None:
     load_scenario(write_scenario(tmp_path, BASE))
     assert not downloads  # checking a scenario fetches nothing
     scenario = load(tmp_path, variants={"other": {"model": "someone/else"}})
@@ -77,7 +79,9 @@ def test_a_model_is_downloaded_once_and_pinned(tmp_path: Path, downloads: list[s
 
 
 @pytest.mark.parametrize("name", ["./tiny", "tiny/model.safetensors"])
-def test_a_folder_or_its_file_needs_no_hub(tmp_path: Path, downloads: list[str], name: str) -> None:
+def test_local_pretrained_model_loads_without_hub_download(
+    tmp_path: Path, downloads: list[str], name: str
+) -> None:
     scenario = load(tmp_path, model=name, data=BASE["data"] | {"size": 16})
     assert (scenario.data.source.size, scenario.model.size, downloads) == (16, hub.SIDE, [])
     (resolved := tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
@@ -103,11 +107,15 @@ def test_a_folder_or_its_file_needs_no_hub(tmp_path: Path, downloads: list[str],
         ({"task": "segmentation", "data": "synthetic_volumes"}, codes.CONFLICTING_SETTINGS),
     ],
 )
-def test_mistakes_are_refused(tmp_path: Path, downloads: Any, changes: Any, code: str) -> None:
+def test_invalid_pretrained_model_settings_are_rejected(
+    tmp_path: Path, downloads: Any, changes: Any, code: str
+) -> None:
     assert refusal(tmp_path, **changes).code == code
 
 
-def test_windows_decide_which_ct_numbers_are_read(tmp_path: Path, downloads: list[str]) -> None:
+def test_model_ct_windows_determine_hu_range_of_data_source(
+    tmp_path: Path, downloads: list[str]
+) -> None:
     model = {"use": "someone/tiny", "windows": ["lung", "soft_tissue", "bone"]}
     scenario = load(tmp_path, model=model, data="synthetic_ct")
     assert (scenario.data.source.window, scenario.data.source.size) == ((-25, 2650), 128)
@@ -121,7 +129,7 @@ def test_windows_decide_which_ct_numbers_are_read(tmp_path: Path, downloads: lis
     ("model", "transfer", "notes"),
     [("compact", "full", 0), ("compact", "head", 1), ("shufflenet_v2_x0_5", "full", 1)],
 )
-def test_a_plan_says_when_a_backbone_is_random(
+def test_plan_warns_about_randomly_initialised_backbone(
     tmp_path: Path, model: str, transfer: str, notes: int
 ) -> None:
     write_pictures(tmp_path / "ct", 1)
@@ -133,7 +141,9 @@ def test_a_plan_says_when_a_backbone_is_random(
 @pytest.mark.parametrize(
     "offline", [{"HF_HUB_OFFLINE": "1"}, {"HF_ENDPOINT": "http://127.0.0.1:9"}]
 )
-def test_offline_one_error_says_what_to_copy_where(tmp_path: Path, offline: Any) -> None:
+def test_offline_model_download_error_names_cache_folder_to_copy(
+    tmp_path: Path, offline: Any
+) -> None:
     pytest.importorskip("huggingface_hub")
     file = write_scenario(tmp_path, BASE, data="synthetic_ct", model="timm/resnet18.a1_in1k")
     ran = run_in_new_process("run", file, cwd=tmp_path, HF_HUB_CACHE=f"{tmp_path}/e", **offline)

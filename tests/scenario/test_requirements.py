@@ -46,7 +46,7 @@ def _policy_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("policy", [{"aggregator": "mine:Mean"}, {"cloud": "mine:Cloud"}])
-def test_an_unmet_requirement_names_place_and_fix(
+def test_unmet_policy_requirement_raises_with_location_and_fix(
     policy: dict[str, str], write: Write, refusal: Refusal
 ) -> None:
     load_scenario(write(**policy))
@@ -56,13 +56,15 @@ def test_an_unmet_requirement_names_place_and_fix(
     assert "it reads SGD steps" in error.problem
 
 
-def test_a_requirement_on_an_unknown_key_is_a_fault_of_the_policy(refusal: Refusal) -> None:
+def test_policy_requirement_on_unknown_key_raises_user_code_error(refusal: Refusal) -> None:
     error = refusal(aggregator="mine:Misspelt")
     assert error.code == codes.USER_CODE_FAILED
     assert "optimiser" in error.problem
 
 
-def test_a_policy_can_check_the_whole_scenario(write: Write, refusal: Refusal) -> None:
+def test_custom_policy_can_reject_scenario_via_find_conflicts(
+    write: Write, refusal: Refusal
+) -> None:
     load_scenario(write(aggregator="mine:Patient"))
     error = refusal(aggregator="mine:Patient", evaluate="{every: 2}")
     assert (error.code, error.fix) == (codes.CONFLICTING_SETTINGS, "use more")
@@ -70,7 +72,7 @@ def test_a_policy_can_check_the_whole_scenario(write: Write, refusal: Refusal) -
 
 
 @pytest.mark.slow
-def test_no_knowledge_method_imports_torch_while_it_is_read() -> None:
+def test_loading_knowledge_transfer_policies_does_not_import_torch() -> None:
     program = (
         "import sys; from p2pftl.core.plugins.registry import find_policy, list_policies;"
         "[find_policy('knowledge', name)() for name in list_policies('knowledge')];"

@@ -1,4 +1,4 @@
-"""The JSON schema for editors, the starter, and policies from outside."""
+"""Test the JSON schema, the starter scenario and plugin policies."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def editor() -> jsonschema.protocols.Validator:
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)
-def test_the_schema_accepts_every_shipped_scenario(
+def test_json_schema_accepts_every_bundled_scenario(
     editor: jsonschema.protocols.Validator, path: Path
 ) -> None:
     editor.validate(parse_yaml(path.read_text(), path.name).value)
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)
-def test_every_shipped_scenario_loads(
+def test_every_bundled_scenario_loads(
     path: Path, provide_data: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(path.parents[1])
@@ -47,7 +47,7 @@ def test_every_shipped_scenario_loads(
     assert load_scenario(path).name
 
 
-def test_the_schema_accepts_what_load_accepts(
+def test_json_schema_accepts_complex_scenario_and_its_serialised_form(
     editor: jsonschema.protocols.Validator, write: Write
 ) -> None:
     scenario = load_scenario(write(**RICH))
@@ -74,13 +74,13 @@ def test_the_schema_accepts_what_load_accepts(
         ("data", "{use: synthetic_ct, test: 1}"),
     ],
 )
-def test_the_schema_refuses_what_load_refuses(
+def test_json_schema_rejects_invalid_scenarios(
     editor: jsonschema.protocols.Validator, key: str, value: str
 ) -> None:
     assert not editor.is_valid(parse_yaml(text(**{key: value}), "f").value)
 
 
-def test_the_schema_describes_every_policy_and_its_fields() -> None:
+def test_json_schema_lists_every_registered_policy() -> None:
     described = build_json_schema()
     found = json.dumps(described)
     for seam in registry.INTERFACES:
@@ -91,7 +91,7 @@ def test_the_schema_describes_every_policy_and_its_fields() -> None:
     assert all("description" in entry for entry in described["properties"].values())
 
 
-def test_the_starter_is_valid_and_shows_its_keys(
+def test_starter_scenario_loads_and_matches_json_schema(
     tmp_path: Path, editor: jsonschema.protocols.Validator
 ) -> None:
     path = write_starter(str(tmp_path / "mine")).path
@@ -101,7 +101,7 @@ def test_the_starter_is_valid_and_shows_its_keys(
     assert "\t" not in path.read_text()
 
 
-def test_what_the_starter_has_commented_out_is_valid_too(tmp_path: Path) -> None:
+def test_starter_scenario_stays_valid_with_examples_uncommented(tmp_path: Path) -> None:
     path = write_starter(str(tmp_path / "mine.yaml")).path
     lines = path.read_text().splitlines()
     path.write_text("\n".join([*lines[:3], *(line.removeprefix("# ") for line in lines[3:])]))
@@ -110,7 +110,7 @@ def test_what_the_starter_has_commented_out_is_valid_too(tmp_path: Path) -> None
     assert scenario.partners.k == 1
 
 
-def test_the_starter_overwrites_only_when_forced(tmp_path: Path) -> None:
+def test_write_starter_overwrites_existing_file_only_with_force(tmp_path: Path) -> None:
     target = tmp_path / "mine.yaml"
     target.write_text("precious")
     with pytest.raises(UsageError, match=r"E601 .*exists already"):
@@ -119,7 +119,7 @@ def test_the_starter_overwrites_only_when_forced(tmp_path: Path) -> None:
     assert load_scenario(write_starter(str(target), force=True).path).name == "mine"
 
 
-def test_every_key_has_help() -> None:
+def test_every_json_schema_key_has_description() -> None:
     def find_keys(schema: Any) -> Iterator[tuple[str, Any]]:
         if isinstance(schema, dict):
             properties = schema.get("properties")
@@ -134,7 +134,7 @@ def test_every_key_has_help() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "..", "a b", "x" * 70, ".hidden", "nowhere/mine"])
-def test_the_starter_needs_a_name_and_a_folder(tmp_path: Path, name: str) -> None:
+def test_write_starter_rejects_invalid_name_or_missing_folder(tmp_path: Path, name: str) -> None:
     with pytest.raises(UsageError, match="E6"):
         write_starter(f"{tmp_path}/{name}")
 
@@ -189,7 +189,7 @@ class Rounded(Dense):
 
 
 @pytest.mark.usefixtures("outside")
-def test_a_policy_from_outside_is_an_equal_citizen(write: Write, tmp_path: Path) -> None:
+def test_entry_point_plugin_policy_loads_and_round_trips(write: Write, tmp_path: Path) -> None:
     scenario = load_scenario(
         write(codec="{use: rounded, digits: 3, table: {rows: 2}, book: b.csv}")
     )
@@ -216,7 +216,7 @@ def test_a_policy_from_outside_is_an_equal_citizen(write: Write, tmp_path: Path)
         ("broken", "E126", "cannot be imported (ModuleNotFoundError)"),
     ],
 )
-def test_a_policy_from_outside_is_checked_like_ours(
+def test_entry_point_plugin_policy_is_validated_like_builtin_policies(
     write: Write, codec: str, code: str, says: str
 ) -> None:
     with pytest.raises(ScenarioError) as caught:

@@ -47,27 +47,27 @@ SECURE: dict[str, Any] = {
         ({"secure_aggregation": {"k": 5}}, "E131.*needs 5 sites, but only 4"),
     ],
 )
-def test_what_would_show_single_models_is_refused(
+def test_secure_aggregation_rejects_incompatible_settings(
     change: dict[str, Any], message: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ScenarioError, match=message):
         load_scenario(write_scenario(tmp_path, SECURE, **change))
 
 
-def test_too_large_a_k_is_blamed_on_the_option_that_set_it(tmp_path: Path) -> None:
+def test_secure_aggregation_group_size_error_points_to_cli_override(tmp_path: Path) -> None:
     file = write_scenario(tmp_path, SECURE, secure_aggregation={"k": 3})
     with pytest.raises(ScenarioError, match="E131") as raised:
         load_scenario(file, ["secure_aggregation.k=10"])
     assert raised.value.where.startswith("--set")
 
 
-def test_a_default_that_is_left_out_names_its_conflict(tmp_path: Path) -> None:
+def test_preset_dropped_for_secure_aggregation_records_reason(tmp_path: Path) -> None:
     file = write_scenario(tmp_path, SECURE, method="gossip_lda")
     ((key, reason),) = load_scenario(file, method="fedavg").dropped_presets
     assert (key, "several sums" in reason) == ("knowledge", True)
 
 
-def test_a_server_strategy_does_not_inherit_that_it_needs_only_the_mean(tmp_path: Path) -> None:
+def test_fedavg_subclass_does_not_inherit_secure_aggregation_support(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Clipped(FedAvg):
         pass
@@ -78,7 +78,7 @@ def test_a_server_strategy_does_not_inherit_that_it_needs_only_the_mean(tmp_path
     assert [conflict.path for conflict in find_conflicts(changed, {})] == ["cloud"]
 
 
-def test_a_run_that_aborts_nearly_all_sums_is_degraded() -> None:
+def test_run_is_degraded_when_90_percent_of_secure_sums_abort() -> None:
     check = ExchangeCheck(lockstep=True, incidents=())
     check(SecureSumCompleted(t=0, round=0, members=3))
     for _ in range(9):
@@ -89,7 +89,7 @@ def test_a_run_that_aborts_nearly_all_sums_is_degraded() -> None:
 
 @pytest.mark.parametrize("method", ["gossip_exact", "fedavg", "gossip_lda"])
 @pytest.mark.slow_after_first
-def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(
+def test_secure_aggregation_run_counts_sums_and_matches_predicted_traffic(
     method: str, tmp_path: Path
 ) -> None:
     file = write_scenario(
@@ -110,7 +110,7 @@ def test_a_run_counts_its_sums_and_sends_what_the_plan_predicts(
 
 
 @pytest.mark.slow
-def test_ray_gives_the_digest_of_a_local_run(tmp_path: Path) -> None:
+def test_secure_aggregation_gives_same_digest_on_ray_and_locally(tmp_path: Path) -> None:
     crash = [{"kind": "crash", "twin": "ct-02", "at": 0.7, "revive_after": 0.3}]
     topology = {"use": "complete", "twins": 5}
     file = write_scenario(tmp_path, SECURE, rounds=4, topology=topology, incidents=crash)

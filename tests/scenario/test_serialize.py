@@ -1,4 +1,4 @@
-"""What the run folder keeps is the same scenario."""
+"""Test that a serialised scenario loads back unchanged."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def again(scenario: Scenario, folder: Path) -> Scenario:
     return load_scenario(path)
 
 
-def test_a_rich_scenario_is_read_back_equal(write: Write, tmp_path: Path) -> None:
+def test_complex_scenario_round_trips_through_yaml(write: Write, tmp_path: Path) -> None:
     scenario = load_scenario(write(**RICH))
     assert again(scenario, tmp_path) == scenario
 
 
-def test_a_bare_scenario_is_read_back_equal_and_spells_everything_out(
+def test_minimal_scenario_round_trips_with_defaults_written_out(
     write: Write, tmp_path: Path
 ) -> None:
     scenario = load_scenario(write())
@@ -66,13 +66,15 @@ def test_a_bare_scenario_is_read_back_equal_and_spells_everything_out(
     assert dump_scenario(again(scenario, tmp_path)) == text
 
 
-def test_a_chosen_seed_is_kept(write: Write, tmp_path: Path) -> None:
+def test_serialised_scenario_keeps_randomly_chosen_seed(write: Write, tmp_path: Path) -> None:
     scenario = load_scenario(write(seed=None))
     kept = again(scenario, tmp_path)
     assert (kept, kept.seed, kept.seed_chosen) == (scenario, scenario.seed, False)
 
 
-def test_paths_still_hold_in_another_folder(write: Write, tmp_path: Path) -> None:
+def test_serialised_scenario_paths_stay_valid_from_another_folder(
+    write: Write, tmp_path: Path
+) -> None:
     (tmp_path / "w.safetensors").touch()
     scenario = load_scenario(
         write(model="{weights: w.safetensors}", data="{use: images, path: ct, manifest: ct/m.csv}")
@@ -83,18 +85,18 @@ def test_paths_still_hold_in_another_folder(write: Write, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ["no", "010", "1e5", "1.0", "null", "0x1f", "1-2"])
-def test_names_that_look_like_something_else_survive(
+def test_scenario_name_resembling_number_or_keyword_round_trips(
     write: Write, tmp_path: Path, name: str
 ) -> None:
     scenario = load_scenario(write(name=f"'{name}'"))
     assert again(scenario, tmp_path).name == name
 
 
-def test_a_scenario_travels_by_pickle(write: Write) -> None:
+def test_scenario_round_trips_through_pickle(write: Write) -> None:
     scenario = load_scenario(write(**RICH))
     assert pickle.loads(pickle.dumps(scenario)) == scenario
 
 
-def test_a_policy_nobody_registered_cannot_be_written(write: Write) -> None:
+def test_dump_scenario_rejects_unregistered_policy(write: Write) -> None:
     with pytest.raises(ScenarioError, match=r"E126 .*codec"):
         dump_scenario(replace(load_scenario(write()), codec=object()))

@@ -1,4 +1,4 @@
-"""The three tests: all sites' patients, each site's own, and a site that nobody trains on."""
+"""Test the three test sets: pooled, per-site and held-out site."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pftl.scenario.plan import compile_plan
 from tests.scenario.conftest import Write
 
 
-def test_the_leading_metric_is_measured_on_all_tests(write: Write) -> None:
+def test_primary_metric_covers_pooled_per_site_and_held_out_test_sets(write: Write) -> None:
     file = write(data="{use: synthetic_ct, left_out_sites: [north]}")
     metrics = load_scenario(file).measured
     assert [metric.key for metric in metrics.headline] == [
@@ -24,14 +24,14 @@ def test_the_leading_metric_is_measured_on_all_tests(write: Write) -> None:
     assert load_scenario(file, ["evaluate.lead=own"]).measured.leading.key == "own_accuracy"
 
 
-def test_tests_that_cannot_be_are_refused(write: Write) -> None:
+def test_scenario_rejects_undefined_test_set_or_held_out_site_that_trains(write: Write) -> None:
     with pytest.raises(ScenarioError, match=r"E128.*no such test"):
         load_scenario(write(evaluate="{lead: left_out}"))
     with pytest.raises(ScenarioError, match=r"E128.*ct-01 is a twin"):
         load_scenario(write(data="{use: synthetic_ct, left_out_sites: [ct-01]}"))
 
 
-def test_the_plan_says_whom_the_models_are_tested_on(write: Write) -> None:
+def test_plan_reports_test_set_sizes_and_held_out_site(write: Write) -> None:
     file = write(data="{use: synthetic_ct, patients: 400, left_out_sites: [north]}")
     text = format_test_sets(compile_plan(load_scenario(file)).facts()["data"])
     assert re.findall(r"\d+", text)[:3] == ["71", "8", "9"]

@@ -1,4 +1,4 @@
-"""The key `stop`: refused where it could not decide anything."""
+"""Test validation of the early stopping section, `stop`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pftl.scenario.sections import StopSection
 from tests.scenario.conftest import Refusal, Write
 
 
-def test_it_has_a_metric_and_patience(write: Write) -> None:
+def test_early_stopping_config_parses_metric_and_patience(write: Write) -> None:
     scenario = load_scenario(write(stop="{metric: loss, patience: 3}"))
     assert scenario.stop == StopSection("loss", 3, 0.0)
 
@@ -25,7 +25,7 @@ def test_it_has_a_metric_and_patience(write: Write) -> None:
         ("{metric: accuracy, patience: 3, min_delta: -1}", "E118", "must be >= 0"),
     ],
 )
-def test_a_rule_that_cannot_work_is_refused(
+def test_early_stopping_rejects_invalid_metric_patience_or_min_delta(
     refusal: Refusal, stop: str, code: str, says: str
 ) -> None:
     error = refusal(stop=stop)
@@ -33,7 +33,7 @@ def test_a_rule_that_cannot_work_is_refused(
     assert says in str(error)
 
 
-def test_without_validation_images_it_is_refused(write: Write) -> None:
+def test_early_stopping_requires_validation_images(write: Write) -> None:
     one_patient_each = "{use: synthetic_ct, patients: 10, test: 0.2}"
     rule = "{metric: accuracy, patience: 3}"
     scenario = load_scenario(write(data=one_patient_each, stop=rule))

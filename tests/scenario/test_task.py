@@ -1,4 +1,4 @@
-"""The key `task`: what the twins learn, and what is refused beside it."""
+"""Test the `task` key and the settings that conflict with it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VOLUMES = {"data": "{use: synthetic_volumes, patients: 40}"}
 SEGMENTATION = {**VOLUMES, "task": "segmentation"}
 
 
-def test_a_task_reaches_the_plan(write: Write) -> None:
+def test_segmentation_task_plans_unet_with_dice_metric(write: Write) -> None:
     scenario = load_scenario(write(**SEGMENTATION))
     assert scenario.task == Segmentation()
     assert scenario.measured.leading.key == "dice"
@@ -28,7 +28,9 @@ def test_a_task_reaches_the_plan(write: Write) -> None:
     assert model["parameters"] == plan.layout.size
 
 
-def test_a_source_task_of_another_width_is_refused(tmp_path: Path, refusal: Refusal) -> None:
+def test_pretraining_scenario_with_different_model_width_is_rejected(
+    tmp_path: Path, refusal: Refusal
+) -> None:
     text = "rounds: 1\ntopology: {use: ring, twins: 2}\n"
     text += "data: {use: synthetic_volumes, patients: 10}\ntask: segmentation\n"
     (tmp_path / "first.yaml").write_text(text)
@@ -51,7 +53,7 @@ def test_a_source_task_of_another_width_is_refused(tmp_path: Path, refusal: Refu
         ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),
     ],
 )
-def test_what_does_not_go_together_is_refused(
+def test_scenario_rejects_settings_incompatible_with_task(
     refusal: Refusal, changes: dict[str, str], says: str
 ) -> None:
     error = refusal(**changes)

@@ -64,7 +64,7 @@ def state() -> TwinState:
 # ---------------------------------------------------------------------- the file
 
 
-def test_what_is_saved_is_loaded_and_the_newest_counts(tmp_path: Path) -> None:
+def test_checkpoint_store_loads_latest_saved_state(tmp_path: Path) -> None:
     vault = CheckpointStore(tmp_path / "deep" / "state")
     vault.save("ct-01", b"old")
     vault.save("ct-01", b"new")
@@ -73,7 +73,7 @@ def test_what_is_saved_is_loaded_and_the_newest_counts(tmp_path: Path) -> None:
     assert sorted(path.name for path in vault.folder.iterdir()) == ["a.b.state", "ct-01.state"]
 
 
-def test_a_missing_or_unreadable_state_is_e501(tmp_path: Path) -> None:
+def test_checkpoint_store_raises_on_missing_or_unreadable_file(tmp_path: Path) -> None:
     vault = CheckpointStore(tmp_path)
     (tmp_path / "ct-02.state").mkdir()
     for name in ("ct-01", "ct-02"):
@@ -81,7 +81,7 @@ def test_a_missing_or_unreadable_state_is_e501(tmp_path: Path) -> None:
             vault.load(name)
 
 
-def test_a_disk_that_refuses_is_e509_and_the_state_before_is_whole(tmp_path: Path) -> None:
+def test_failed_checkpoint_write_raises_and_keeps_previous_checkpoint(tmp_path: Path) -> None:
     vault = CheckpointStore(tmp_path)
     vault.save("ct-01", b"good")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -96,7 +96,7 @@ def test_a_disk_that_refuses_is_e509_and_the_state_before_is_whole(tmp_path: Pat
     assert vault.load("ct-01") == b"good"
 
 
-def test_a_folder_that_cannot_be_made_is_e509(tmp_path: Path) -> None:
+def test_checkpoint_store_raises_when_folder_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(CheckpointError, match="E509"):
         CheckpointStore(tmp_path / "file" / "state").save("ct-01", b"x")
@@ -117,7 +117,7 @@ while True:
 
 
 @pytest.mark.slow
-def test_a_writer_killed_at_any_moment_never_leaves_half_a_state(tmp_path: Path) -> None:
+def test_checkpoint_write_is_atomic_under_sigkill(tmp_path: Path) -> None:
     for k in (0, 2, 5):
         with subprocess.Popen(
             [sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE
@@ -131,7 +131,7 @@ def test_a_writer_killed_at_any_moment_never_leaves_half_a_state(tmp_path: Path)
         assert saved == saved[:1] * len(saved)
 
 
-def test_states_are_kept_as_often_as_asked_and_at_the_end(tmp_path: Path) -> None:
+def test_checkpoints_are_saved_at_configured_interval_and_after_last_round(tmp_path: Path) -> None:
     run = toy(rounds=5, partners=NoPartners())
     crew = Worker(run, CheckpointStore(tmp_path, every=3))
     crew.begin(["ct-01"])
@@ -145,7 +145,7 @@ def test_states_are_kept_as_often_as_asked_and_at_the_end(tmp_path: Path) -> Non
 # ---------------------------------------------------------------------- its content
 
 
-def test_a_state_survives_packing_to_the_bit() -> None:
+def test_twin_state_serialisation_round_trip_is_exact() -> None:
     before, after = state(), TwinState.from_bytes(state().to_bytes())
     assert after.to_bytes() == before.to_bytes()
     plain = (
@@ -173,7 +173,7 @@ def test_a_state_survives_packing_to_the_bit() -> None:
 @given(
     st.lists(st.sampled_from([0.0, -0.0, 1.5]), max_size=12), st.sampled_from(["<f4", "<f8", "<i2"])
 )
-def test_zeros_at_the_ends_of_an_optimisers_arrays_cost_nothing_and_come_back(
+def test_checkpoint_losslessly_compresses_zero_padding_of_optimizer_state(
     values: list[float], dtype: str
 ) -> None:
     array = np.array(values).astype(dtype)
@@ -189,7 +189,7 @@ def test_zeros_at_the_ends_of_an_optimisers_arrays_cost_nothing_and_come_back(
     assert sizes[1] < sizes[0] + 20
 
 
-def test_only_a_state_that_holds_everything_is_a_model() -> None:
+def test_reading_full_model_from_partial_checkpoint_raises() -> None:
     whole = replace(state(), size=4, ranges=((0, 4),))
     assert TwinState.from_bytes(whole.to_bytes()).vector.tolist() == [0, 1, 2, 3]
     with pytest.raises(CheckpointError, match="E502"):
@@ -198,7 +198,7 @@ def test_only_a_state_that_holds_everything_is_a_model() -> None:
 
 @settings(deadline=None, max_examples=150)
 @given(at=st.integers(0, 2000), flip=st.integers(1, 255), cut=st.integers(0, 2000))
-def test_one_changed_byte_or_a_cut_is_e502(at: int, flip: int, cut: int) -> None:
+def test_corrupt_or_truncated_twin_checkpoint_is_rejected(at: int, flip: int, cut: int) -> None:
     good = bytes(state().to_bytes())
     changed = bytearray(good)
     changed[at % len(good)] ^= flip
@@ -207,7 +207,7 @@ def test_one_changed_byte_or_a_cut_is_e502(at: int, flip: int, cut: int) -> None
             TwinState.from_bytes(damaged)
 
 
-def test_a_state_of_another_schema_is_e505() -> None:
+def test_twin_checkpoint_with_newer_schema_version_is_rejected() -> None:
     head = msgpack.packb({"secret": 1})
     schema = STATE_SCHEMA + 1
     crc = zlib.crc32(STATE_PREFIX.pack(STATE_MAGIC, 0, schema, len(head)) + head)
@@ -231,7 +231,7 @@ def begun() -> Callable[[], Twin]:
 
 
 @pytest.mark.parametrize("rounds", [0, 1, 4, 9])
-def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
+def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) -> None:
     make = begun()
     whole, first, second = make(), make(), make()
     members = {
@@ -257,7 +257,7 @@ def test_a_restored_twin_goes_on_to_the_same_bits(rounds: int) -> None:
 @pytest.mark.parametrize("aggregator", list_aggregator_cases())
 @pytest.mark.parametrize("codec", keep_fast(sorted(list_policies("codec")), "half"))
 @pytest.mark.slow_after_first
-def test_a_crash_in_which_nothing_was_lost_changes_no_bit(
+def test_twin_crash_without_message_loss_leaves_final_models_identical(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:
     """In lockstep all fit at the same time: who is back before the others send has lost no message,
@@ -277,7 +277,7 @@ def test_a_crash_in_which_nothing_was_lost_changes_no_bit(
     assert not crashed.degraded
 
 
-def test_a_frozen_backbone_is_neither_held_nor_saved_and_comes_back(tmp_path: Path) -> None:
+def test_checkpoint_omits_frozen_backbone_and_still_restores_full_model(tmp_path: Path) -> None:
     """LARGE has 40,000 elements below a head of 10,000."""
     run = toy(rounds=4, rate=0.3, task=Frozen, partners=NoPartners())
     outcome = play(run, tmp_path)
@@ -290,14 +290,14 @@ def test_a_frozen_backbone_is_neither_held_nor_saved_and_comes_back(tmp_path: Pa
     assert twin.model.values.nbytes == 4 * 10_000
 
 
-def test_a_state_that_began_with_another_model_is_e502() -> None:
+def test_restore_rejects_checkpoint_of_different_initial_model() -> None:
     one, other = toy(task=Frozen, seed=1)("ct-01"), toy(task=Frozen, seed=2)("ct-01")
     with pytest.raises(CheckpointError, match="E502"):
         other.restore(one.snapshot(), 2)
 
 
 @pytest.mark.parametrize("every", [1, 3])
-def test_a_crash_costs_the_rounds_since_the_last_saved_state(every: int, tmp_path: Path) -> None:
+def test_crashed_twin_repeats_rounds_since_last_checkpoint(every: int, tmp_path: Path) -> None:
     run = toy(rounds=8, rate=0.1, pace=Asynchronous(), incidents=[Crash("ct-03", 2.7, 1.0)])
     executor = LocalExecutor()
     first = executor.start(run, [run.names], CheckpointStore(tmp_path, every))
@@ -312,6 +312,6 @@ def test_a_crash_costs_the_rounds_since_the_last_saved_state(every: int, tmp_pat
     assert rounds == [0, 1, 2, 3, 4, *range(revived.round, 8)]
 
 
-def test_no_file_of_another_name_is_left(tmp_path: Path) -> None:
+def test_checkpoint_store_leaves_no_temporary_files(tmp_path: Path) -> None:
     play(toy(rounds=3), tmp_path)
     assert sorted(os.listdir(tmp_path)) == [f"ct-0{k}.state" for k in range(1, 9)]

@@ -33,7 +33,7 @@ with CpuSlots(Path(sys.argv[1]), 1).acquire():
 """
 
 
-def test_no_more_processes_work_at_a_time_than_there_are_places(tmp_path: Path) -> None:
+def test_cpu_slots_limit_number_of_concurrent_processes(tmp_path: Path) -> None:
     workers = [
         subprocess.Popen(
             [sys.executable, "-c", WORKER, str(tmp_path), str(k)], stdout=subprocess.PIPE, text=True
@@ -45,7 +45,7 @@ def test_no_more_processes_work_at_a_time_than_there_are_places(tmp_path: Path) 
     assert max(said) <= 2
 
 
-def test_who_dies_in_its_turn_gives_its_place_back(tmp_path: Path) -> None:
+def test_cpu_slot_is_released_when_holder_is_killed(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(tmp_path)], stdout=subprocess.PIPE, text=True
     ) as holder:
@@ -56,7 +56,7 @@ def test_who_dies_in_its_turn_gives_its_place_back(tmp_path: Path) -> None:
             pass
 
 
-def test_without_places_or_a_folder_of_ours_nobody_waits(tmp_path: Path) -> None:
+def test_cpu_slots_do_not_block_with_zero_limit_or_missing_folder(tmp_path: Path) -> None:
     for turns in (CpuSlots(tmp_path, 0), CpuSlots(tmp_path / "nowhere", 2)):
         with turns.acquire(), turns.acquire():
             pass

@@ -53,7 +53,7 @@ RUNS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("policies", RUNS.values(), ids=RUNS)
 @pytest.mark.parametrize("seeds", keep_fast([range(1), range(1, 10)], range(1)), ids=str)
 @pytest.mark.slow_after_first
-def test_shuffled_answers_and_deliveries_change_neither_events_nor_models(
+def test_local_executor_results_are_independent_of_execution_order(
     policies: dict[str, Any], seeds: range, tmp_path: Path
 ) -> None:
     run = storm(**policies)
@@ -61,11 +61,11 @@ def test_shuffled_answers_and_deliveries_change_neither_events_nor_models(
     assert {play(run, tmp_path, shuffle=seed).digest for seed in seeds} == {digest}
 
 
-def test_another_seed_is_another_run(tmp_path: Path) -> None:
+def test_different_seeds_give_different_simulation_results(tmp_path: Path) -> None:
     assert len({play(toy(seed=seed, rounds=2), tmp_path).digest for seed in range(3)}) == 3
 
 
-def test_an_executor_can_be_started_again(tmp_path: Path) -> None:
+def test_reused_local_executor_gives_same_result(tmp_path: Path) -> None:
     from tests.toys import conduct
 
     executor, run = LocalExecutor(), storm(pace=Synchronous(4.0))
@@ -75,7 +75,7 @@ def test_an_executor_can_be_started_again(tmp_path: Path) -> None:
     )
 
 
-def test_answers_carry_no_tensors(tmp_path: Path) -> None:
+def test_executor_reports_contain_no_tensor_payloads(tmp_path: Path) -> None:
     executor, run = LocalExecutor(), toy()
     executor.start(run, [run.names], CheckpointStore(tmp_path))
     executor.advance("ct-01", 1.0)
@@ -90,7 +90,7 @@ def test_answers_carry_no_tensors(tmp_path: Path) -> None:
     }
 
 
-def test_messages_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
+def test_messages_to_killed_twin_are_reported_as_lost(tmp_path: Path) -> None:
     executor, run = LocalExecutor(), toy()
     executor.start(run, [run.names], CheckpointStore(tmp_path))
     executor.kill("ct-02")
@@ -107,7 +107,7 @@ def test_messages_to_somebody_gone_are_reported_lost(tmp_path: Path) -> None:
     }
 
 
-def test_the_cloud_has_no_parameters(tmp_path: Path) -> None:
+def test_executor_raises_key_error_for_cloud_model_parameters(tmp_path: Path) -> None:
     executor, run = LocalExecutor(), storm()
     executor.start(run, [run.names], CheckpointStore(tmp_path))
     with pytest.raises(KeyError):

@@ -93,7 +93,7 @@ def something(chance: np.random.Generator, now: float) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_safe_times_are_those_of_dijkstra_whatever_changes(seed: int) -> None:
+def test_incremental_lookahead_matches_dijkstra_after_random_updates(seed: int) -> None:
     chance = np.random.default_rng(seed)
     ways = some_ways(chance)
     horizon, everybody = (
@@ -110,7 +110,7 @@ def test_safe_times_are_those_of_dijkstra_whatever_changes(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_who_is_watched_is_named_exactly_when_its_safe_time_has_passed(seed: int) -> None:
+def test_lookahead_wakes_waiting_twin_exactly_when_safe_to_advance(seed: int) -> None:
     chance = np.random.default_rng(1000 + seed)
     ways = some_ways(chance)
     horizon, everybody = (
@@ -138,7 +138,7 @@ def test_who_is_watched_is_named_exactly_when_its_safe_time_has_passed(seed: int
             del waiting[name]
 
 
-def test_one_who_moves_on_a_large_ring_concerns_its_neighbours_only() -> None:
+def test_lookahead_update_on_large_ring_affects_only_neighbours() -> None:
     count = 1000
     web = LookaheadGraph([[((i - 1) % count, 0.1), ((i + 1) % count, 0.1)] for i in range(count)])
     for i in range(count):
@@ -150,7 +150,7 @@ def test_one_who_moves_on_a_large_ring_concerns_its_neighbours_only() -> None:
     assert web.recompute() == []
 
 
-def test_who_says_the_same_again_changes_nothing() -> None:
+def test_lookahead_update_is_idempotent() -> None:
     web = LookaheadGraph([[(1, 0.5)], [(0, 0.5)]])
     web.update(0, 1.0, 0.5)
     assert web.recompute() == [1]
@@ -160,7 +160,7 @@ def test_who_says_the_same_again_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_least_of_many_is_the_least_whatever_was_set(seed: int) -> None:
+def test_indexed_heap_returns_minimum_after_random_updates(seed: int) -> None:
     chance, least, values = np.random.default_rng(seed), IndexedHeap(), dict[str, float]()
     for _ in range(400):
         name, value = (
@@ -183,9 +183,7 @@ def test_the_least_of_many_is_the_least_whatever_was_set(seed: int) -> None:
     ids=lambda p: type(p).__name__,
 )
 @pytest.mark.parametrize("cloud", [False, True])
-def test_everybody_reaches_exactly_those_the_topology_allows_at_the_links_latency(
-    policy: Any, cloud: bool
-) -> None:
+def test_reachability_matches_topology_and_link_latencies(policy: Any, cloud: bool) -> None:
     topology = policy.build(1)
     simulated_network = SimulatedNetwork(
         topology, Link(latency=0.3), cloud_link=Link(latency=0.7) if cloud else None
@@ -207,7 +205,7 @@ def test_everybody_reaches_exactly_those_the_topology_allows_at_the_links_latenc
         )
 
 
-def test_a_complete_graph_with_one_slower_link_is_no_crowd() -> None:
+def test_reachability_keeps_per_link_latency_when_complete_graph_has_slow_link() -> None:
     topology = Complete(4).build(1)
     topology.links["ct-01", "ct-02"] = LinkOverride(latency=9.0)  # type: ignore[index]
     ways = compute_reachability(SimulatedNetwork(topology, Link(latency=0.3)), topology.names)

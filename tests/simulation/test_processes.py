@@ -17,7 +17,7 @@ FORKING = (
 )
 
 
-def test_who_starts_processes_all_the_time_ends_with_every_one_of_them() -> None:
+def test_kill_process_tree_kills_all_children_of_continuously_forking_process() -> None:
     with subprocess.Popen([sys.executable, "-S", "-c", FORKING]) as restless:
         until = time.monotonic() + 30
         while len(processes.find_descendants(restless.pid)) < 3 and time.monotonic() < until:

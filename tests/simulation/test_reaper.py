@@ -64,12 +64,12 @@ def is_alive(pid: int) -> bool:
     return psutil.pid_exists(pid) and processes.is_process_alive(psutil.Process(pid))
 
 
-def test_what_a_killed_process_has_started_is_ended_and_its_folder_removed(tmp_path: Path) -> None:
+def test_reaper_kills_children_and_removes_temp_folder_after_sigkill(tmp_path: Path) -> None:
     wait_until_gone(drive(tmp_path, "kill"), QUICK)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["in", "out"]
 
 
-def test_the_reaper_of_a_process_that_ends_normally_does_nothing(tmp_path: Path) -> None:
+def test_reaper_does_not_clean_up_after_normal_exit(tmp_path: Path) -> None:
     driver, reaper, child = drive(tmp_path, "exit")
     assert not is_alive(driver)
     assert not is_alive(reaper)
@@ -79,7 +79,7 @@ def test_the_reaper_of_a_process_that_ends_normally_does_nothing(tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_the_runs_of_a_comparison_that_is_killed_end_too(
+def test_killing_compare_command_terminates_child_runs(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     data = {**STORM["data"], "cache": str(synthetic_cache)}
@@ -116,7 +116,7 @@ MOMENTS = [
 
 
 @pytest.mark.parametrize(("moment", "arguments"), MOMENTS)
-def test_nothing_is_left_of_a_run_that_is_killed(
+def test_killed_run_leaves_no_processes_or_temporary_files(
     moment: str, arguments: tuple[str, ...], tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     changes: dict[str, Any] = {

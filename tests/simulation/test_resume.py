@@ -66,7 +66,9 @@ def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None =
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.slow_after_first
-def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_path: Path) -> None:
+def test_repeatedly_resumed_run_matches_uninterrupted_run(
+    policy: str, steps: int, tmp_path: Path
+) -> None:
     run = storm(**POLICIES[policy])
     undisturbed = play(run, tmp_path / "undisturbed")
     restarted = play_with_restarts(run, tmp_path, steps, shuffle=steps)
@@ -75,7 +77,7 @@ def test_a_run_with_restarts_ends_like_one_without(policy: str, steps: int, tmp_
     assert restarted.degraded == undisturbed.degraded
 
 
-def test_tree_resumes_in_the_middle_of_a_sweep(tmp_path: Path) -> None:
+def test_tree_aggregation_resumes_mid_round_with_identical_result(tmp_path: Path) -> None:
     run = toy(rounds=2, rate=0.2, pace=Synchronous(4.0), exchange=SpanningTree())
     assert play_with_restarts(run, tmp_path, 7).digest == play(run, tmp_path / "whole").digest
 
@@ -102,7 +104,7 @@ class DelayingExchange(PlainExchange):
         self.last = saved
 
 
-def test_own_exchange_resumes_with_its_own_dataclass(
+def test_custom_exchange_policy_state_survives_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Toy, "build_exchange", lambda _, twin: DelayingExchange(twin))
@@ -110,7 +112,7 @@ def test_own_exchange_resumes_with_its_own_dataclass(
     assert play_with_restarts(run, tmp_path, 5).digest == play(run, tmp_path / "whole").digest
 
 
-def test_worker_loads_its_members_without_the_state_types_of_others(
+def test_worker_restores_one_twin_without_state_classes_of_other_twins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def build_exchange(_: Toy, twin: Twin) -> PlainExchange:
@@ -138,7 +140,9 @@ def test_worker_loads_its_members_without_the_state_types_of_others(
     ids=["repaired", "upgraded", "asynchronous"],
 )
 @pytest.mark.slow
-def test_devices_and_arriving_studies_continue_too(run: Toy, tmp_path: Path) -> None:
+def test_resumed_run_with_scanners_and_study_arrivals_matches_uninterrupted_run(
+    run: Toy, tmp_path: Path
+) -> None:
     undisturbed = play(run, tmp_path / "undisturbed")
     restarted = play_with_restarts(run, tmp_path, 41)
     assert restarted.events == undisturbed.events

@@ -106,7 +106,7 @@ class Frail(LocalExecutor):
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0, 1, 2], 0))
-def test_no_message_ever_arrives_in_its_receivers_past(
+def test_scheduler_never_advances_receiver_past_undelivered_message(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
     for run in (storm(pace=pace), storm(pace=pace, aggregator=PushSum(), partners=OneWay(2))):
@@ -117,13 +117,13 @@ def test_no_message_ever_arrives_in_its_receivers_past(
         )
 
 
-def test_all_fits_of_a_round_may_run_at_once(tmp_path: Path) -> None:
+def test_scheduler_runs_local_training_of_all_twins_concurrently(tmp_path: Path) -> None:
     executor = Watched(shuffle=np.random.default_rng(0))
     conduct(toy(Complete(twins=6).build(1)), executor, tmp_path)
     assert executor.busiest == 6
 
 
-def test_unequal_scanners_do_not_take_turns(tmp_path: Path) -> None:
+def test_scheduler_runs_fast_twins_concurrently_with_slow_twin(tmp_path: Path) -> None:
     """While the slow hub fits, its fast leaves go on."""
     executor = Watched(shuffle=np.random.default_rng(0))
     run = toy(
@@ -136,7 +136,7 @@ def test_unequal_scanners_do_not_take_turns(tmp_path: Path) -> None:
     assert executor.busiest >= 4
 
 
-def test_twins_without_links_between_them_never_wait(tmp_path: Path) -> None:
+def test_scheduler_needs_minimal_steps_for_non_communicating_twins(tmp_path: Path) -> None:
     class Counted(Watched):
         calls = 0
 
@@ -149,13 +149,13 @@ def test_twins_without_links_between_them_never_wait(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("latency", [0.0, 1e-9, 0.05, 300.0])
-def test_time_goes_on_whatever_the_latency(latency: float, tmp_path: Path) -> None:
+def test_simulation_finishes_with_zero_tiny_or_huge_latency(latency: float, tmp_path: Path) -> None:
     outcome = play(toy(rounds=3, link=Link(latency=latency), pace=Synchronous(1000.0)), tmp_path)
     assert len(outcome.of(facts.TwinDone)) == 8
     assert outcome.events[-1].t == pytest.approx(3 * (0.5 + latency), rel=0.01)
 
 
-def test_who_can_never_go_on_is_named() -> None:
+def test_scheduler_deadlock_error_names_blocked_twins() -> None:
     run = toy(Ring(names=("a", "b")).build(1))
     stuck = [
         StepResult(
@@ -178,7 +178,7 @@ def test_who_can_never_go_on_is_named() -> None:
 
 
 @PACES
-def test_events_leave_in_the_order_of_time_and_name(pace: Any, tmp_path: Path) -> None:
+def test_scheduler_emits_events_sorted_by_time_and_twin(pace: Any, tmp_path: Path) -> None:
     events = play(storm(pace=pace), tmp_path, shuffle=3).events
     assert [(event.t, event.twin) for event in events] == sorted(
         (event.t, event.twin) for event in events
@@ -186,7 +186,7 @@ def test_events_leave_in_the_order_of_time_and_name(pace: Any, tmp_path: Path) -
 
 
 @PACES
-def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: Path) -> None:
+def test_scheduler_streams_events_instead_of_buffering_until_end(pace: Any, tmp_path: Path) -> None:
     """Not all at the end: the live view lives from it."""
     run = toy(rounds=10, pace=pace)
     executor = LocalExecutor()
@@ -199,7 +199,7 @@ def test_events_leave_as_soon_as_nothing_earlier_can_come(pace: Any, tmp_path: P
 
 @PACES
 @pytest.mark.parametrize("after", keep_fast([1, 7, 40, 90], 40))
-def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
+def test_interrupted_run_emits_prefix_of_full_event_stream(
     pace: Any, after: int, tmp_path: Path
 ) -> None:
     class Interrupted(LocalExecutor):
@@ -228,7 +228,7 @@ def test_an_interrupted_run_told_the_beginning_of_the_whole_one(
     assert len(told) <= len(whole)
 
 
-def test_incidents_are_told_when_they_begin_and_end_and_not_after_the_run(tmp_path: Path) -> None:
+def test_scheduler_emits_incident_start_and_end_only_within_run(tmp_path: Path) -> None:
     incidents = [
         Outage("ct-02", 1.0, 2.0),
         Partition((("ct-03",),), 1.5, None),
@@ -244,7 +244,7 @@ def test_incidents_are_told_when_they_begin_and_end_and_not_after_the_run(tmp_pa
     )
 
 
-def test_the_timeline_becomes_events_of_plain_sentences() -> None:
+def test_incident_timeline_converts_to_start_and_end_events() -> None:
     run = toy(incidents=[Outage("ct-02", 1.0, 2.0), Crash("ct-03", 4.0)])
     told = incident_events(run.simulated_network.timeline())
     assert [(type(event).__name__, event.t) for event in told] == [
@@ -260,7 +260,7 @@ def test_the_timeline_becomes_events_of_plain_sentences() -> None:
 
 
 @PACES
-def test_a_scripted_crash_is_no_degradation_and_everybody_finishes(
+def test_scripted_crash_does_not_degrade_run_and_all_twins_finish(
     pace: Any, tmp_path: Path
 ) -> None:
     run = toy(
@@ -284,7 +284,7 @@ def test_a_scripted_crash_is_no_degradation_and_everybody_finishes(
     ] == [(name, 10) for name in run.settings.everyone]
 
 
-def test_messages_from_before_a_crash_are_refused_once_the_new_incarnation_was_heard(
+def test_pre_crash_messages_are_rejected_after_sender_restarts(
     tmp_path: Path,
 ) -> None:
     link = Link(latency=0.05, jitter=8.0)
@@ -302,7 +302,7 @@ def test_messages_from_before_a_crash_are_refused_once_the_new_incarnation_was_h
     check_history(outcome, run)
 
 
-def test_a_twin_that_is_done_does_not_crash(tmp_path: Path) -> None:
+def test_crash_scheduled_after_twin_finishes_is_ignored(tmp_path: Path) -> None:
     outcome = play(toy(rounds=2, incidents=[Crash("ct-03", 500.0)]), tmp_path)
     assert not outcome.of(facts.Crashed)
 
@@ -312,7 +312,7 @@ def test_a_twin_that_is_done_does_not_crash(tmp_path: Path) -> None:
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast(range(4), 0))
-def test_who_dies_is_revived_and_the_run_is_degraded(
+def test_scheduler_restarts_dead_twin_and_marks_run_degraded(
     pace: Any, shuffle: int, tmp_path: Path
 ) -> None:
     run = toy(rounds=10, rate=0.1, pace=pace, link=Link(jitter=0.2, loss=0.05))
@@ -332,7 +332,9 @@ def test_who_dies_is_revived_and_the_run_is_degraded(
 
 
 @PACES
-def test_who_dies_again_and_again_is_lost_and_the_others_finish(pace: Any, tmp_path: Path) -> None:
+def test_scheduler_drops_twin_after_max_restarts_and_others_finish(
+    pace: Any, tmp_path: Path
+) -> None:
     run = toy(rounds=6, pace=pace)
     outcome = conduct(run, Frail({"ct-03": range(3, 99)}), tmp_path)
     assert [event.incarnation for event in outcome.of(facts.Crashed)] == list(
@@ -347,7 +349,7 @@ def test_who_dies_again_and_again_is_lost_and_the_others_finish(pace: Any, tmp_p
     assert "ct-03" not in outcome.vectors
 
 
-def test_who_cannot_be_revived_is_lost_at_once(tmp_path: Path) -> None:
+def test_scheduler_drops_dead_twin_without_checkpoint(tmp_path: Path) -> None:
     outcome = conduct(
         toy(rounds=6, pace=Synchronous(3.0)),
         Frail({"ct-03": [5], "ct-08": [7]}, revivable=False),
@@ -365,7 +367,9 @@ def test_who_cannot_be_revived_is_lost_at_once(tmp_path: Path) -> None:
     [{"ct-03": [1]}, {f"ct-0{k}": [3 + k % 3] for k in range(1, 9)}, {"cloud": [2, 4]}],
     ids=["first", "all", "cloud"],
 )
-def test_whoever_dies_the_run_ends(deaths: dict[str, Sequence[int]], tmp_path: Path) -> None:
+def test_run_finishes_after_crash_of_one_twin_all_twins_or_cloud(
+    deaths: dict[str, Sequence[int]], tmp_path: Path
+) -> None:
     run = storm(pace=Synchronous(4.0), partners=RandomNeighbours(1))
     outcome = conduct(run, Frail(deaths), tmp_path)
     assert len(outcome.of(facts.TwinDone)) == 8
@@ -374,9 +378,7 @@ def test_whoever_dies_the_run_ends(deaths: dict[str, Sequence[int]], tmp_path: P
 
 
 @PACES
-def test_a_death_at_any_moment_the_last_round_too_does_not_turn_time_back(
-    pace: Any, tmp_path: Path
-) -> None:
+def test_event_times_stay_monotonic_when_twin_dies_at_any_step(pace: Any, tmp_path: Path) -> None:
     died = set()
     for moment in range(1, 16):
         run = toy(Ring(twins=4).build(1), rounds=3, speeds={"ct-01": 0.4, "ct-02": 2.0}, pace=pace)
@@ -388,14 +390,14 @@ def test_a_death_at_any_moment_the_last_round_too_does_not_turn_time_back(
     assert len(died) >= 3
 
 
-def test_every_twin_dead_for_good_ends_the_run(tmp_path: Path) -> None:
+def test_run_terminates_when_all_twins_are_permanently_lost(tmp_path: Path) -> None:
     run: Toy = toy(Ring(twins=3).build(1), rounds=3)
     outcome = conduct(run, Frail(dict.fromkeys(run.names, (2,)), revivable=False), tmp_path)
     assert len(outcome.of(facts.TwinLost)) == 3
     assert outcome.vectors == {}
 
 
-def test_a_loss_is_told_even_if_an_incident_was_due_between_the_others_end_and_it(
+def test_twin_lost_after_others_finish_is_reported_despite_pending_incident(
     tmp_path: Path,
 ) -> None:
     run = toy(
@@ -416,7 +418,7 @@ def test_a_loss_is_told_even_if_an_incident_was_due_between_the_others_end_and_i
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0], 0))
 @pytest.mark.slow_after_first
-def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
+def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
     """A slow twin holds back the events of all others.
@@ -462,7 +464,7 @@ def test_who_is_far_ahead_waits_when_too_many_events_are_held_back(
 @PACES
 @pytest.mark.parametrize("shape", keep_fast(["ring", "epidemic"], "ring"))
 @pytest.mark.slow
-def test_the_work_per_event_does_not_grow_with_the_number_of_twins(
+def test_scheduler_cost_per_event_is_independent_of_twin_count(
     pace: Any, shape: str, tmp_path: Path
 ) -> None:
     """Counted in calls of the scheduler's functions, not in time."""

@@ -24,7 +24,7 @@ from tests.toys import toy
 
 
 @pytest.mark.parametrize("pace", [Synchronous(3.0), Asynchronous()], ids=str)
-def test_local_training_is_told_of_before_it_is_computed_and_when_that_is_changes_nothing(
+def test_worker_gives_same_result_for_eager_and_deferred_training(
     pace: Any, tmp_path: Path
 ) -> None:
     told = []
@@ -51,7 +51,7 @@ def test_local_training_is_told_of_before_it_is_computed_and_when_that_is_change
 
 
 @pytest.mark.parametrize(("members", "told"), [(2, RoundDone), (4, TrainingStarted)])
-def test_local_training_is_computed_at_once_only_if_those_of_its_whole_worker_are_short(
+def test_worker_trains_inline_only_when_total_training_time_is_short(
     members: int, told: type[Event], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # local training takes a second

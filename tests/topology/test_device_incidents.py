@@ -68,12 +68,14 @@ IDS = [incident.kind for incident, _ in SENTENCES]
 
 
 @pytest.mark.parametrize(("incident", "sentence"), SENTENCES, ids=IDS)
-def test_every_incident_is_one_plain_sentence(incident: DeviceIncident, sentence: str) -> None:
+def test_scanner_incident_has_human_readable_description(
+    incident: DeviceIncident, sentence: str
+) -> None:
     assert incident.describe() == sentence
 
 
 @pytest.mark.parametrize(("incident", "sentence"), SENTENCES, ids=IDS)
-def test_every_incident_is_one_that_a_device_can_live_through(
+def test_every_scanner_incident_converts_to_simulator_fault(
     incident: DeviceIncident, sentence: str
 ) -> None:
     (fault,) = incident.to_seconds(60.0).effects()
@@ -82,7 +84,7 @@ def test_every_incident_is_one_that_a_device_can_live_through(
     assert all(trouble[name] == value for name, value in fault.params.items())
 
 
-def test_the_incidents_are_those_a_device_knows_with_the_same_parameters() -> None:
+def test_scanner_incident_types_and_parameters_match_simulator_fault_kinds() -> None:
     # an outage is the twin's, its scanner goes on
     assert {cls.kind for cls in CLASSES} == FAULT_KINDS.keys() - {"outage"}
     assert {
@@ -96,7 +98,7 @@ def test_the_incidents_are_those_a_device_knows_with_the_same_parameters() -> No
             assert own[name] is not MISSING or default in (None, {}), (cls.kind, name)
 
 
-def test_device_days_become_virtual_seconds() -> None:
+def test_incident_times_convert_from_days_to_simulated_seconds() -> None:
     drift = HuDrift(A, day=30, until_day=40.5, rate=0.5)
     assert drift.to_seconds(3600.0) == HuDrift(A, 108_000, 145_800, rate=0.5)
     assert drift.to_seconds(3600.0).time_span() == (108_000, 145_800)
@@ -111,7 +113,7 @@ def test_device_days_become_virtual_seconds() -> None:
         drift.time_span()
 
 
-def test_the_effect_says_what_and_how_much() -> None:
+def test_scanner_incident_yields_fault_with_kind_times_and_parameters() -> None:
     assert RingArtefact(A, 5, 9, hu=6, channels=3).effects() == (
         DeviceFault(A, "ring", 5, 9, {"hu": 6, "eps": 0.0, "channels": 3}),
     )
@@ -133,7 +135,7 @@ WRONG: list[tuple[type[DeviceIncident], dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("cls", "given", "code"), WRONG)
-def test_times_and_amounts_that_contradict_each_other_are_refused(
+def test_scanner_incident_rejects_missing_or_conflicting_parameters(
     cls: type[DeviceIncident], given: dict[str, Any], code: str
 ) -> None:
     with pytest.raises(ScenarioError, match=code):

@@ -35,7 +35,7 @@ def draw(tmp_path: Path) -> Path:
     return tmp_path / "net.graphml"
 
 
-def test_the_regional_network_has_twelve_hospitals_in_three_regions() -> None:
+def test_bundled_regional_topology_has_twelve_hospitals_in_three_regions() -> None:
     topology = read_graphml(str(REGIONAL))
     assert topology.names == tuple(f"ct-{i:02d}" for i in range(1, 13))
     assert len(set(topology.groups.values())) == 3
@@ -48,7 +48,7 @@ def test_the_regional_network_has_twelve_hospitals_in_three_regions() -> None:
         assert own.bandwidth != Link().bandwidth
 
 
-def test_edge_values_override_the_common_link_and_the_rest_stays(draw: Path) -> None:
+def test_graphml_edge_attributes_override_only_given_link_defaults(draw: Path) -> None:
     draw.write_text(
         drawn(
             NODES
@@ -65,7 +65,7 @@ def test_edge_values_override_the_common_link_and_the_rest_stays(draw: Path) -> 
 
 
 @pytest.mark.parametrize("scope", ['for="edge"', 'for="all"', ""])
-def test_the_default_of_a_key_holds_where_no_value_is_given(draw: Path, scope: str) -> None:
+def test_graphml_key_default_applies_when_value_is_missing(draw: Path, scope: str) -> None:
     keys = (
         f'<key id="j" {scope} attr.name="jitter" attr.type="double"><default>0.5</default></key>'
         '<key id="r" for="node" attr.name="region" attr.type="string"><default>west</default></key>'
@@ -77,26 +77,26 @@ def test_the_default_of_a_key_holds_where_no_value_is_given(draw: Path, scope: s
     assert topology.groups == dict.fromkeys("abc", "west")
 
 
-def test_an_empty_default_names_no_region(draw: Path) -> None:
+def test_graphml_empty_region_default_creates_no_groups(draw: Path) -> None:
     key = '<key id="r" for="node" attr.name="region" attr.type="string"><default/></key>'
     draw.write_text(drawn(NODES + CHAIN).replace(HEAD, HEAD + key))
     assert read_graphml(str(draw)).groups == {}
 
 
-def test_an_edge_that_is_drawn_again_keeps_no_earlier_value(draw: Path) -> None:
+def test_graphml_duplicate_edge_discards_earlier_attributes(draw: Path) -> None:
     earlier = '<edge source="b" target="a"><data key="l">9</data></edge>'
     draw.write_text(drawn(NODES + earlier + CHAIN))
     assert read_graphml(str(draw)).links == {}
 
 
-def test_an_integer_beyond_all_floats_is_out_of_range(draw: Path) -> None:
+def test_graphml_rejects_integer_too_large_for_float(draw: Path) -> None:
     edge = f'<edge source="a" target="c"><data key="w">{10**400}</data></edge>'
     draw.write_text(drawn(NODES + CHAIN + edge))
     with pytest.raises(P2pftlError, match="E212"):
         read_graphml(str(draw))
 
 
-def test_a_directed_drawing_with_all_opposites_is_undirected_with_links_by_direction(
+def test_symmetric_directed_graphml_becomes_undirected_with_per_direction_latency(
     draw: Path,
 ) -> None:
     there = (
@@ -110,7 +110,7 @@ def test_a_directed_drawing_with_all_opposites_is_undirected_with_links_by_direc
     assert topology.links["b", "a"].latency == 0.2
 
 
-def test_a_directed_cycle_stays_directed(draw: Path) -> None:
+def test_graphml_directed_cycle_stays_directed(draw: Path) -> None:
     draw.write_text(drawn(NODES + CHAIN + '<edge source="c" target="a"/>', directed=True))
     topology = read_graphml(str(draw))
     assert topology.directed
@@ -122,7 +122,7 @@ def test_a_directed_cycle_stays_directed(draw: Path) -> None:
     ) == (("b",), ("c",), ("b", "c"))
 
 
-def test_names_come_from_the_name_attribute_where_all_nodes_have_one(draw: Path) -> None:
+def test_graphml_twin_names_come_from_node_name_attribute(draw: Path) -> None:
     nodes = "".join(f'<node id="n{i}"><data key="n">site-{i}</data></node>' for i in range(3))
     draw.write_text(
         drawn(nodes + CHAIN.replace('"a"', '"n0"').replace('"b"', '"n1"').replace('"c"', '"n2"'))
@@ -130,7 +130,7 @@ def test_names_come_from_the_name_attribute_where_all_nodes_have_one(draw: Path)
     assert read_graphml(str(draw)).names == ("site-0", "site-1", "site-2")
 
 
-def test_a_duplicate_edge_is_noted_with_both_lines_and_the_last_counts(draw: Path) -> None:
+def test_graphml_duplicate_edge_warns_with_line_numbers_and_last_wins(draw: Path) -> None:
     draw.write_text(
         drawn(NODES + CHAIN + '\n<edge source="b" target="a"><data key="l">0.5</data></edge>')
     )
@@ -141,12 +141,12 @@ def test_a_duplicate_edge_is_noted_with_both_lines_and_the_last_counts(draw: Pat
     assert topology.links["a", "b"].latency == 0.5
 
 
-def test_a_misspelt_attribute_is_noted(draw: Path) -> None:
+def test_graphml_misspelled_attribute_warns_with_suggestion(draw: Path) -> None:
     draw.write_text(drawn(NODES + CHAIN.replace('"b"/>', '"b"><data key="x">1</data></edge>', 1)))
     assert "latency?" in read_graphml(str(draw)).notes[0]
 
 
-def test_a_disconnected_drawing_is_allowed_if_the_scenario_says_so(draw: Path) -> None:
+def test_disconnected_graphml_is_accepted_when_explicitly_allowed(draw: Path) -> None:
     draw.write_text(drawn(NODES))
     assert read_graphml(str(draw), disconnected=True).possible_neighbours("a") == ()
 
@@ -208,7 +208,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("what", BAD)
-def test_bad_drawings_are_refused_with_code_and_line(what: str, draw: Path) -> None:
+def test_invalid_graphml_is_rejected_with_error_code_and_line(what: str, draw: Path) -> None:
     text, code, line = BAD[what]
     draw.write_text(text)
     with pytest.raises(P2pftlError) as caught:
@@ -218,7 +218,7 @@ def test_bad_drawings_are_refused_with_code_and_line(what: str, draw: Path) -> N
     assert "\n" not in str(caught.value)
 
 
-def test_bad_files_are_refused(tmp_path: Path) -> None:
+def test_graphml_reader_rejects_missing_oversized_or_binary_file(tmp_path: Path) -> None:
     (tmp_path / "north.graphml").write_text("x")
     big = tmp_path / "big.graphml"
     big.write_bytes(b" " * 10_000_001)
@@ -236,12 +236,12 @@ def test_bad_files_are_refused(tmp_path: Path) -> None:
         assert caught.value.code == "E211"
 
 
-def test_deeply_nested_xml_does_not_crash(draw: Path) -> None:
+def test_graphml_reader_handles_deeply_nested_xml(draw: Path) -> None:
     draw.write_text(drawn(NODES + CHAIN + "<desc>" + "<b>" * 50_000 + "</b>" * 50_000 + "</desc>"))
     assert len(read_graphml(str(draw)).names) == 3
 
 
-def test_too_many_twins_are_refused(draw: Path) -> None:
+def test_graphml_reader_rejects_too_many_nodes(draw: Path) -> None:
     draw.write_text(drawn("".join(f'<node id="n{i}"/>' for i in range(10_001))))
     with pytest.raises(P2pftlError, match="E209"):
         read_graphml(str(draw))

@@ -57,19 +57,19 @@ SENTENCES = [
 
 
 @pytest.mark.parametrize(("incident", "sentence"), SENTENCES, ids=lambda value: str(value)[:30])
-def test_every_incident_is_one_plain_sentence(incident: Incident, sentence: str) -> None:
+def test_network_incident_has_human_readable_description(incident: Incident, sentence: str) -> None:
     assert incident.describe() == sentence
     assert incident.time_span()[0] <= incident.time_span()[1]
 
 
-def test_every_registered_incident_is_covered_here() -> None:
+def test_every_registered_incident_type_has_description_test_case() -> None:
     assert {type(incident) for incident, _ in SENTENCES} | CLASSES == {
         find_policy("incident", name) for name in list_policies("incident")
     }
     assert all(find_policy("incident", name).kind == name for name in list_policies("incident"))
 
 
-def test_without_until_an_incident_lasts_for_ever() -> None:
+def test_outage_without_end_time_lasts_forever() -> None:
     assert Outage(A, 5).time_span() == (5, math.inf)
     assert Crash(A, 5, 2).time_span() == (5, 7)
     assert Join(A, 5).time_span() == (5, 5)
@@ -92,7 +92,7 @@ GOOD: tuple[Incident, ...] = (
 )
 
 
-def test_a_sensible_timeline_passes() -> None:
+def test_incident_validation_accepts_consistent_timeline() -> None:
     check_incidents(GOOD, RING, cloud=True)
 
 
@@ -122,23 +122,25 @@ BAD: list[tuple[tuple[Incident, ...], str, str]] = [
 
 
 @pytest.mark.parametrize(("incidents", "code", "says"), BAD, ids=lambda value: str(value)[:40])
-def test_contradictions_are_refused(incidents: tuple[Incident, ...], code: str, says: str) -> None:
+def test_incident_validation_rejects_contradictory_timeline(
+    incidents: tuple[Incident, ...], code: str, says: str
+) -> None:
     with pytest.raises(ScenarioError, match=says) as caught:
         check_incidents(incidents, RING, cloud=False)
     assert caught.value.code == code
 
 
-def test_the_cloud_has_no_scanner() -> None:
+def test_scanner_incident_on_cloud_server_is_rejected() -> None:
     for incident in (SlowScanner("cloud", 1), HuDrift("cloud", 1)):
         with pytest.raises(ScenarioError, match="no scanner"):
             check_incidents((incident,), RING, cloud=True)
 
 
-def test_in_a_graph_that_changes_any_pair_may_be_cut() -> None:
+def test_dynamic_topology_allows_link_cut_between_any_pair() -> None:
     check_incidents((CutLink((A, D), 1),), Epidemic(2, 6).build(0), cloud=False)
 
 
-def test_absences_switch_the_same_share_of_the_twins_off_at_any_time() -> None:
+def test_random_absences_keep_constant_fraction_of_twins_offline() -> None:
     names, absences = Ring(20).build(0).names, Absences(0.25, length=2.0, until=101.0, at=1.0)
     outages = draw_absences([Join(A, 3), absences], names, seed=1)[1:]
     for t in (1.0, 50.5, 100.9):
@@ -149,11 +151,11 @@ def test_absences_switch_the_same_share_of_the_twins_off_at_any_time() -> None:
     assert draw_absences([absences], names, seed=2) != outages
 
 
-def test_a_share_between_two_numbers_of_twins_is_met_on_average() -> None:
+def test_random_absences_meet_non_integer_offline_count_on_average() -> None:
     outages = draw_absences([Absences(0.3, 1.0, 1000.0)], RING.names, seed=3)
     assert sum(one.until - one.at for one in outages) / 6000 == pytest.approx(0.3, abs=0.02)
 
 
-def test_too_many_absences_are_refused() -> None:
+def test_random_absences_reject_excessive_number_of_intervals() -> None:
     with pytest.raises(ScenarioError, match=r"E1.* 1000 "):
         Absences(0.3, 0.01, 1000.0)

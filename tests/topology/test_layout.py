@@ -21,7 +21,7 @@ from p2pftl.topology.topologies import Clusters, Grid, Line, Regular, Ring, Star
     ],
     ids=str,
 )
-def test_positions_are_distinct_repeatable_and_in_the_unit_square(policy: Any) -> None:
+def test_graph_layout_positions_are_distinct_deterministic_and_in_unit_square(policy: Any) -> None:
     topology = policy.build(1)
     positions = compute_positions(topology)
     assert positions == compute_positions(policy.build(1))
@@ -33,14 +33,16 @@ def test_positions_are_distinct_repeatable_and_in_the_unit_square(policy: Any) -
 @pytest.mark.parametrize(
     ("policy", "length"), [(Ring(4), 0.5**0.5), (Star(9), 0.5), (Grid(3, 4), 1 / 3)], ids=str
 )
-def test_links_of_a_symmetric_topology_have_one_length(policy: Any, length: float) -> None:
+def test_graph_layout_gives_symmetric_topology_equal_edge_lengths(
+    policy: Any, length: float
+) -> None:
     topology = policy.build(1)
     positions = compute_positions(topology)
     for a, b in topology.graph().edges:
         assert math.dist(positions[a], positions[b]) == pytest.approx(length, rel=1e-5)
 
 
-def test_clusters_are_drawn_apart() -> None:
+def test_graph_layout_separates_clusters() -> None:
     topology = Clusters(4, 3).build(1)
     positions, within, between = compute_positions(topology), [], []
     for a, b in combinations(topology.names, 2):

@@ -71,7 +71,7 @@ links = st.builds(
     st.floats(1, 100),
     seconds,
 )
-def test_no_message_is_earlier_than_fastest_and_no_second_earlier_than_the_first(
+def test_message_delay_stays_within_bounds_and_duplicate_arrives_after_original(
     link: Link, sent: float, size: int, round: int, seq: int, factor: float, at: float
 ) -> None:
     w = simulated_network(SlowLink((A, B), at, None, factor), link=link)
@@ -93,7 +93,7 @@ def test_no_message_is_earlier_than_fastest_and_no_second_earlier_than_the_first
     assert transit.duplicate_arrives is None or transit.duplicate_arrives > transit.arrives
 
 
-def test_draws_depend_on_their_message_alone() -> None:
+def test_link_randomness_depends_only_on_seed_and_message_id() -> None:
     jittery = Link(latency=1, jitter=1, duplication=0.3)
     w = simulated_network(link=jittery)
     alone = w.simulate_transmission(A, B, 5.0, 100, 3, 1)
@@ -110,7 +110,7 @@ def test_draws_depend_on_their_message_alone() -> None:
     assert len(others) == 8
 
 
-def test_loss_and_duplication_have_the_stated_rates_and_jitter_is_uniform() -> None:
+def test_link_loss_duplication_and_jitter_match_configured_values() -> None:
     w = simulated_network(
         link=Link(latency=1, bandwidth=1e9, jitter=2, loss=0.2, duplication=0.1, timeout=0)
     )
@@ -123,25 +123,25 @@ def test_loss_and_duplication_have_the_stated_rates_and_jitter_is_uniform() -> N
     assert 2.98 < max(came) < 3.0 + 1e-6
 
 
-def test_transit_is_latency_plus_size_over_bandwidth() -> None:
+def test_transit_time_equals_latency_plus_size_over_bandwidth() -> None:
     assert send(simulated_network(), 10.0, size=50) == 11.5
 
 
-def test_a_slow_link_takes_its_factor_both_ways_while_it_lasts() -> None:
+def test_slow_link_multiplies_delay_in_both_directions_while_active() -> None:
     w = simulated_network(SlowLink((A, B), 10, 20, 3), SlowLink((B, A), 15, 30, 2))
     assert [send(w, t) for t in (9.0, 10.0, 15.0, 20.0, 30.0)] == [11.0, 16.0, 27.0, 24.0, 32.0]
     assert send(w, 12.0, B, A) == 18.0
     assert send(w, 12.0, A, C) == 14.0
 
 
-def test_nothing_crosses_a_cut_link_at_any_moment_of_its_flight() -> None:
+def test_cut_link_drops_messages_including_those_in_flight() -> None:
     w = simulated_network(CutLink((A, B), 10, 20))
     assert [send(w, t) for t in (7.9, 8.0, 9.0, 19.9, 20.0)] == [9.9, "cut", "cut", "cut", 22.0]
     assert send(w, 12.0, B, A) == "cut"
     assert send(w, 12.0, A, C) == 14.0
 
 
-def test_a_partition_separates_groups_the_unnamed_and_the_cloud() -> None:
+def test_network_partition_blocks_messages_only_between_groups() -> None:
     w = simulated_network(Partition(((A,), (B,)), 10, 20), cloud=PLAIN)
     assert send(w, 12.0, A, B) == "partition"
     assert send(w, 12.0, A, C) == "partition"
@@ -154,7 +154,7 @@ def test_a_partition_separates_groups_the_unnamed_and_the_cloud() -> None:
     assert send(named, 1e6, A, "cloud") == "partition"
 
 
-def test_an_outage_loses_what_arrives_in_it() -> None:
+def test_messages_arriving_during_receiver_outage_are_dropped() -> None:
     w = simulated_network(Outage(B, 10, 20))
     assert [send(w, t) for t in (7.9, 8.0, 17.9, 18.0)] == [
         9.9,
@@ -165,7 +165,7 @@ def test_an_outage_loses_what_arrives_in_it() -> None:
     assert send(w, 12.0, B, A) == 14.0
 
 
-def test_a_crash_loses_what_is_in_flight_and_what_arrives_before_the_revival() -> None:
+def test_receiver_crash_drops_messages_in_flight_or_arriving_before_restart() -> None:
     w = simulated_network(Crash(B, 10, revive_after=0.5))
     assert [send(w, t) for t in (7.9, 8.0, 9.5, 10.0)] == [
         9.9,
@@ -181,13 +181,13 @@ def test_a_crash_loses_what_is_in_flight_and_what_arrives_before_the_revival() -
     ]
 
 
-def test_who_left_or_has_not_joined_hears_nothing() -> None:
+def test_twin_receives_no_messages_before_joining_or_after_leaving() -> None:
     w = simulated_network(Leave(B, 10), Join(C, 10))
     assert (send(w, 8.0), send(w, 1e6)) == ("left", "left")
     assert (send(w, 7.0, A, C), send(w, 8.0, A, C)) == ("receiver down", 10.0)
 
 
-def test_a_duplicate_may_come_where_the_first_was_lost() -> None:
+def test_duplicate_message_can_arrive_when_original_is_lost() -> None:
     twice = Link(latency=1, bandwidth=1e9, duplication=0.999, timeout=0)
     w = simulated_network(Outage(B, 0.5, 1.2), link=twice)
     got = [w.simulate_transmission(A, B, 0.0, 1, 0, seq) for seq in range(50)]
@@ -195,19 +195,19 @@ def test_a_duplicate_may_come_where_the_first_was_lost() -> None:
     assert all(transit.arrives is None or transit.arrives >= 1.2 for transit in got)
 
 
-def test_what_does_not_get_through_is_sent_again_after_1_2_4_seconds() -> None:
+def test_undelivered_message_is_retried_with_exponential_backoff() -> None:
     w = simulated_network(Outage(B, 10, 15), link=Link(latency=0.25, bandwidth=1e9))
     # sent at 10, 11, 13 and 17 s
     assert send(w, 10.0, size=0) == 17.25
     assert send(w, 14.0, size=0) == 15.25
 
 
-def test_a_sender_waits_for_a_round_trip_at_least_before_it_sends_again() -> None:
+def test_message_retry_waits_at_least_one_round_trip() -> None:
     w = simulated_network(CutLink((A, B), 10, 12), link=Link(latency=5, bandwidth=1e9))
     assert send(w, 8.0, size=0) == 8 + 10 + 5
 
 
-def test_a_sender_gives_up_after_the_timeout_or_when_it_goes_down() -> None:
+def test_message_retries_stop_on_timeout_or_sender_outage() -> None:
     link = Link(latency=0.25, bandwidth=1e9, timeout=8)
     w = simulated_network(Partition(((A,),), 10, 16.5), Outage(C, 11.5, 12), link=link)
     assert send(w, 10.0, size=0) == 17.25
@@ -216,14 +216,14 @@ def test_a_sender_gives_up_after_the_timeout_or_when_it_goes_down() -> None:
     assert send(simulated_network(CutLink((A, B), 10, 18), link=link), 10.0) == "cut"
 
 
-def test_a_lossy_link_delays_messages_and_loses_none() -> None:
+def test_retries_turn_message_loss_into_delay() -> None:
     w = simulated_network(link=Link(latency=0.25, bandwidth=1e9, loss=0.2))
     delays = [send(w, 0.0, size=0, seq=seq) for seq in range(4000)]
     shares = [delays.count(0.25 + late) / 4000 for late in (0, 1, 3)]
     assert shares == pytest.approx([0.8, 0.16, 0.032], abs=0.02)
 
 
-def test_links_come_from_the_topology_the_cloud_or_the_common_one() -> None:
+def test_link_settings_use_topology_or_server_override_else_default() -> None:
     clusters = Clusters(2, 2, latency_factor=3).build(0)
     w = SimulatedNetwork(clusters, PLAIN, (), Link(latency=9))
     (a, b) = next(iter(clusters.links))
@@ -233,7 +233,7 @@ def test_links_come_from_the_topology_the_cloud_or_the_common_one() -> None:
     assert SimulatedNetwork(clusters, PLAIN).link("cloud", "ct-01") == PLAIN
 
 
-def test_time_away_chains_over_outage_crash_and_join() -> None:
+def test_twin_downtime_spans_overlapping_outages_and_crashes() -> None:
     w = simulated_network(
         Outage(A, 10, 20),
         Crash(A, 18, 5),
@@ -260,7 +260,7 @@ def test_time_away_chains_over_outage_crash_and_join() -> None:
     st.lists(st.tuples(st.floats(0, 100), st.floats(0.1, 50)), max_size=4),
     st.floats(0, 200),
 )
-def test_back_agrees_with_walking_from_window_to_window(
+def test_twin_recovery_time_matches_naive_interval_scan(
     outages: list[tuple[float, float]], crashes: list[tuple[float, float]], t: float
 ) -> None:
     windows = [(at, at + long) for at, long in outages + crashes]
@@ -277,13 +277,13 @@ def test_back_agrees_with_walking_from_window_to_window(
     assert w.next_up_time(A, t) == (None if end == t else end)
 
 
-def test_scanners_slow_down() -> None:
+def test_overlapping_scanner_slowdowns_multiply() -> None:
     w = simulated_network(SlowScanner(A, 10, 20, 4), SlowScanner(A, 15, 30, 2))
     assert [w.slowdown(A, t) for t in (9, 10, 15, 20, 30)] == [1, 4, 8, 2, 1]
     assert w.slowdown(D, 12) == 1
 
 
-def test_what_befalls_a_scanner_is_told_in_the_order_of_the_scenario() -> None:
+def test_scanner_faults_are_listed_per_twin_in_scenario_order() -> None:
     w = simulated_network(
         HuDrift(B, 100, 300, rate=0.5), TubeFailure(C, 7), DoseChange(B, 5, factor=0.5)
     )
@@ -295,7 +295,7 @@ def test_what_befalls_a_scanner_is_told_in_the_order_of_the_scenario() -> None:
     assert w.device_faults(A) == ()
 
 
-def test_changes_are_told_once_by_the_first_named() -> None:
+def test_incident_timeline_lists_each_incident_once_in_time_order() -> None:
     cut, split, crash, join, leave = (
         CutLink((B, A), 5, 9),
         Partition(((C, D), (A,)), 3, 8),
@@ -316,7 +316,7 @@ def test_changes_are_told_once_by_the_first_named() -> None:
     }
 
 
-def test_the_world_travels_without_what_it_remembers() -> None:
+def test_simulated_network_pickles_without_its_caches() -> None:
     w = simulated_network(Outage(A, 10, 20), SlowLink((A, B), 0, None, 3))
     fresh = len(pickle.dumps(w))
     assert send(w, 1.0) == 7.0
@@ -326,7 +326,7 @@ def test_the_world_travels_without_what_it_remembers() -> None:
     assert again.next_up_time(A, 11) == 20
 
 
-def test_an_incident_of_ones_own_needs_only_the_four_methods() -> None:
+def test_simulated_network_applies_custom_incident_subclass() -> None:
     class Holiday(Incident):
         kind = "holiday"
 
@@ -347,7 +347,7 @@ def test_an_incident_of_ones_own_needs_only_the_four_methods() -> None:
     assert w.next_up_time(B, 12) == 20
 
 
-def test_a_thousand_twins_with_a_thousand_incidents_are_told_apart() -> None:
+def test_simulated_network_tracks_separate_outages_for_1000_twins() -> None:
     ring = Ring(1000).build(0)
     w = SimulatedNetwork(
         ring, PLAIN, tuple(Outage(name, 10 + i, 20 + i) for i, name in enumerate(ring.names))

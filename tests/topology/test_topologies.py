@@ -51,7 +51,7 @@ STATIC: list[tuple[Any, Callable[[int], bool]]] = [
     ("policy", "allowed"), STATIC, ids=lambda value: str(value)[:40] if not callable(value) else ""
 )
 @pytest.mark.parametrize("seed", [0, 1, 2])
-def test_static_topologies_are_connected_and_of_the_stated_degree(
+def test_static_topologies_are_connected_with_expected_degree(
     policy: Any, allowed: Callable[[int], bool], seed: int
 ) -> None:
     topology: Topology = policy.build(seed)
@@ -80,7 +80,7 @@ def test_static_topologies_are_connected_and_of_the_stated_degree(
     ],
     ids=lambda p: type(p).__name__,
 )
-def test_random_topologies_repeat_with_the_seed_and_change_with_it(policy: Any) -> None:
+def test_random_topologies_are_deterministic_per_seed(policy: Any) -> None:
     def edges(seed: int) -> list[tuple[str, str]]:
         return sorted(policy.build(seed).graph(2).edges)
 
@@ -88,19 +88,19 @@ def test_random_topologies_repeat_with_the_seed_and_change_with_it(policy: Any) 
     assert edges(4) != edges(5)
 
 
-def test_default_names_count_from_one_and_widen_above_99() -> None:
+def test_default_twin_names_are_one_based_and_zero_padded() -> None:
     assert Ring(3).build(0).names == ("ct-01", "ct-02", "ct-03")
     assert Ring(100).build(0).names[0] == "ct-001"
 
 
-def test_own_names_are_laid_out_in_the_order_given_and_listed_sorted() -> None:
+def test_topology_connects_custom_names_in_given_order_and_lists_them_sorted() -> None:
     topology = Line(names=("south", "north", "east")).build(0)
     assert topology.names == ("east", "north", "south")
     assert topology.neighbours("north") == ("east", "south")
     assert topology.order == ("south", "north", "east")
 
 
-def test_one_peer_exponential_hops_double_and_repeat_after_tau_rounds() -> None:
+def test_one_peer_exponential_topology_doubles_hop_each_round_and_cycles() -> None:
     topology = OnePeerExponential(8).build(0)
     assert not topology.static
     assert topology.period == 3
@@ -111,7 +111,7 @@ def test_one_peer_exponential_hops_double_and_repeat_after_tau_rounds() -> None:
 
 
 @pytest.mark.parametrize("n", [2, 3, 5, 8, 13])
-def test_one_peer_exponential_sends_and_hears_once_each_round(n: int) -> None:
+def test_one_peer_exponential_topology_has_in_and_out_degree_one(n: int) -> None:
     topology = OnePeerExponential(n).build(0)
     for round in range(topology.period):
         graph = topology.graph(round)
@@ -123,7 +123,7 @@ def test_one_peer_exponential_sends_and_hears_once_each_round(n: int) -> None:
         )
 
 
-def test_epidemic_hears_and_sends_s_each_round_and_draws_anew() -> None:
+def test_epidemic_topology_samples_new_regular_graph_each_round() -> None:
     topology = Epidemic(4, 15).build(3)
     graphs = [topology.graph(round) for round in range(6)]
     assert all({degree for _, degree in graph.degree} == {4} for graph in graphs)
@@ -132,7 +132,7 @@ def test_epidemic_hears_and_sends_s_each_round_and_draws_anew() -> None:
     assert topology.union_graph().number_of_edges() == 15 * 14 // 2
 
 
-def test_only_a_few_rounds_are_kept_and_forgotten_ones_come_back_the_same() -> None:
+def test_topology_graph_cache_is_bounded_and_regenerates_evicted_rounds() -> None:
     topology = Epidemic(4, 10).build(3)
     first = sorted(topology.graph(0).edges)
     for round in range(1, 3 * CACHED_ROUNDS):
@@ -141,7 +141,7 @@ def test_only_a_few_rounds_are_kept_and_forgotten_ones_come_back_the_same() -> N
     assert sorted(topology.graph(0).edges) == first
 
 
-def test_whom_twins_many_rounds_apart_send_to_is_not_drawn_again_for_each() -> None:
+def test_neighbour_lookup_samples_graph_of_each_round_only_once() -> None:
     drawn = []
     policy = Epidemic(4, 10).build(3)
     topology = replace(
@@ -175,12 +175,12 @@ def test_topologies_survive_pickling(policy: Any) -> None:
     assert again.links == topology.links
 
 
-def test_graphs_cannot_be_changed_by_who_asks_for_them() -> None:
+def test_topology_graph_is_immutable() -> None:
     with pytest.raises(nx.NetworkXError):
         Ring(4).build(0).graph().remove_node("ct-01")
 
 
-def test_clusters_are_joined_by_slower_links_only() -> None:
+def test_cluster_topology_overrides_link_settings_only_between_clusters() -> None:
     topology = Clusters(4, 3, bridges=2, latency_factor=5, bandwidth_factor=0.1).build(0)
     assert set(topology.groups.values()) == {"region 1", "region 2", "region 3"}
     for a, b in topology.graph().edges:
@@ -189,7 +189,7 @@ def test_clusters_are_joined_by_slower_links_only() -> None:
     assert len(topology.links) == 2 * 3 * 2
 
 
-def test_a_thousand_twins_are_quick_to_ask() -> None:
+def test_epidemic_topology_with_1000_twins_has_expected_degree() -> None:
     topology = Epidemic(6, 1000).build(0)
     assert {len(topology.neighbours(name, 1)) for name in topology.names} == {6}
 
@@ -203,7 +203,7 @@ def test_shipped_topologies_can_be_built(path: Path, monkeypatch: pytest.MonkeyP
     assert nx.is_connected(topology.union_graph())
 
 
-def test_one_twin_is_allowed_with_a_note() -> None:
+def test_single_twin_topology_is_accepted_with_warning() -> None:
     for policy in (
         Ring(1),
         Complete(1),
@@ -251,7 +251,7 @@ BAD: list[tuple[Any, str]] = [
 
 
 @pytest.mark.parametrize(("policy", "code"), BAD, ids=lambda value: str(value)[:50])
-def test_impossible_topologies_are_refused_with_their_code(policy: Any, code: str) -> None:
+def test_invalid_topology_is_rejected_with_expected_error_code(policy: Any, code: str) -> None:
     with pytest.raises(P2pftlError) as caught:
         policy.build(0)
     assert caught.value.code == code
@@ -259,6 +259,6 @@ def test_impossible_topologies_are_refused_with_their_code(policy: Any, code: st
     assert "\n" not in str(caught.value)
 
 
-def test_a_disconnected_random_graph_says_what_would_help() -> None:
+def test_disconnected_erdos_renyi_error_suggests_higher_edge_probability() -> None:
     with pytest.raises(TopologyError, match=r"raise p: above ln\(n\)/n = 0.26"):
         ErdosRenyi(0.0, 8).build(0)

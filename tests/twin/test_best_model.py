@@ -30,7 +30,7 @@ def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
 
 
 @pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])
-def test_it_is_the_one_that_the_events_tell_of_also_after_a_crash(
+def test_best_model_matches_logged_best_score_even_after_crash(
     pace: Synchronous | Asynchronous, tmp_path: Path
 ) -> None:
     run = storm(task=Validated, pace=pace)
@@ -49,7 +49,7 @@ def test_it_is_the_one_that_the_events_tell_of_also_after_a_crash(
     assert earlier
 
 
-def test_of_equal_models_the_last_is_kept_and_takes_no_memory_while_it_is_the_current_one(
+def test_best_model_prefers_latest_on_tie_and_shares_memory_with_current_model(
     tmp_path: Path,
 ) -> None:
     twins, _ = run_all(toy(rounds=3, task=Judged), tmp_path / "equal")
@@ -80,7 +80,7 @@ class Scripted(Pull):
         ((0.9, 0.5, 0.88), 60, 2),
     ],
 )
-def test_an_earlier_model_is_kept_only_if_it_is_significantly_better(
+def test_best_model_keeps_earlier_round_only_if_significantly_better(
     accuracies: tuple[float, ...], images: int, best: int, tmp_path: Path
 ) -> None:
     task: Any = partial(Scripted, accuracies=accuracies, images=images)
@@ -91,12 +91,12 @@ def test_an_earlier_model_is_kept_only_if_it_is_significantly_better(
     assert kept.round == told.round == best
 
 
-def test_an_error_that_rose_is_judged_by_the_number_of_images_too() -> None:
+def test_best_model_selection_by_mae_accounts_for_validation_set_size() -> None:
     error = Metric("mae", higher_is_better=False, is_share=False)
     assert [error.replaces_best(13.0, 10.0, images) for images in (5, 500)] == [True, False]
 
 
-def test_nothing_is_kept_without_validation_studies_or_where_no_model_is_saved(
+def test_best_model_is_not_kept_without_validation_data_or_when_disabled(
     tmp_path: Path,
 ) -> None:
     for number, run in enumerate((toy(task=Pull), toy(task=Judged, keep_best=False))):

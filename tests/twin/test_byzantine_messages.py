@@ -96,7 +96,7 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
         ("answer", {"kind": "update"}, "E421"),
     ],
 )
-def test_a_false_claim_is_refused_and_its_real_sender_named(
+def test_forged_message_is_rejected_and_attributed_to_real_sender(
     play_with_attacker: PlayWithAttacker, kind: str, changes: dict[str, Any], code: str
 ) -> None:
     attacker = CLOUD if kind == "answer" else ATTACKER
@@ -113,7 +113,7 @@ def test_a_false_claim_is_refused_and_its_real_sender_named(
 
 
 @pytest.mark.parametrize(("name", "shown"), [("ct-01", "ct-01"), ("\x1b[2J", "no participant")])
-def test_an_impostor_is_named_with_the_name_it_used(
+def test_impersonation_rejection_names_signer_and_claimed_sender(
     play_with_attacker: PlayWithAttacker, name: str, shown: str
 ) -> None:
     outcome = play_with_attacker(four(rounds=1), lambda header: {"sender": name})
@@ -122,7 +122,7 @@ def test_an_impostor_is_named_with_the_name_it_used(
 
 
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
-def test_false_times_are_taken_for_another_clock_and_change_no_model(
+def test_forged_timestamps_are_treated_as_clock_skew_and_leave_models_unchanged(
     play_with_attacker: PlayWithAttacker, cloud: Any
 ) -> None:
     run = four(cloud=cloud)
@@ -136,7 +136,7 @@ def test_false_times_are_taken_for_another_clock_and_change_no_model(
     assert seen == pytest.approx(true, abs=1e-6)
 
 
-def test_with_encryption_a_message_without_it_is_refused() -> None:
+def test_plaintext_message_is_rejected_when_encryption_is_enabled() -> None:
     run = four()
     sender = run.simulate("ct-03")
     sender.begin(0.0)
@@ -146,7 +146,7 @@ def test_with_encryption_a_message_without_it_is_refused() -> None:
     assert [getattr(event, "code", "") for event in receiver.advance(1e9).events] == ["E411"]
 
 
-def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
+def test_update_from_non_neighbour_is_rejected() -> None:
     everywhere = four()
     sender = everywhere.simulate("ct-03")
     sender.begin(0.0)
@@ -161,7 +161,7 @@ def test_an_update_from_beyond_the_neighbours_is_refused() -> None:
 @pytest.mark.parametrize("topology", [Complete(twins=4), Ring(twins=4)])
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
 @pytest.mark.parametrize("claim", [lambda r: 5, lambda r: 5 if r == 2 else r, lambda r: r + 2])
-def test_one_attacker_makes_nobody_skip_a_round(
+def test_single_attacker_cannot_make_honest_twins_skip_rounds(
     play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, claim: Callable[[int], int]
 ) -> None:
     run = toy(topology.build(1), rounds=6, cloud=cloud, speeds={ATTACKER: 8.0, "ct-01": 0.3})
@@ -177,7 +177,7 @@ def test_one_attacker_makes_nobody_skip_a_round(
     cloud={"no cloud": None, "cloud": WITH_CLOUD},
     attackers={"two": 2, "three": 3},
 )
-def test_as_many_attackers_as_witnesses_make_nobody_skip_a_round(
+def test_round_skipping_attack_needs_more_attackers_than_required_witnesses(
     play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
 ) -> None:
     def list_honest_trainings(witnesses: int, claim: int) -> list[list[int]]:
@@ -193,7 +193,7 @@ def test_as_many_attackers_as_witnesses_make_nobody_skip_a_round(
     assert list_honest_trainings(attackers - 1, claim=6) == all_rounds  # after the last round
 
 
-def test_of_two_updates_for_one_round_neither_is_merged(
+def test_conflicting_updates_from_one_sender_for_same_round_are_all_discarded(
     play_with_attacker: PlayWithAttacker,
 ) -> None:
     outcome = play_with_attacker(four(), lambda header: {"round": 2})
@@ -201,7 +201,7 @@ def test_of_two_updates_for_one_round_neither_is_merged(
     assert not any(ATTACKER in merged.weights for merged in outcome.of(events.Merged))
 
 
-def test_an_upload_for_the_last_round_does_not_make_the_others_late(
+def test_upload_claiming_last_round_does_not_lock_honest_twins_out_of_cloud(
     play_with_attacker: PlayWithAttacker,
 ) -> None:
     run = four(rounds=6, cloud=CloudSettings(1, 5.0, 0.1), speeds={ATTACKER: 8.0})
@@ -212,7 +212,7 @@ def test_an_upload_for_the_last_round_does_not_make_the_others_late(
 
 
 @pytest.mark.parametrize("aggregator", [PushSum()])
-def test_the_largest_age_and_mass_do_not_make_attackers_of_those_who_merge_them(
+def test_merging_extreme_push_sum_mass_does_not_get_honest_twins_flagged(
     play_with_attacker: PlayWithAttacker, aggregator: Any
 ) -> None:
     run = toy(Ring(twins=4).build(1), rounds=12, aggregator=aggregator)
@@ -232,7 +232,7 @@ def test_the_largest_age_and_mass_do_not_make_attackers_of_those_who_merge_them(
 )
 @pytest.mark.parametrize("witnesses", [1, 2])
 @pytest.mark.slow_after_first
-def test_honest_twins_that_fell_behind_still_catch_up(
+def test_lagging_honest_twins_catch_up_after_outage_or_partition(
     incident: Any, speeds: dict[str, float], behind: set[str], witnesses: int, tmp_path: Path
 ) -> None:
     options: dict[str, Any] = {"incidents": [incident], "speeds": speeds, "link": Link(timeout=0)}
@@ -242,11 +242,11 @@ def test_honest_twins_that_fell_behind_still_catch_up(
     assert all(len(one.weights) == 2 for one in outcome.of(events.Merged) if one.round == 15)
 
 
-def test_keys_and_encryption_change_no_result(tmp_path: Path) -> None:
+def test_message_encryption_does_not_change_run_result(tmp_path: Path) -> None:
     assert play(storm(encrypt=True), tmp_path / "a").digest == play(storm(), tmp_path / "b").digest
 
 
-def test_variances_are_found_in_a_part_of_a_model_and_clipped_after_a_merge() -> None:
+def test_negative_batchnorm_variances_are_detected_and_clipped_in_partial_model() -> None:
     ranges, values = ((10, 20),), np.array([-1, -1, 1, 1, 1, -1, -1, -1, -1, -1], np.float32)
     check_variances(DecodedPayload(values), NORM_LAYOUT, ranges)  # variances: 2, 3 and 4 of these
     with pytest.raises(MessageError, match="E424"):
@@ -255,7 +255,7 @@ def test_variances_are_found_in_a_part_of_a_model_and_clipped_after_a_merge() ->
     assert clipped.tolist() == [-1, -1, 0, 0, 0, -1, -1, -1, -1, -1]
 
 
-def test_a_negative_variance_of_the_cloud_makes_no_attacker_of_a_twin(
+def test_twin_clips_negative_batchnorm_variances_received_from_cloud(
     play_with_attacker: PlayWithAttacker,
 ) -> None:
     outcome = play_with_attacker(four(cloud=WITH_CLOUD), lambda header: {"values": -1.0}, CLOUD)
@@ -263,7 +263,9 @@ def test_a_negative_variance_of_the_cloud_makes_no_attacker_of_a_twin(
 
 
 @pytest.mark.parametrize("loss", [None, np.nan])
-def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Path) -> None:
+def test_non_finite_scores_are_reported_as_none_and_run_continues(
+    loss: Any, tmp_path: Path
+) -> None:
     class Overflows(NormTask):
         def score(self, *arguments: Any, **options: Any) -> Any:
             return {"loss": loss, "accuracy": np.inf}
@@ -274,7 +276,7 @@ def test_scores_that_overflow_are_unknown_and_end_no_run(loss: Any, tmp_path: Pa
     assert {value for one in outcome.of(events.Scored) for value in one.metrics.values()} == {None}
 
 
-def test_training_in_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path) -> None:
+def test_run_continues_when_server_side_training_diverges(tmp_path: Path) -> None:
     class Diverges(FedAvg):
         def aggregate(self, *arguments: Any, **options: Any) -> Any:
             raise TrainingDiverged("E340", "its training diverged")
@@ -289,7 +291,9 @@ def test_training_in_the_cloud_that_diverges_does_not_end_the_run(tmp_path: Path
     [[0, 0, 0, 0, 3, 0, -1, 1, 1], [1e30, 0, 0, 0, 1, 0, 1, 1, 1]],
     ids=["singular", "overflow"],
 )
-def test_class_statistics_of_no_real_images_leave_the_head_as_it_is(values: list[float]) -> None:
+def test_lda_head_is_unchanged_by_singular_or_overflowing_class_statistics(
+    values: list[float],
+) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
     model, statistics = np.ones(6, np.float32), np.array(values, np.float32)
     head = set_head_from_statistics(model, statistics, layout, 0.5)

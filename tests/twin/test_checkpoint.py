@@ -20,7 +20,7 @@ names = st.sets(st.sampled_from(LAYOUT.names))
 
 
 @given(st.lists(st.tuples(st.booleans(), names, st.floats(-5, 5, width=32)), max_size=5))
-def test_a_departure_is_the_vector_given_and_holds_only_tensors_that_ever_differed(
+def test_model_delta_reconstructs_vector_and_stores_only_changed_tensors(
     steps: list[tuple[bool, set[str], float]],
 ) -> None:
     model, vector, touched = ModelDelta(START), START, set()
@@ -43,13 +43,13 @@ def test_a_departure_is_the_vector_given_and_holds_only_tensors_that_ever_differ
     assert START.tolist() == list(range(LAYOUT.size))
 
 
-def test_an_untouched_part_is_the_start_itself_and_a_wholly_touched_model_is_its_part() -> None:
+def test_model_delta_avoids_copy_when_unchanged_or_fully_changed() -> None:
     assert ModelDelta(START).vector is START
     moved = ModelDelta(START).replace_vector(START + 1, LAYOUT)
     assert moved.vector is moved.values
 
 
-def test_a_sign_of_zero_is_a_difference() -> None:
+def test_model_delta_preserves_negative_zero() -> None:
     zeros = np.zeros(LAYOUT.size, np.float32)
     assert ModelDelta(zeros).replace_vector(-zeros, LAYOUT).vector.tobytes() == (-zeros).tobytes()
 
@@ -57,7 +57,7 @@ def test_a_sign_of_zero_is_a_difference() -> None:
 @pytest.mark.parametrize(
     "other", [(START + 1, LAYOUT), (START, ParameterLayout(("x",), ((12,),), ("weight",), (0,)))]
 )
-def test_the_origin_tells_other_starts_and_other_layouts(
+def test_initial_model_id_depends_on_weights_and_layout(
     other: tuple[np.ndarray, ParameterLayout],
 ) -> None:
     assert (
@@ -67,7 +67,7 @@ def test_the_origin_tells_other_starts_and_other_layouts(
     )
 
 
-def test_a_saved_state_keeps_the_memory_of_the_device_link_and_none_where_there_is_none() -> None:
+def test_twin_checkpoint_round_trips_optional_scanner_state() -> None:
     kept = {
         "t": -math.inf,
         "told": ("active", 1.0, "pass"),

@@ -85,7 +85,7 @@ def Uneven(name: str, seed: int, rate: float) -> Pull:  # noqa: N802 (a task)
 @calm
 @given(first=uploads(), then=uploads(), data=st.data())
 @pytest.mark.slow_after_first
-def test_every_uploader_gets_the_tensors_it_sent_whatever_the_order_and_nothing_given_is_changed(
+def test_server_aggregation_is_order_independent_and_does_not_mutate_inputs(
     policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload], data: st.DataObject
 ) -> None:
     memory: CoordinatorMemory = {}
@@ -115,7 +115,7 @@ def test_every_uploader_gets_the_tensors_it_sent_whatever_the_order_and_nothing_
 @every
 @calm
 @given(first=uploads(), then=uploads())
-def test_a_memory_that_was_saved_and_restored_gives_the_same_answer(
+def test_server_aggregation_gives_same_result_after_state_round_trip(
     policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload]
 ) -> None:
     memory = policy.aggregate(first, FLAT, {}).memory
@@ -127,7 +127,9 @@ def test_a_memory_that_was_saved_and_restored_gives_the_same_answer(
 
 
 @every
-def test_equal_models_stay_equal_and_one_twin_keeps_its_own(policy: Coordinator) -> None:
+def test_server_aggregation_returns_identical_or_single_uploads_unchanged(
+    policy: Coordinator,
+) -> None:
     part = np.array([1.1, -2.2, 3.3, 0.0, 1e-9, 1e9], np.float32)
     same = {
         name: Upload(part, RANGES[0], samples) for name, samples in (("a", 3), ("b", 7), ("c", 1))
@@ -139,7 +141,7 @@ def test_equal_models_stay_equal_and_one_twin_keeps_its_own(policy: Coordinator)
 
 @calm
 @given(uploads())
-def test_fedavg_is_the_mean_weighted_by_samples_over_those_that_sent_the_tensor(
+def test_fedavg_computes_sample_weighted_mean_per_uploaded_tensor(
     given_: dict[str, Upload],
 ) -> None:
     values = np.full((len(given_), SIZE), np.nan)
@@ -165,7 +167,7 @@ def test_fedavg_is_the_mean_weighted_by_samples_over_those_that_sent_the_tensor(
 # ---------------------------------------------------------------------- in a run
 
 
-def test_a_round_of_fedavg_is_the_weighted_mean_of_the_locally_trained_models(
+def test_fedavg_run_matches_weighted_mean_of_locally_trained_models(
     tmp_path: Path,
 ) -> None:
     run = cloudy(rounds=3, rate=0.3, task=Uneven)
@@ -193,7 +195,7 @@ def test_a_round_of_fedavg_is_the_weighted_mean_of_the_locally_trained_models(
     check_history(outcome, run)
 
 
-def test_one_twin_with_a_cloud_learns_what_it_learns_locally(tmp_path: Path) -> None:
+def test_fedavg_with_single_twin_equals_local_training(tmp_path: Path) -> None:
     one = Ring(twins=1).build(1)
     with_cloud, alone = (
         play(toy(one, rate=0.3, cloud=cloud), tmp_path).vectors
@@ -202,7 +204,7 @@ def test_one_twin_with_a_cloud_learns_what_it_learns_locally(tmp_path: Path) -> 
     assert (with_cloud["ct-01"] == alone["ct-01"]).all()
 
 
-def test_the_cloud_is_asked_every_so_many_rounds(tmp_path: Path) -> None:
+def test_twins_upload_to_cloud_at_configured_interval(tmp_path: Path) -> None:
     outcome = play(cloudy(every=3, rounds=10), tmp_path)
     assert {event.round for event in outcome.of(events.MessageSent) if event.to == CLOUD} == {
         2,
@@ -212,7 +214,7 @@ def test_the_cloud_is_asked_every_so_many_rounds(tmp_path: Path) -> None:
     assert len(outcome.of(events.CloudMerged)) == 3
 
 
-def test_gossip_goes_on_between_and_with_the_cloud(tmp_path: Path) -> None:
+def test_twins_gossip_in_rounds_between_cloud_aggregations(tmp_path: Path) -> None:
     outcome = play(cloudy(every=2, rounds=6, partners=AllNeighbours(), rate=0.1), tmp_path)
     weights = [
         sorted(event.weights) for event in outcome.of(events.Merged) if event.twin == "ct-01"
@@ -220,7 +222,7 @@ def test_gossip_goes_on_between_and_with_the_cloud(tmp_path: Path) -> None:
     assert weights == [["ct-02", "ct-04"], [CLOUD]] * 3
 
 
-def test_the_cloud_answers_the_uploaders_at_its_deadline_and_the_others_next_time(
+def test_cloud_aggregates_at_deadline_and_straggler_still_gets_global_model(
     tmp_path: Path,
 ) -> None:
     """Everybody but ct-04 comes in time; ct-04 gets what the others have merged."""
@@ -232,14 +234,14 @@ def test_the_cloud_answers_the_uploaders_at_its_deadline_and_the_others_next_tim
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
 
 
-def test_a_twin_that_comes_back_after_the_last_merge_gets_its_model(tmp_path: Path) -> None:
+def test_twin_returning_after_last_aggregation_gets_final_global_model(tmp_path: Path) -> None:
     run = cloudy(rounds=8, rate=0.3, wait=4.0, deadline=1.0, incidents=[Outage("ct-04", 2.0, 30.0)])
     outcome = play(run, tmp_path)
     assert outcome.of(events.CloudMerged)[-1].twins == ("ct-01", "ct-02", "ct-03")
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
 
 
-def test_a_twin_waits_no_longer_than_agreed_and_refuses_the_late_answer(tmp_path: Path) -> None:
+def test_twin_times_out_waiting_for_cloud_and_rejects_late_reply(tmp_path: Path) -> None:
     run = cloudy(rounds=2, wait=1.0, deadline=50.0, speeds={"ct-04": 0.1})
     outcome = play(run, tmp_path)
     late = [event for event in outcome.of(events.MessageRefused) if event.sender == CLOUD]
@@ -252,7 +254,7 @@ def test_a_twin_waits_no_longer_than_agreed_and_refuses_the_late_answer(tmp_path
     assert missed == [("ct-01", 0, 1.5), ("ct-01", 1, 3.0)]
 
 
-def test_an_answer_and_a_message_exactly_when_the_wait_ends_are_both_in_time(
+def test_cloud_reply_and_peer_update_exactly_at_deadline_are_both_accepted(
     tmp_path: Path,
 ) -> None:
     """At 1.5 s b hears c and then the cloud, and both its waits end: c's message must not end them
@@ -277,7 +279,7 @@ def test_an_answer_and_a_message_exactly_when_the_wait_ends_are_both_in_time(
     assert merged.weights == {CLOUD: 1.0}
 
 
-def test_the_clouds_own_model_is_scored_when_the_twins_are(tmp_path: Path) -> None:
+def test_global_model_is_evaluated_in_same_rounds_as_twin_models(tmp_path: Path) -> None:
     run = cloudy(rounds=5, rate=0.3, evaluate=2)
     outcome = play(run, tmp_path)
     scores = {event.round: event.metrics["accuracy"] for event in outcome.of(events.Scored)}
@@ -285,20 +287,20 @@ def test_the_clouds_own_model_is_scored_when_the_twins_are(tmp_path: Path) -> No
     assert own == {0: None, 1: scores[1], 2: None, 3: scores[3], 4: scores[4]}
 
 
-def test_the_clouds_last_model_is_scored_also_where_twins_go_on_without_it(tmp_path: Path) -> None:
+def test_final_global_model_is_evaluated_before_local_fine_tuning(tmp_path: Path) -> None:
     outcome = play(cloudy(rounds=5, rate=0.3, evaluate=5, fine_tune=2), tmp_path)
     scored = [event.round for event in outcome.of(events.CloudMerged) if event.figures]
     assert scored == [2]
 
 
-def test_lost_uploads_and_answers_come_late_and_every_merge_has_every_twin(tmp_path: Path) -> None:
+def test_cloud_aggregation_includes_every_twin_despite_packet_loss(tmp_path: Path) -> None:
     outcome = play(cloudy(rounds=12, wait=60.0, deadline=30.0, link=Link(loss=0.2)), tmp_path)
     merges = outcome.of(events.CloudMerged)
     assert [event.twins for event in merges] == [("ct-01", "ct-02", "ct-03", "ct-04")] * 12
     assert not outcome.of(events.CloudMissed)
 
 
-def test_a_twin_that_cannot_reach_the_cloud_for_a_while_is_in_the_last_merges(
+def test_twin_rejoins_aggregation_after_cloud_link_is_restored(
     tmp_path: Path,
 ) -> None:
     incidents = [CutLink(("ct-02", CLOUD), 2.0, 5.0)]
@@ -312,7 +314,7 @@ def test_a_twin_that_cannot_reach_the_cloud_for_a_while_is_in_the_last_merges(
 @pytest.mark.parametrize(
     "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
-def test_while_the_cloud_is_away_the_twins_go_on_and_meet_it_again(
+def test_twins_keep_training_during_cloud_outage_and_reconnect_afterwards(
     pace: Any, tmp_path: Path
 ) -> None:
     run = cloudy(
@@ -334,7 +336,7 @@ def test_while_the_cloud_is_away_the_twins_go_on_and_meet_it_again(
     assert not outcome.degraded
 
 
-def test_a_twin_that_was_away_joins_the_round_the_cloud_is_in(tmp_path: Path) -> None:
+def test_twin_skips_to_current_cloud_round_after_outage(tmp_path: Path) -> None:
     """ct-04 misses rounds, its first upload tells it which, and from then on it is averaged with
     its peers to the end.
     """
@@ -354,7 +356,7 @@ def test_a_twin_that_was_away_joins_the_round_the_cloud_is_in(tmp_path: Path) ->
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
 
 
-def test_without_lockstep_nobody_skips_a_round_for_the_cloud(tmp_path: Path) -> None:
+def test_asynchronous_twin_skips_no_rounds_after_outage(tmp_path: Path) -> None:
     run = cloudy(
         rounds=8,
         partners=AllNeighbours(),
@@ -365,7 +367,7 @@ def test_without_lockstep_nobody_skips_a_round_for_the_cloud(tmp_path: Path) -> 
     assert len(outcome.of(events.RoundDone)) == 4 * 8
 
 
-def test_who_is_ahead_of_the_others_hastens_nobody(tmp_path: Path) -> None:
+def test_fast_twin_does_not_make_other_cloud_clients_skip_rounds(tmp_path: Path) -> None:
     """The rounds of a cloud's twins are told by their lower median."""
     run = cloudy(
         rounds=12,
@@ -381,7 +383,7 @@ def test_who_is_ahead_of_the_others_hastens_nobody(tmp_path: Path) -> None:
         ] == list(range(12))
 
 
-def test_a_cloud_that_never_comes_back_costs_only_its_answers(tmp_path: Path) -> None:
+def test_permanent_cloud_outage_gives_same_models_and_time_as_pure_gossip(tmp_path: Path) -> None:
     """The twins learn at once that their uploads are lost, so nobody waits."""
     gone, never = (play(toy(rounds=6, rate=0.1, **more), tmp_path) for more in (
         {"cloud": CloudSettings(1, 20.0, 10.0), "incidents": [Outage(CLOUD, 0.0, None)]}, {}
@@ -391,7 +393,7 @@ def test_a_cloud_that_never_comes_back_costs_only_its_answers(tmp_path: Path) ->
     assert len(gone.of(events.CloudMissed)) == 6 * 8
 
 
-def test_a_crashed_cloud_comes_back_as_its_second_incarnation_and_is_believed(
+def test_crashed_cloud_restarts_and_resumes_aggregation(
     tmp_path: Path,
 ) -> None:
     run = cloudy(rounds=12, incidents=[Crash(CLOUD, 2.3, 1.0)], wait=2.0)
@@ -406,7 +408,7 @@ def test_a_crashed_cloud_comes_back_as_its_second_incarnation_and_is_believed(
     assert len(outcome.of(events.TwinDone)) == 4
 
 
-def test_the_cloud_does_not_crash_when_all_is_over(tmp_path: Path) -> None:
+def test_cloud_crash_scheduled_after_run_ends_is_ignored(tmp_path: Path) -> None:
     class Unkillable(LocalExecutor):
         def kill(self, name: str) -> None:
             raise AssertionError(name)
@@ -434,7 +436,7 @@ def cloud_of(run: Toy) -> Cloud:
     return made
 
 
-def test_an_upload_is_counted_once_and_garbage_not_at_all() -> None:
+def test_cloud_rejects_duplicate_and_corrupt_uploads() -> None:
     run = cloudy()
     cloud, parcel = run.simulate(CLOUD), upload(run)
     broken = Envelope(
@@ -452,7 +454,7 @@ def test_an_upload_is_counted_once_and_garbage_not_at_all() -> None:
     assert list(cloud.peer.uploads) == ["ct-01"]
 
 
-def test_the_cloud_refuses_what_is_no_upload() -> None:
+def test_cloud_rejects_gossip_message_addressed_to_twin() -> None:
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
     twin = run.simulate("a")
     twin.begin(0.0)
@@ -466,7 +468,7 @@ def test_the_cloud_refuses_what_is_no_upload() -> None:
     assert refusal.code == "E410"
 
 
-def test_a_restored_cloud_knows_its_round_who_was_revived_and_what_its_policy_remembers() -> None:
+def test_cloud_checkpoint_restores_round_restart_counters_and_strategy_state() -> None:
     run = cloudy()
     cloud, again = cloud_of(run), cloud_of(run)
     cloud.completed, cloud.mailbox.incarnations = 7, {"ct-02": 3}
@@ -491,7 +493,7 @@ def test_a_restored_cloud_knows_its_round_who_was_revived_and_what_its_policy_re
         lambda saved: saved + b"x",
     ],
 )
-def test_a_damaged_state_is_e502(damage: Callable[[bytes], bytes]) -> None:
+def test_corrupt_cloud_checkpoint_is_rejected(damage: Callable[[bytes], bytes]) -> None:
     run = cloudy()
     with pytest.raises(CheckpointError, match="E502"):
         cloud_of(run).restore(damage(bytes(cloud_of(run).snapshot())), 2)

@@ -67,16 +67,14 @@ def measure_error(run: Toy, folder: Path, names: tuple[str, ...] = ()) -> float:
 
 @pytest.mark.parametrize("exchange", EXCHANGES)
 @pytest.mark.slow_after_first
-def test_the_correction_removes_most_of_the_error_of_local_steps(
-    exchange: str, tmp_path: Path
-) -> None:
+def test_drift_correction_removes_most_client_drift_error(exchange: str, tmp_path: Path) -> None:
     options = {"rounds": 16, "task": Bowl, **EXCHANGES[exchange]}
     plain = measure_error(toy(Ring(4).build(1), **options), tmp_path)
     corrected = measure_error(toy(Ring(4).build(1), corrected=TRAINING_CONFIG, **options), tmp_path)
     assert corrected < plain / 3
 
 
-def test_the_share_of_a_twin_that_left_fades(tmp_path: Path) -> None:
+def test_drift_correction_bias_from_departed_twin_decays(tmp_path: Path) -> None:
     def run(rounds: int) -> float:
         played = toy(
             Complete(3).build(1), rounds=rounds, task=Bowl, corrected=TRAINING_CONFIG,
@@ -87,7 +85,7 @@ def test_the_share_of_a_twin_that_left_fades(tmp_path: Path) -> None:
     assert run(80) < run(16) / 5
 
 
-def test_corrections_add_up_to_zero_and_leave_statistics_and_sums_alone() -> None:
+def test_drift_corrections_sum_to_zero_and_skip_non_trainable_buffers() -> None:
     layout = ParameterLayout(
         ("a.weight", "n.bias", "n.running_var", "lda.counts"),
         ((2,), (2,), (2,), (2,)),
@@ -111,7 +109,7 @@ def test_corrections_add_up_to_zero_and_leave_statistics_and_sums_alone() -> Non
     assert not np.any(np.array(shifts)[:, 4:])
 
 
-def test_the_correction_survives_a_crash() -> None:
+def test_drift_correction_state_survives_checkpoint_restore() -> None:
     run = toy(corrected=TRAINING_CONFIG)
     before, after = run("ct-01"), run("ct-01")
     assert isinstance(before, Twin)
@@ -126,7 +124,7 @@ def test_the_correction_survives_a_crash() -> None:
     np.testing.assert_array_equal(*shifts)
 
 
-def test_a_task_that_ignores_the_correction_is_refused(tmp_path: Path) -> None:
+def test_run_raises_when_task_ignores_drift_correction(tmp_path: Path) -> None:
     with pytest.raises(P2pftlError) as raised:
         play(toy(corrected=TRAINING_CONFIG, task=Pull), tmp_path)
     assert raised.value.code == codes.CONFLICTING_SETTINGS

@@ -18,7 +18,9 @@ CLOUD_ALONE = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 
 
 @pytest.mark.parametrize("way", [{}, CLOUD_ALONE, {"pace": Asynchronous()}], ids=str)
-def test_the_last_merged_model_is_fine_tuned_locally(way: dict[str, Any], tmp_path: Path) -> None:
+def test_fine_tune_rounds_train_last_merged_model_without_communication(
+    way: dict[str, Any], tmp_path: Path
+) -> None:
     merged = play(toy(rounds=3, rate=0.3, **way), tmp_path / "merged")
     tuned = play(toy(rounds=5, rate=0.3, fine_tune=2, **way), tmp_path / "tuned")
     assert len(tuned.of(events.MessageSent)) == len(merged.of(events.MessageSent))

@@ -131,28 +131,28 @@ def assert_as_simulated(mode: str, **conditions: Any) -> None:
 
 
 @in_every_mode
-def test_clocks_need_not_agree(mode: str) -> None:
+def test_clock_skew_between_twins_does_not_change_models(mode: str) -> None:
     assert_as_simulated(mode, clocks=(0.0, 3600.0, 86_400.0))
 
 
 @in_every_mode
 @pytest.mark.parametrize("delay", [0.5, DEADLINE + 1], ids=["after messages", "after the deadline"])
-def test_late_receipts_change_no_model(mode: str, delay: float) -> None:
+def test_late_delivery_receipts_do_not_change_models(mode: str, delay: float) -> None:
     assert_as_simulated(mode, receipt_delay=delay)
 
 
-def test_without_lockstep_an_upload_after_late_receipts_is_accepted() -> None:
+def test_asynchronous_cloud_upload_is_accepted_despite_late_delivery_receipts() -> None:
     run = make_run("cloud", pace=Asynchronous())
     outcome = Driver(run, receipt_delay=0.5).play()
     assert [len(merged.twins) for merged in outcome.of(events.CloudMerged)] == [4] * ROUNDS
 
 
-def test_an_answer_counts_although_the_receipt_says_that_the_upload_is_lost() -> None:
+def test_cloud_reply_is_merged_when_upload_is_wrongly_reported_lost() -> None:
     assert_as_simulated("cloud", receipt_delay=0.5, denied="upload")
 
 
 @in_every_mode
-def test_all_finish_although_receipts_hide_lost_messages(mode: str) -> None:
+def test_all_twins_finish_despite_silent_message_loss(mode: str) -> None:
     driver = Driver(make_run(mode, twins=5), loss=0.1)
     outcome = driver.play()
     assert driver.lost >= 3
@@ -161,11 +161,11 @@ def test_all_finish_although_receipts_hide_lost_messages(mode: str) -> None:
 
 
 @in_every_mode
-def test_training_may_take_longer_than_the_deadline(mode: str) -> None:
+def test_training_longer_than_exchange_deadline_does_not_change_models(mode: str) -> None:
     assert_as_simulated(mode, training_time=20 * DEADLINE)
 
 
-def test_an_attacker_poisons_a_secure_sum_as_it_does_a_plain_one() -> None:
+def test_sign_flip_attack_affects_secure_and_plain_aggregation_equally() -> None:
     attack = ScriptedAttack(SignFlip(3.0), ("ct-01",))
     secure, plain = (
         Driver(add_attacks(make_run("secure", secure_aggregation=one), attack)).play()
@@ -187,7 +187,7 @@ def test_an_attacker_poisons_a_secure_sum_as_it_does_a_plain_one() -> None:
     ],
     ids=[*MODES, "directed", "too few for a sum"],
 )
-def test_a_vacant_seat_gets_no_message_and_is_not_waited_for(
+def test_unenrolled_twin_is_neither_messaged_nor_waited_for(
     mode: str, options: dict[str, Any]
 ) -> None:
     driver = Driver(make_run(mode, twins=5, **options), vacant=(VACANT,))
@@ -201,7 +201,9 @@ def test_a_vacant_seat_gets_no_message_and_is_not_waited_for(
 
 
 @in_every_mode
-def test_round_seconds_spaces_the_rounds_and_changes_no_model(mode: str, tmp_path: Path) -> None:
+def test_minimum_round_duration_delays_rounds_without_changing_models(
+    mode: str, tmp_path: Path
+) -> None:
     run = make_run(mode, round_seconds=30.0)
     driven, simulated = Driver(run).play(), play(run, tmp_path)
     assert {one.t for one in simulated.of(events.TrainingStarted)} == {0.0, 30.0, 60.0}

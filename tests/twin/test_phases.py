@@ -16,7 +16,9 @@ from tests.policies.exchanges.test_gossip_lda import make_sites
 from tests.twin.test_io import MODES, Driver, make_run
 
 
-def test_twin_makes_the_listed_transitions_and_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_twin_state_machine_makes_exactly_the_documented_transitions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rows = re.findall(r"^ *([A-Z]+) +(.+?) +-> +(.+)$", twin_module.__doc__ or "", re.MULTILINE)
     listed = {each for row in rows for each in product(*(cell.split(", ") for cell in row))}
     observed, handle = set(), Twin.handle
@@ -38,7 +40,7 @@ def test_twin_makes_the_listed_transitions_and_no_others(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("phase", RoundPhase, ids=lambda phase: phase.name)
-def test_twin_stays_retired_after_a_stop(
+def test_twin_stopped_in_any_phase_stays_stopped(
     phase: RoundPhase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     after_stop: list[RoundPhase] = []

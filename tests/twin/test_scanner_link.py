@@ -80,7 +80,7 @@ def rounds_of(events: Iterable[Any]) -> set[int]:
 # ---------------------------------------------------------------------- a device that fails
 
 
-def test_a_device_that_fails_is_told_from_the_first_sign_to_its_return(outcome: Outcome) -> None:
+def test_failing_scanner_emits_state_changes_from_quarantine_to_recovery(outcome: Outcome) -> None:
     told = [
         (event.lifecycle, event.quality, event.status)
         for event in select_events(outcome, facts.DeviceChanged)
@@ -107,13 +107,13 @@ class Counting(Pull):
         return {"accuracy": len(data.cohorts.get("train", ())) / 8}
 
 
-def test_twin_is_tested_with_its_present_studies(tmp_path: Path) -> None:
+def test_twin_evaluation_sees_newly_arrived_studies(tmp_path: Path) -> None:
     outcome = play(felt(3, task=Counting), tmp_path)
     *_, last = (event for event in select_events(outcome, facts.Scored) if event.split == "test")
     assert last.metrics["accuracy"] == select_events(outcome, facts.StudiesArrived)[-1].held / 8
 
 
-def test_the_log_of_a_device_is_told_whole_once_and_in_order(outcome: Outcome) -> None:
+def test_device_log_entries_are_emitted_once_in_order_without_gaps(outcome: Outcome) -> None:
     for twin in FOUR.names:
         entries = [
             entry
@@ -138,7 +138,7 @@ def test_the_log_of_a_device_is_told_whole_once_and_in_order(outcome: Outcome) -
     assert told == [entry.hash for entry in lone.device.log.entries][: len(told)]
 
 
-def test_studies_of_the_quarantine_window_are_left_out_and_both_facts_are_told(
+def test_quarantine_withdraws_affected_studies_and_emits_start_and_end_events(
     outcome: Outcome,
 ) -> None:
     opened, closed = select_events(outcome, facts.StudiesWithdrawn)
@@ -162,7 +162,7 @@ def test_studies_of_the_quarantine_window_are_left_out_and_both_facts_are_told(
     assert outcome.of(facts.StudiesWithdrawn) == [opened, closed]
 
 
-def test_no_study_of_the_window_is_learnt_from_again_and_scans_go_on_afterwards() -> None:
+def test_quarantined_studies_stay_excluded_from_training_after_recovery() -> None:
     device_link, never = (
         ward(troubles=BROKEN)("ct-02"),
         ward(troubles=BROKEN, quarantine=False)("ct-02"),
@@ -185,7 +185,7 @@ def test_no_study_of_the_window_is_learnt_from_again_and_scans_go_on_afterwards(
     assert not [event for event in never.advance(30.0) if isinstance(event, facts.StudiesWithdrawn)]
 
 
-def test_a_withheld_update_is_neither_merged_nor_waited_for(
+def test_update_of_quarantined_twin_is_neither_merged_nor_waited_for(
     outcome: Outcome, tmp_path: Path
 ) -> None:
     withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
@@ -208,7 +208,7 @@ def test_a_withheld_update_is_neither_merged_nor_waited_for(
     }
 
 
-def test_who_withholds_keeps_its_own_trained_model(tmp_path: Path) -> None:
+def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None:
     outcome = play(felt(14, device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
     losses = {event.round: event.loss for event in select_events(outcome, facts.TrainingFinished)}
     rest = sorted(rounds_of(select_events(outcome, facts.UpdateWithheld)))
@@ -219,7 +219,7 @@ def test_who_withholds_keeps_its_own_trained_model(tmp_path: Path) -> None:
 
 @PACES
 @pytest.mark.slow_after_first
-def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path) -> None:
+def test_quarantined_twin_does_not_upload_to_cloud(pace: Any, tmp_path: Path) -> None:
     run = felt(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
     outcome = play(run, tmp_path)
     check_history(outcome, run)
@@ -246,7 +246,7 @@ def test_nothing_of_a_withheld_round_reaches_the_cloud(pace: Any, tmp_path: Path
     pace={"synchronous": Synchronous(5.0), "asynchronous": Asynchronous()},
 )
 @pytest.mark.slow_after_first
-def test_under_every_mixing_and_pace_the_history_is_possible_and_repeats(
+def test_run_with_quarantine_is_valid_and_deterministic_across_gossip_settings(
     mixing: Any, pace: Any, tmp_path: Path
 ) -> None:
     run = felt(14, mixing=mixing, pace=pace)
@@ -263,7 +263,7 @@ def test_under_every_mixing_and_pace_the_history_is_possible_and_repeats(
 
 
 @pytest.mark.slow
-def test_with_quarantine_switched_off_quality_still_shows_and_the_mixing_alone_decides(
+def test_without_quarantine_only_similarity_mixing_excludes_faulty_scanner(
     tmp_path: Path,
 ) -> None:
     for mixing, merged in ((Similarity(), False), (Metropolis(), True)):
@@ -306,7 +306,7 @@ def weights_of(outcome: Outcome, round: int) -> dict[tuple[str, str], float]:
     }
 
 
-def test_two_levels_of_quality_leave_the_weights_symmetric_and_the_mean_where_it_was(
+def test_quality_weighted_mixing_is_symmetric_and_preserves_model_mean(
     tmp_path: Path,
 ) -> None:
     """One phantom is missing for days: stale, q = 0.5.
@@ -350,7 +350,7 @@ def round_to(weight: float) -> float:
     return round(weight, 2)
 
 
-def test_push_sum_loses_no_mass_to_a_twin_that_withholds_for_a_while(tmp_path: Path) -> None:
+def test_push_sum_conserves_mass_while_twin_is_quarantined(tmp_path: Path) -> None:
     """What came meanwhile waits and is merged when the twin is back."""
     run = toy(
         Complete(twins=4).build(1),
@@ -408,7 +408,7 @@ def watered(made: Ward) -> SimulatedScannerLink:
     return device_link
 
 
-def test_images_change_with_their_scanner_even_if_its_phantoms_do_not_show_it() -> None:
+def test_undetected_hu_drift_shifts_training_images() -> None:
     misleading = {
         "ct-02": (
             ScheduledFault("missed_qa", 20),
@@ -434,7 +434,7 @@ def test_images_change_with_their_scanner_even_if_its_phantoms_do_not_show_it() 
 # ---------------------------------------------------------------------- a device that changes
 
 
-def test_software_upgrade_that_passes_qa_withholds_nothing(tmp_path: Path) -> None:
+def test_software_upgrade_passing_qa_withholds_no_studies_or_updates(tmp_path: Path) -> None:
     outcome = play(felt(device_link=Ward(troubles=UPGRADED)), tmp_path)
     assert select_events(outcome, facts.DeviceChanged)[-1].lifecycle == "baseline"
     assert not outcome.of(facts.StudiesWithdrawn)
@@ -450,7 +450,7 @@ def plain(events: Iterable[Any]) -> list[bytes]:
 
 @pytest.mark.parametrize("at", [0.0, 1.3, 2.1, 4.9, 6.4, 8.0])
 @pytest.mark.slow_after_first
-def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: float) -> None:
+def test_scanner_restored_from_checkpoint_emits_same_events(at: float) -> None:
     troubles = {
         "ct-02": (*BROKEN["ct-02"], ScheduledFault("kvp_change", 33, params={"kvp": 100.0}))
     }
@@ -472,7 +472,7 @@ def test_a_device_link_resumed_from_its_memory_goes_on_with_the_same_events(at: 
     assert whole.save_state() == revived.save_state()
 
 
-def test_a_resumed_device_link_has_the_studies_it_had() -> None:
+def test_scanner_restored_from_checkpoint_has_same_studies() -> None:
     made = ward(troubles=BROKEN)
     whole, revived = made("ct-02"), made("ct-02")
     for t in (0.0, 0.7, 1.9, 2.6):
@@ -489,7 +489,7 @@ def test_a_resumed_device_link_has_the_studies_it_had() -> None:
             assert one.labels.tobytes() == other.labels.tobytes()
 
 
-def test_another_life_is_not_resumed() -> None:
+def test_scanner_restore_rejects_checkpoint_of_different_configuration() -> None:
     whole = ward(troubles=BROKEN)("ct-02")
     whole.advance(3.0)
     for other in (
@@ -503,9 +503,7 @@ def test_another_life_is_not_resumed() -> None:
 
 @PACES
 @pytest.mark.slow_after_first
-def test_a_crash_in_the_middle_changes_nothing_of_the_devices_life(
-    pace: Any, tmp_path: Path
-) -> None:
+def test_twin_crash_does_not_change_scanner_history(pace: Any, tmp_path: Path) -> None:
     calm, struck = (
         play(felt(16, pace=pace, incidents=crashes), tmp_path)
         for crashes in ((), [Crash("ct-02", 2.7, 0.6)])
@@ -533,7 +531,7 @@ def test_a_crash_in_the_middle_changes_nothing_of_the_devices_life(
     assert all(one == other for one, other in zip(*lives, strict=False))
 
 
-def test_training_that_is_computed_early_learns_from_the_same_studies() -> None:
+def test_eager_and_deferred_training_use_same_studies() -> None:
     run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2), pace=Synchronous(0.5))
     steps: list[list[bytes]] = []
     for early in (False, True):
@@ -559,7 +557,7 @@ class Idle(Pull):
         return RoundWorkload(self.layout.names, 0, 0)
 
 
-def test_a_round_without_any_training_sample_does_not_train_and_still_gossips(
+def test_twin_without_training_samples_skips_training_but_still_gossips(
     tmp_path: Path,
 ) -> None:
     run = toy(FOUR, rounds=4, task=Idle)
@@ -570,7 +568,7 @@ def test_a_round_without_any_training_sample_does_not_train_and_still_gossips(
     assert all(len(event.weights) == 2 for event in outcome.of(facts.Merged))
 
 
-def test_a_device_link_of_nothing_changes_nothing(tmp_path: Path) -> None:
+def test_scanner_link_without_scanner_or_studies_does_not_change_run(tmp_path: Path) -> None:
     with_, without = (
         play(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
         for device_link in (partial(SimulatedScannerLink), None)
@@ -578,7 +576,7 @@ def test_a_device_link_of_nothing_changes_nothing(tmp_path: Path) -> None:
     assert with_.digest == without.digest
 
 
-def test_studies_can_arrive_where_no_device_is_known() -> None:
+def test_studies_arrive_without_simulated_scanner() -> None:
     device_link = SimulatedScannerLink("ct-01", None, ward()("ct-01").archive)
     (arrived,) = device_link.advance(5.0)
     assert isinstance(arrived, facts.StudiesArrived)
@@ -587,7 +585,7 @@ def test_studies_can_arrive_where_no_device_is_known() -> None:
     assert device_link.withholding_reason == ""
 
 
-def test_a_device_that_was_just_installed_is_not_merged_before_its_first_days() -> None:
+def test_newly_installed_scanner_starts_in_commissioning_or_baseline_state() -> None:
     device_link = Ward()("ct-01")
     device_link.device.config = replace(device_link.device.config, history=0)
     logged, changed = device_link.advance(0.0)
@@ -611,7 +609,7 @@ class Wiretap(LocalExecutor):
         return super()._deliver(turn)
 
 
-def test_peers_get_four_signs_of_a_device_and_nothing_else_of_it(tmp_path: Path) -> None:
+def test_messages_expose_only_four_scanner_status_fields(tmp_path: Path) -> None:
     run, swarm = felt(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
     events = list(
         Scheduler(
@@ -665,7 +663,7 @@ def flat(value: Any) -> Iterable[Any]:
         yield value
 
 
-def test_weight_falls_with_the_difference_that_the_phantoms_of_two_scanners_show() -> None:
+def test_similarity_mixing_gives_less_weight_to_dissimilar_scanners() -> None:
     made = Ward(scanners=SCANNERS)
     signs = {}
     for name in SCANNERS:

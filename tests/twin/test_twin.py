@@ -115,7 +115,7 @@ def dwindle(run: Toy) -> tuple[Matrix, float, Outcome]:
     [find_policy("mixing", name)() for name in sorted(list_policies("mixing"))],
     ids=lambda mixing: type(mixing).__name__,
 )
-def test_synchronous_averaging_is_x_becomes_w_x(
+def test_synchronous_gossip_equals_multiplication_by_mixing_matrix(
     graph: Any, mixing: Metropolis, tmp_path: Path
 ) -> None:
     run = toy(graph.build(1), rounds=4, mixing=mixing)
@@ -127,7 +127,7 @@ def test_synchronous_averaging_is_x_becomes_w_x(
 
 @every_graph
 @pytest.mark.slow_after_first
-def test_disagreement_shrinks_in_every_round_at_least_by_the_gap_squared(
+def test_gossip_consensus_error_contracts_within_spectral_gap_bound(
     graph: Any, tmp_path: Path
 ) -> None:
     topology = graph.build(1)
@@ -139,7 +139,9 @@ def test_disagreement_shrinks_in_every_round_at_least_by_the_gap_squared(
         before = after
 
 
-def test_unequal_speeds_change_the_time_and_not_the_result(tmp_path: Path) -> None:
+def test_unequal_twin_speeds_change_duration_but_not_synchronous_gossip_result(
+    tmp_path: Path,
+) -> None:
     topology = topologies.Grid(rows=2, columns=3).build(1)
     speeds = {name: 0.3 + k for k, name in enumerate(topology.names)}
     even, uneven = (
@@ -151,7 +153,7 @@ def test_unequal_speeds_change_the_time_and_not_the_result(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("n", [2, 8, 16])
-def test_one_peer_exponential_gives_the_exact_mean_after_log2_n_rounds(
+def test_one_peer_exponential_graph_reaches_exact_mean_in_log2_n_rounds(
     n: int, tmp_path: Path
 ) -> None:
     run = toy(topologies.OnePeerExponential(twins=n).build(1), rounds=int(math.log2(n)))
@@ -159,14 +161,14 @@ def test_one_peer_exponential_gives_the_exact_mean_after_log2_n_rounds(
     assert np.abs(models - start(run).mean(axis=0)).max() < FLOAT
 
 
-def test_epidemic_graphs_of_equal_degree_keep_the_mean_and_contract(tmp_path: Path) -> None:
+def test_epidemic_gossip_preserves_mean_and_reduces_consensus_error(tmp_path: Path) -> None:
     run = toy(topologies.Epidemic(s=2, twins=10).build(1), rounds=12)
     models = end(run, tmp_path)
     assert np.abs(models.mean(axis=0) - start(run).mean(axis=0)).max() < FLOAT
     assert disagreement(models) < 0.01 * disagreement(start(run))
 
 
-def test_uniform_mixing_keeps_the_mean_on_regular_graphs_only(tmp_path: Path) -> None:
+def test_uniform_mixing_preserves_mean_only_on_regular_graphs(tmp_path: Path) -> None:
     """The test proves its own power: on a star the mean moves."""
     for graph, kept in (
         (topologies.Regular(k=3, twins=8), True),
@@ -178,7 +180,7 @@ def test_uniform_mixing_keeps_the_mean_on_regular_graphs_only(tmp_path: Path) ->
         ) == kept
 
 
-def test_a_codec_that_rounds_moves_the_mean_by_no_more_than_its_error(tmp_path: Path) -> None:
+def test_fp16_codec_shifts_model_mean_by_at_most_rounding_error(tmp_path: Path) -> None:
     run = toy(rounds=6, codec=Half())
     drift = np.abs(end(run, tmp_path).mean(axis=0) - start(run).mean(axis=0)).max()
     assert drift < 6 * 2**-11 * np.abs(start(run)).max()
@@ -186,7 +188,7 @@ def test_a_codec_that_rounds_moves_the_mean_by_no_more_than_its_error(tmp_path: 
 
 @cross(codec=registered("codec"), pace=paces(4.0))
 @pytest.mark.slow_after_first
-def test_a_storm_under_every_codec_gives_a_possible_history_and_models_near_each_other(
+def test_run_with_combined_faults_is_valid_and_deterministic_for_every_codec(
     codec: str, pace: Any, tmp_path: Path
 ) -> None:
     run = storm(pace=pace, codec=find_policy("codec", codec)())
@@ -199,7 +201,7 @@ def test_a_storm_under_every_codec_gives_a_possible_history_and_models_near_each
     assert play(run, tmp_path, shuffle=3).digest == outcome.digest
 
 
-def test_without_partners_nothing_is_sent_and_nothing_changes(tmp_path: Path) -> None:
+def test_twins_without_gossip_partners_send_and_merge_nothing(tmp_path: Path) -> None:
     run = toy(partners=NoPartners())
     outcome = play(run, tmp_path)
     assert stacked(outcome.vectors).tobytes() == start(run).tobytes()
@@ -272,7 +274,7 @@ hostile = settings(deadline=None, max_examples=12, suppress_health_check=[Health
 @hostile
 @given(worlds())
 @pytest.mark.slow
-def test_lockstep_mixing_keeps_the_mean_under_loss_jitter_duplicates_deadlines_outages_and_cuts(
+def test_synchronous_gossip_preserves_mean_under_network_faults(
     run: Toy,
 ) -> None:
     keeps_the_mean(run)
@@ -281,18 +283,18 @@ def test_lockstep_mixing_keeps_the_mean_under_loss_jitter_duplicates_deadlines_o
 @pytest.mark.slow
 @hostile
 @given(worlds(ties=True))
-def test_and_where_everything_happens_at_the_same_instants(run: Toy) -> None:
+def test_synchronous_gossip_preserves_mean_with_simultaneous_events(run: Toy) -> None:
     keeps_the_mean(run)
 
 
 @pytest.mark.slow
 @settings(deadline=None, max_examples=3000, suppress_health_check=[HealthCheck.too_slow])
 @given(st.booleans().flatmap(lambda ties: worlds(ties=ties)))
-def test_three_thousand_worlds(run: Toy) -> None:
+def test_synchronous_gossip_preserves_mean_in_3000_random_fault_scenarios(run: Toy) -> None:
     keeps_the_mean(run)
 
 
-def test_two_messages_that_arrive_exactly_at_the_deadline_are_both_in_time(tmp_path: Path) -> None:
+def test_two_updates_arriving_exactly_at_deadline_are_both_merged(tmp_path: Path) -> None:
     """Merging at the first of them would drop the second here, while its sender counts it."""
     run = toy(
         topologies.Complete(twins=3).build(1),
@@ -304,7 +306,7 @@ def test_two_messages_that_arrive_exactly_at_the_deadline_are_both_in_time(tmp_p
 
 
 @pytest.mark.slow
-def test_a_twin_left_behind_gives_up_only_on_peers_that_gave_up_on_it(tmp_path: Path) -> None:
+def test_synchronous_gossip_preserves_mean_under_heavy_loss_and_reordering(tmp_path: Path) -> None:
     """Lost messages let peers run ahead.
 
     A message of theirs that is overtaken by their next ones still counts, at both ends.
@@ -318,9 +320,7 @@ def test_a_twin_left_behind_gives_up_only_on_peers_that_gave_up_on_it(tmp_path: 
 @hostile
 @given(worlds(), st.sampled_from([0.3, 1.0, 5.0]))
 @pytest.mark.slow
-def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
-    run: Toy, wait: float
-) -> None:
+def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wait: float) -> None:
     """Gossip was over at its deadline, which the other end counts with."""
     with_cloud = replace(run.settings, cloud=CloudSettings(every=1, wait=wait, deadline=1.0))
     keeps_the_mean(
@@ -338,7 +338,7 @@ def test_waiting_for_a_cloud_that_never_answers_lets_no_late_message_in(
     partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "one way": OneWay(2)},
 )
 @pytest.mark.slow_after_first
-def test_no_merge_leaves_the_hull_of_the_first_models_however_often_one_peer_sends(
+def test_merged_weights_stay_within_range_of_initial_models(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
 ) -> None:
     run = toy(
@@ -355,7 +355,7 @@ def test_no_merge_leaves_the_hull_of_the_first_models_however_often_one_peer_sen
     assert (models <= first.max(axis=0) + FLOAT).all()
 
 
-def test_a_twin_that_was_away_joins_the_round_of_its_peers(tmp_path: Path) -> None:
+def test_twin_skips_to_current_round_of_peers_after_outage(tmp_path: Path) -> None:
     """It does not wait out its own deadline in each round that the others have closed."""
     run = toy(rounds=30, incidents=[Outage("ct-03", 2.6, 9.0)], pace=Synchronous(1.0))
     outcome = play(run, tmp_path)
@@ -368,7 +368,7 @@ def test_a_twin_that_was_away_joins_the_round_of_its_peers(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("catch_up", [True, False])
-def test_a_twin_that_comes_back_when_all_is_over_takes_the_mean_of_its_partners_and_its_own(
+def test_twin_returning_after_peers_finish_merges_their_models_only_with_catch_up(
     catch_up: bool, tmp_path: Path
 ) -> None:
     run = toy(
@@ -452,7 +452,7 @@ DIRECTED = {
 
 @cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
 @pytest.mark.slow_after_first
-def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs(
+def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
     """The share of a message known to be lost stays with its sender."""
@@ -482,7 +482,7 @@ def test_push_sum_keeps_mass_and_sum_over_directed_changing_and_irregular_graphs
     ],
 )
 @pytest.mark.slow_after_first
-def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
+def test_push_sum_converges_to_initial_mean_on_directed_and_irregular_graphs(
     case: str, tmp_path: Path
 ) -> None:
     graph, partners = DIRECTED[case]
@@ -493,7 +493,7 @@ def test_push_sum_reaches_the_first_mean_where_plain_averaging_need_not(
     assert np.abs(models - first.mean(axis=0)).max() < 1e-3
 
 
-def test_push_sum_stays_finite_where_one_twin_sends_far_more_than_it_receives(
+def test_push_sum_stays_bounded_when_one_twin_is_50_times_faster(
     tmp_path: Path,
 ) -> None:
     """Asynchronous, one scanner fifty times as fast: its weight falls to nothing, its model must
@@ -519,7 +519,7 @@ ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 @cross(
     2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
 )
-def test_every_combination_of_policies_finishes_with_a_possible_history_and_agrees_on_equal_models(
+def test_gossip_policy_combinations_finish_and_keep_equal_models_equal(
     pace: str, aggregator: str, partners: str, tmp_path: Path
 ) -> None:
     chosen = {
@@ -552,7 +552,9 @@ def Same(name: str, seed: int, rate: float) -> Any:  # noqa: N802 (a task)
 @pytest.mark.parametrize(
     "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
-def test_a_storm_of_everything_gives_a_possible_history(pace: Any, tmp_path: Path) -> None:
+def test_run_with_combined_faults_finishes_with_consistent_event_history(
+    pace: Any, tmp_path: Path
+) -> None:
     run = storm(pace=pace)
     outcome = play(run, tmp_path)
     check_history(outcome, run)
@@ -565,7 +567,7 @@ def test_a_storm_of_everything_gives_a_possible_history(pace: Any, tmp_path: Pat
 @pytest.mark.parametrize(
     "pace", [Synchronous(1.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
-def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
+def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing(
     pace: Any, tmp_path: Path
 ) -> None:
     ring, left = topologies.Ring(twins=4).build(1), ("ct-01", "ct-02")
@@ -589,7 +591,7 @@ def test_nothing_crosses_a_cut_and_after_healing_the_twins_agree_again(
 
 @cross(aggregator=registered("aggregator"), pace=paces(2.0))
 @pytest.mark.slow_after_first
-def test_a_twin_that_sends_nan_is_refused_by_each_neighbour_and_the_run_goes_on(
+def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:
     run = toy(rounds=6, task=Poison, pace=pace, aggregator=find_policy("aggregator", aggregator)())
@@ -606,7 +608,7 @@ def test_a_twin_that_sends_nan_is_refused_by_each_neighbour_and_the_run_goes_on(
     assert len(outcome.of(facts.TwinDone)) == 8
 
 
-def test_a_duplicate_is_refused_once_and_changes_nothing(tmp_path: Path) -> None:
+def test_duplicate_messages_are_rejected_without_changing_models(tmp_path: Path) -> None:
     single, doubled = (
         play(toy(rounds=5, link=Link(duplication=share)), tmp_path) for share in (0.0, 0.99)
     )
@@ -617,7 +619,7 @@ def test_a_duplicate_is_refused_once_and_changes_nothing(tmp_path: Path) -> None
     assert stacked(single.vectors).tobytes() == stacked(doubled.vectors).tobytes()
 
 
-def test_an_isolated_twin_trains_only_locally(tmp_path: Path) -> None:
+def test_partitioned_twin_matches_local_only_training(tmp_path: Path) -> None:
     run = toy(rounds=5, rate=0.2, incidents=[Partition((("ct-03",),), 0.0, None)])
     alone = toy(rounds=5, rate=0.2, partners=NoPartners())
     assert (play(run, tmp_path).vectors["ct-03"] == play(alone, tmp_path).vectors["ct-03"]).all()
@@ -634,7 +636,7 @@ def losses(run: Toy, folder: Path) -> dict[tuple[str, str, int], bool]:
     }
 
 
-def test_a_new_twin_or_the_cloud_changes_no_other_messages_luck(tmp_path: Path) -> None:
+def test_adding_twin_or_cloud_does_not_change_random_loss_of_other_messages(tmp_path: Path) -> None:
     link = Link(loss=0.3, jitter=0.2)
     few = losses(toy(topologies.Star(twins=5).build(1), rounds=8, link=link), tmp_path)
     many = losses(toy(topologies.Star(twins=6).build(1), rounds=8, link=link), tmp_path)
@@ -652,7 +654,7 @@ def test_a_new_twin_or_the_cloud_changes_no_other_messages_luck(tmp_path: Path) 
         }
 
 
-def test_a_new_twin_elsewhere_changes_no_bit_of_what_a_twin_learns(tmp_path: Path) -> None:
+def test_adding_twin_does_not_change_local_training_of_other_twins(tmp_path: Path) -> None:
     few, many = (
         play(
             toy(topologies.Star(twins=n).build(1), rate=0.3, partners=NoPartners()), tmp_path

@@ -49,7 +49,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_show_lists_twins_and_tells_all_of_one(demo: Path) -> None:
+def test_twin_show_lists_twins_and_prints_details_of_named_twin(demo: Path) -> None:
     code, out, err = run_twin_command("show", demo)
     assert (code, err) == (0, "")
     assert [line.split(":")[0] for line in out.splitlines()] == ["ct-01", "ct-02"]
@@ -60,7 +60,7 @@ def test_show_lists_twins_and_tells_all_of_one(demo: Path) -> None:
     )
 
 
-def test_history_tells_the_story_and_counts_what_it_leaves_out(demo: Path) -> None:
+def test_twin_history_filters_entries_and_counts_omitted_readings(demo: Path) -> None:
     story = run_twin_command("history", demo, "ct-02")[1]
     assert story.index("hu step") < story.index("now quarantined") < story.index("now maintenance")
     shown, left = len(story.splitlines()) - 1, int(re.search(r"and (\d+) readings", story)[1])  # type: ignore[index]
@@ -74,9 +74,7 @@ def test_history_tells_the_story_and_counts_what_it_leaves_out(demo: Path) -> No
     )
 
 
-def test_verify_takes_the_head_it_printed_and_refuses_a_changed_entry(
-    demo: Path, tmp_path: Path
-) -> None:
+def test_twin_verify_detects_truncated_or_modified_device_log(demo: Path, tmp_path: Path) -> None:
     code, out, _ = run_twin_command("verify", demo)
     assert (code, len(out.splitlines())) == (0, 2)
     head = re.search(r"ct-02: .* head (\w{64})", out)[1]  # type: ignore[index]
@@ -93,7 +91,7 @@ def test_verify_takes_the_head_it_printed_and_refuses_a_changed_entry(
     assert "entry 7 " in err
 
 
-def test_a_device_day_is_as_long_as_the_run_says(demo: Path, tmp_path: Path) -> None:
+def test_twin_history_uses_day_length_from_scenario(demo: Path, tmp_path: Path) -> None:
     (tmp_path / "twins").mkdir()
     shutil.copy(demo / f"ct-01{DEVICE_LOG_SUFFIX}", tmp_path / "twins")
     base = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
@@ -109,7 +107,7 @@ def test_a_device_day_is_as_long_as_the_run_says(demo: Path, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_supplied_phantoms_are_measured_as_simulated_ones(demo: Path) -> None:
+def test_twin_qa_passes_simulated_phantom_files(demo: Path) -> None:
     found = check_phantom_files([demo / "phantoms"])
     assert len(found.checks) == 2
     for checks in found.checks.values():
@@ -123,7 +121,7 @@ def test_supplied_phantoms_are_measured_as_simulated_ones(demo: Path) -> None:
     assert out.count(" pass") == 4
 
 
-def test_a_phantom_that_comes_twice_counts_once_and_other_files_are_listed_on_request(
+def test_twin_qa_deduplicates_phantoms_and_lists_bad_files_only_on_request(
     demo: Path, tmp_path: Path
 ) -> None:
     one = next((demo / "phantoms" / "ct-01").iterdir())
@@ -143,7 +141,7 @@ def test_a_phantom_that_comes_twice_counts_once_and_other_files_are_listed_on_re
 
 
 @pytest.mark.slow
-def test_a_phantom_that_fails_is_exit_code_1(demo: Path, tmp_path: Path) -> None:
+def test_twin_qa_and_watch_exit_1_when_phantom_check_fails(demo: Path, tmp_path: Path) -> None:
     for file in sorted((demo / "phantoms" / "ct-01").iterdir()):
         data = dcmread(file)
         data.RescaleIntercept = float(data.RescaleIntercept) + 9
@@ -157,7 +155,7 @@ def test_a_phantom_that_fails_is_exit_code_1(demo: Path, tmp_path: Path) -> None
     assert re.search(r"-1: QUARANTINED, water \+[89]", out)
 
 
-def test_images_of_patients_are_no_phantoms_and_nothing_of_them_is_said(tmp_path: Path) -> None:
+def test_twin_qa_rejects_patient_images_without_leaking_identifiers(tmp_path: Path) -> None:
     a_series(tmp_path, 2)
     code, out, err = run_twin_command("qa", tmp_path)
     assert (code, out) == (2, "")
@@ -165,7 +163,7 @@ def test_images_of_patients_are_no_phantoms_and_nothing_of_them_is_said(tmp_path
     assert SECRET not in err
 
 
-def test_watch_once_makes_twins_without_a_word_of_the_files(tmp_path: Path) -> None:
+def test_twin_watch_creates_twins_without_printing_patient_identifiers(tmp_path: Path) -> None:
     (tmp_path / "in").mkdir()
     a_series(tmp_path / "in", 3)
     out = tmp_path / "twins"
@@ -200,7 +198,7 @@ def test_watch_once_makes_twins_without_a_word_of_the_files(tmp_path: Path) -> N
         (["shw"], "'show'"),
     ],
 )
-def test_bad_input_is_one_line_and_exit_code_2(
+def test_twin_commands_exit_2_without_traceback_on_invalid_input(
     demo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], says: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -231,14 +229,16 @@ def test_bad_input_is_one_line_and_exit_code_2(
         ("kvp_change twin=a at=1 kvp=90 qa=1", "E112"),
     ],
 )
-def test_an_incident_that_is_none_is_refused(text: str, code: str) -> None:
+def test_parse_incident_rejects_malformed_text(text: str, code: str) -> None:
     with pytest.raises(P2pftlError) as refused:
         parse_incident(text)
     assert refused.value.code == code
 
 
 @pytest.mark.slow
-def test_a_service_is_recorded_for_a_watched_scanner_only(demo: Path, tmp_path: Path) -> None:
+def test_twin_service_records_maintenance_only_for_watched_scanner(
+    demo: Path, tmp_path: Path
+) -> None:
     twins = tmp_path / "twins"
     assert (
         run_twin_command(
@@ -269,7 +269,9 @@ def test_a_service_is_recorded_for_a_watched_scanner_only(demo: Path, tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_sites_rule_makes_phantoms_of_what_it_names(demo: Path, tmp_path: Path) -> None:
+def test_twin_watch_identifies_phantom_images_by_configured_pattern(
+    demo: Path, tmp_path: Path
+) -> None:
     for file in (demo / "phantoms" / "ct-01").iterdir():
         data = dcmread(file)
         del data.QualityControlImage

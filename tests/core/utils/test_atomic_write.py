@@ -11,7 +11,7 @@ import pytest
 from p2pftl.core.utils.atomic_write import write_atomically
 
 
-def test_a_file_is_replaced_with_the_permissions_asked_for(tmp_path: Path) -> None:
+def test_atomic_write_replaces_file_with_requested_permissions(tmp_path: Path) -> None:
     path = tmp_path / "a"
     write_atomically(path, "café")
     assert path.read_text(encoding="utf-8") == "café"
@@ -21,7 +21,7 @@ def test_a_file_is_replaced_with_the_permissions_asked_for(tmp_path: Path) -> No
     assert os.listdir(tmp_path) == ["a"]
 
 
-def test_what_cannot_be_written_leaves_the_old_file_and_nothing_else(
+def test_failed_atomic_write_keeps_old_file_and_leaves_no_temp_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "a"

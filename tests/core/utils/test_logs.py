@@ -14,7 +14,7 @@ logger = logging.getLogger("p2pftl.test")
 SECRET = "DOE^JANE"
 
 
-def test_log_file_keeps_records_until_it_is_enabled_and_appends(tmp_path):
+def test_log_file_buffers_records_until_enabled_and_appends(tmp_path):
     for text in ("first", "second"):
         with LogFile(tmp_path) as log:
             logger.info(text)
@@ -28,7 +28,9 @@ def test_log_file_keeps_records_until_it_is_enabled_and_appends(tmp_path):
 @pytest.mark.parametrize(
     ("error", "shown"), [(KeyError(SECRET), "KeyError"), (UsageError("E604", "no Ray"), "E604")]
 )
-def test_log_file_has_the_final_error_and_no_foreign_text(tmp_path, caplog, error, shown):
+def test_log_file_records_final_error_but_omits_third_party_messages(
+    tmp_path, caplog, error, shown
+):
     def fail():
         with LogFile(tmp_path, enabled=True):
             logging.getLogger("pydicom").error(SECRET)
@@ -42,7 +44,7 @@ def test_log_file_has_the_final_error_and_no_foreign_text(tmp_path, caplog, erro
     assert SECRET not in text
 
 
-def test_log_file_cannot_be_given_forged_lines_or_control_characters(tmp_path):
+def test_log_file_escapes_injected_lines_and_control_characters(tmp_path):
     # Not through a logger: pytest would capture the surrogate, which xdist cannot send.
     record = logging.makeLogRecord({"msg": "peer\n2030 ERROR\x1b[2J\udc80"})
     LogFile(tmp_path, enabled=True).handle(record)
@@ -60,7 +62,7 @@ def test_log_file_is_rotated_and_private(tmp_path, monkeypatch):
     assert files[0].read_text().endswith(" 99\n")
 
 
-def test_log_file_is_silent_on_a_full_disk_and_continues_later(tmp_path, capsys):
+def test_log_file_drops_records_on_full_disk_and_recovers(tmp_path, capsys):
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     with LogFile(tmp_path, enabled=True):
         resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
@@ -73,7 +75,7 @@ def test_log_file_is_silent_on_a_full_disk_and_continues_later(tmp_path, capsys)
     assert ("lost" in text, "kept" in text, capsys.readouterr().err) == (False, True, "")
 
 
-def test_application_gets_only_the_levels_that_it_asked_for(tmp_path, caplog, capsys):
+def test_logging_respects_log_level_of_host_application(tmp_path, caplog, capsys):
     with show_notices(), show_notices(), LogFile(tmp_path):
         notices.info("notice")
         logger.info("info")

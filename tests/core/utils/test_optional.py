@@ -23,7 +23,7 @@ EXTRAS = {
 
 
 @pytest.mark.parametrize(("extra", "packages"), EXTRAS.items())
-def test_a_missing_extra_is_named_by_its_packages(monkeypatch, extra, packages):
+def test_missing_optional_dependency_error_lists_packages_to_install(monkeypatch, extra, packages):
     assert len(list_extra_packages(extra)) == len(PROJECT["optional-dependencies"][extra])
     for package in packages.split():
         monkeypatch.setitem(sys.modules, package.removesuffix("-skinny"), None)
@@ -43,12 +43,12 @@ def test_a_missing_extra_is_named_by_its_packages(monkeypatch, extra, packages):
         (ImportError(name="torch"), ""),
     ],
 )
-def test_only_a_missing_package_is_to_be_installed(error, command):
+def test_pip_install_is_suggested_only_for_missing_third_party_package(error, command):
     assert suggest_install(error) == command
 
 
 @pytest.mark.parametrize(("module", "is_package"), [("absent.nets", True), ("helper", False)])
-def test_a_policy_file_is_told_to_install_a_package_but_not_its_neighbour(
+def test_policy_import_error_suggests_pip_install_except_for_sibling_module(
     tmp_path, module, is_package
 ):
     (tmp_path / "helper.py").touch()
@@ -69,7 +69,7 @@ def test_a_policy_file_is_told_to_install_a_package_but_not_its_neighbour(
         ("os.path:exists", "Python file"),
     ],
 )
-def test_a_network_of_a_missing_package_is_to_be_installed(tmp_path, use, fix):
+def test_model_import_error_suggests_pip_install_only_for_missing_package(tmp_path, use, fix):
     (tmp_path / "my_net.py").touch()
     (tmp_path / "a.yaml").write_text(
         f'rounds: 1\ndata: synthetic_ct\ntopology: {{use: ring, twins: 2}}\nmodel: "{use}"\n'

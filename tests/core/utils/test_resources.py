@@ -28,7 +28,7 @@ def write(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-def test_the_affinity_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_core_count_respects_cpu_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {3})
     assert resources.count_usable_cores() == 1
 
@@ -37,26 +37,26 @@ def test_the_affinity_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     ("limit", "cores"),
     [("max 100000", 64), ("250000 100000", 3), ("50000 100000", 1), ("9000000 100000", 64)],
 )
-def test_the_quota_of_a_container_counts(groups: Path, limit: str, cores: int) -> None:
+def test_core_count_respects_cgroup_quota(groups: Path, limit: str, cores: int) -> None:
     write(groups / "list", "0::/job/step\n")
     write(groups / "job" / "step" / "cpu.max", f"{limit}\n")
     assert resources.count_usable_cores() == cores
 
 
-def test_the_quota_of_a_group_around_it_counts(groups: Path) -> None:
+def test_core_count_respects_parent_cgroup_quota(groups: Path) -> None:
     write(groups / "list", "0::/job/step\n")
     write(groups / "job" / "step" / "cpu.max", "max 100000\n")
     write(groups / "job" / "cpu.max", "400000 100000\n")
     assert resources.count_usable_cores() == 4
 
 
-def test_a_group_that_is_seen_from_within_counts(groups: Path) -> None:
+def test_core_count_uses_root_cgroup_quota_inside_container(groups: Path) -> None:
     write(groups / "list", "0::/docker/0123\n")  # the name outside; no such folder inside
     write(groups / "cpu.max", "200000 100000\n")
     assert resources.count_usable_cores() == 2
 
 
-def test_control_groups_of_version_1_count(groups: Path) -> None:
+def test_core_count_respects_cgroup_v1_quota(groups: Path) -> None:
     write(groups / "list", "4:memory:/x\n3:cpuacct,cpu:/job\n0::/\n")
     write(groups / "cpu" / "job" / "cpu.cfs_quota_us", "300000\n")
     write(groups / "cpu" / "job" / "cpu.cfs_period_us", "100000\n")
@@ -65,11 +65,11 @@ def test_control_groups_of_version_1_count(groups: Path) -> None:
     assert resources.count_usable_cores() == 3
 
 
-def test_a_system_without_control_groups_has_its_affinity(groups: Path) -> None:
+def test_core_count_falls_back_to_affinity_without_cgroups(groups: Path) -> None:
     assert resources.count_usable_cores() == 64
 
 
-def test_a_cluster_of_our_own_gets_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_ray_cluster_starts_with_usable_core_count(monkeypatch: pytest.MonkeyPatch) -> None:
     given: dict[str, Any] = {}
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {3})
     monkeypatch.setattr(ray_cluster, "_init_ray", lambda **options: given.update(options) or "")
@@ -79,7 +79,7 @@ def test_a_cluster_of_our_own_gets_them(monkeypatch: pytest.MonkeyPatch) -> None
     assert given["num_cpus"] == 1
 
 
-def test_they_are_counted_in_one_place() -> None:
+def test_only_resources_module_queries_cpu_count() -> None:
     package = Path(p2pftl.__file__).parent
     counts = re.compile(r"cpu_count\(|sched_getaffinity|SC_NPROCESSORS")
     found = [path.name for path in package.rglob("*.py") if counts.search(path.read_text())]
@@ -90,7 +90,7 @@ def test_they_are_counted_in_one_place() -> None:
     ("group", "file"),
     [("0::/job/step", "job/memory.max"), ("4:memory:/job", "memory/job/memory.limit_in_bytes")],
 )
-def test_memory_is_limited_by_a_control_group(
+def test_usable_memory_respects_cgroup_limit(
     group: str, file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resources, "CGROUP_LIST", tmp_path / "groups")

@@ -21,7 +21,7 @@ def identity(key: list[str | int | float]) -> list[tuple[type, str]]:
 
 
 @given(seed=st.integers(-(2**63), 2**63), first=keys, second=keys)
-def test_equal_names_give_equal_numbers_and_others_do_not(
+def test_derived_seeds_are_equal_only_for_same_base_seed_and_key(
     seed: int, first: list[str], second: list[str]
 ) -> None:
     assert (derive_seed(seed, *first) == derive_seed(seed, *second)) == (
@@ -34,27 +34,29 @@ def test_equal_names_give_equal_numbers_and_others_do_not(
     ("one", "other"),
     [(("ab", "c"), ("a", "bc")), (("1",), (1,)), ((1,), (1.0,)), (("a",), ("a", "")), ((), ("",))],
 )
-def test_names_are_not_glued_together(one: tuple[str, ...], other: tuple[str, ...]) -> None:
+def test_derive_seed_distinguishes_keys_with_same_concatenation(
+    one: tuple[str, ...], other: tuple[str, ...]
+) -> None:
     assert derive_seed(1, *one) != derive_seed(1, *other)
 
 
 @given(st.integers(0, 2**40), st.sampled_from([8, 32, 63, 64, 128]))
-def test_a_number_has_its_bits(seed: int, bits: int) -> None:
+def test_derived_seed_fits_requested_bit_width(seed: int, bits: int) -> None:
     assert 0 <= derive_seed(seed, "x", bits=bits) < 2**bits
 
 
-def test_all_63_bits_are_used() -> None:
+def test_derived_seeds_use_all_63_bits() -> None:
     seen = np.bitwise_or.reduce([derive_seed(1, k) for k in range(100)])
     assert int(seen) == 2**63 - 1
 
 
-def test_a_draw_does_not_depend_on_what_was_drawn_before() -> None:
+def test_random_stream_is_unaffected_by_draws_from_other_streams() -> None:
     alone = make_generator(7, "link", "ct-01", "ct-02", 3).random(5)
     make_generator(7, "link", "ct-01", "ct-09", 3).random(1000)
     assert (make_generator(7, "link", "ct-01", "ct-02", 3).random(5) == alone).all()
 
 
-def test_draws_are_uniform_and_independent_of_their_neighbours() -> None:
+def test_random_streams_of_consecutive_rounds_are_unbiased_and_uncorrelated() -> None:
     values = np.array(
         [make_generator(1, "link", "a", "b", round, 1).random() for round in range(4000)]
     )
@@ -62,7 +64,7 @@ def test_draws_are_uniform_and_independent_of_their_neighbours() -> None:
     assert abs(np.corrcoef(values[1:], values[:-1])[0, 1]) < 0.06
 
 
-def test_another_process_draws_the_same() -> None:
+def test_random_stream_is_reproducible_across_processes() -> None:
     program = (
         "from p2pftl.core.utils.rng import make_generator; print(make_generator(7, 'x', 3,"
         " 0.5).integers(10**15))"

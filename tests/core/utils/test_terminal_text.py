@@ -53,7 +53,7 @@ def terminal() -> TerminalConsole:
     return TerminalConsole(file=io.StringIO(), force_terminal=True, width=150, height=60)
 
 
-def test_the_live_view_and_the_plan_show_them_written_out(foreign_run: list[Event]) -> None:
+def test_live_display_and_plan_escape_control_characters(foreign_run: list[Event]) -> None:
     console = terminal()
     with LiveDisplay(console) as live:
         for event in foreign_run:
@@ -67,7 +67,9 @@ def test_the_live_view_and_the_plan_show_them_written_out(foreign_run: list[Even
 
 
 @pytest.mark.parametrize("display", [PlainDisplay, QuietDisplay])
-def test_lines_show_them_written_out(display: Any, foreign_run: list[Event]) -> None:
+def test_plain_and_quiet_displays_escape_control_characters(
+    display: Any, foreign_run: list[Event]
+) -> None:
     stream = io.StringIO()
     with display(stream) as lines:
         for event in foreign_run:
@@ -77,30 +79,32 @@ def test_lines_show_them_written_out(display: Any, foreign_run: list[Event]) -> 
 
 
 @pytest.mark.charts
-def test_the_report_shows_them_written_out(tmp_path: Path, foreign_run: list[Event]) -> None:
+def test_run_report_escapes_control_characters(tmp_path: Path, foreign_run: list[Event]) -> None:
     shown = write_report(recorded(tmp_path, foreign_run))
     assert r"\x1b]0;OWNED\x07\x1b[2J\x9b31m\u202e" in shown
     assert not CONTROL_CHARACTERS.search(shown)
 
 
-def test_a_name_that_no_encoding_knows_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_print_text_escapes_surrogates_and_keeps_valid_unicode(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     print_text("a\udcff\tb\nc ä 頭")
     assert capsys.readouterr().out == "a\\udcff\tb\nc ä 頭\n"
 
 
-def test_markup_is_text_too() -> None:
+def test_console_prints_rich_markup_literally() -> None:
     console = terminal()
     console.print("[red]a[/link] :smile:")
     assert console.file.getvalue() == "[red]a[/link] :smile:\n"  # type: ignore[attr-defined]
 
 
-def test_escaping_twice_changes_nothing_more() -> None:
+def test_escaping_control_characters_is_idempotent() -> None:
     assert escape_control_characters(escape_control_characters(EVIL)) == escape_control_characters(
         EVIL
     )
 
 
-def test_nothing_is_printed_in_another_way() -> None:
+def test_package_prints_dynamic_text_only_through_escaping_helpers() -> None:
     """Only fixed texts may be given to `print`, and only one module may make consoles."""
     for path in PACKAGE.rglob("*.py"):
         text = path.read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The cache of decoded files: what is read again, what is kept, and who may read it."""
+"""Test the cache of decoded files: invalidation, cleanup and permissions."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ def list_entries(cache: Path, decoder: str = "*") -> list[Path]:
     return sorted(cache.glob(f"decoded/*/{decoder}/*"))
 
 
-def test_a_second_run_opens_no_file_and_gets_the_same(source: Dicom, opened: set[str]) -> None:
+def test_decode_cache_hit_returns_same_data_without_opening_source_files(
+    source: Dicom, opened: set[str]
+) -> None:
     first = read_all(source)
     assert len(opened) == 10
     opened.clear()
@@ -76,7 +78,7 @@ def test_a_second_run_opens_no_file_and_gets_the_same(source: Dicom, opened: set
     assert read_all(replace(source, cache_folder=None)) == first
 
 
-def test_only_new_and_changed_files_are_read(source: Dicom, opened: set[str]) -> None:
+def test_decode_cache_rereads_only_new_and_changed_files(source: Dicom, opened: set[str]) -> None:
     root, before = Path(source.path), read_all(source)
     changed = root / "2" / "1.dcm"
     status = changed.stat()
@@ -90,7 +92,7 @@ def test_only_new_and_changed_files_are_read(source: Dicom, opened: set[str]) ->
     assert after == read_all(replace(source, cache_folder=None)) != before
 
 
-def test_other_settings_do_not_meet_old_pixels(tmp_path: Path, cache: Path) -> None:
+def test_decode_cache_is_keyed_by_preprocessing_settings(tmp_path: Path, cache: Path) -> None:
     for k in range(4):
         (folder := tmp_path / "pictures" / "ab"[k % 2]).mkdir(parents=True, exist_ok=True)
         pixels = np.random.default_rng(k).integers(0, 2**16, (20, 40), np.uint16)
@@ -114,7 +116,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_entry_is_rebuilt(source: Dicom, cache: Path, damage: str) -> None:
+def test_decode_cache_rebuilds_corrupt_entry(source: Dicom, cache: Path, damage: str) -> None:
     expected = read_all(source)
     sound = {entry: entry.read_bytes() for entry in list_entries(cache, "SliceDecoder")}
     for entry in list_entries(cache):
@@ -123,13 +125,13 @@ def test_a_damaged_entry_is_rebuilt(source: Dicom, cache: Path, damage: str) -> 
     assert {entry: entry.read_bytes() for entry in sound} == sound
 
 
-def test_a_cache_that_is_cleared_during_a_run_is_made_again(source: Dicom, cache: Path) -> None:
+def test_decode_cache_recovers_from_deletion_during_run(source: Dicom, cache: Path) -> None:
     catalogue, pixels = read_all(source)
     shutil.rmtree(cache)
     assert source.read(catalogue.samples).pixels.tobytes() == pixels
 
 
-def test_a_deleted_patient_leaves_no_copy(source: Dicom, cache: Path) -> None:
+def test_decode_cache_purges_entries_of_deleted_patient(source: Dicom, cache: Path) -> None:
     read_all(replace(source, size=20))
     read_all(source)
     assert any(b"1.2.3.1.1" in entry.read_bytes() for entry in list_entries(cache))
@@ -139,7 +141,7 @@ def test_a_deleted_patient_leaves_no_copy(source: Dicom, cache: Path) -> None:
     assert not any(b"1.2.3.1.1" in entry.read_bytes() for entry in list_entries(cache))
 
 
-def test_a_deleted_patient_leaves_no_copy_of_another_decoder(source: Dicom, cache: Path) -> None:
+def test_decode_cache_purges_deleted_patient_for_all_decoders(source: Dicom, cache: Path) -> None:
     read_all(source)
     shutil.rmtree(Path(source.path, "3"))
     source.open_cache().index(HeaderDecoder(), [])
@@ -147,14 +149,14 @@ def test_a_deleted_patient_leaves_no_copy_of_another_decoder(source: Dicom, cach
     assert len(list_entries(cache, "SliceDecoder")) == 7
 
 
-def test_a_cache_in_the_data_folder_is_no_data(
+def test_cache_inside_data_folder_is_not_read_as_data(
     source: Dicom, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("P2PFTL_CACHE", f"{source.path}/cache")
     assert read_all(source) == read_all(source)
 
 
-def test_without_a_home_the_cache_is_a_private_temporary_folder(
+def test_cache_falls_back_to_private_temp_folder_without_home_directory(
     source: Dicom, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("P2PFTL_CACHE")
@@ -197,7 +199,7 @@ def limit_file_size(size: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("room", [2**16, 2**21])  # too little for an entry, and for a cohort
-def test_a_full_disk_is_one_error_even_if_bad_files_are_skipped(
+def test_decode_cache_raises_on_full_disk_even_when_skipping_bad_files(
     source: Dicom, cache: Path, room: int
 ) -> None:
     source = replace(source, size=512, broken="skip")
@@ -209,7 +211,7 @@ def test_a_full_disk_is_one_error_even_if_bad_files_are_skipped(
 
 
 @pytest.mark.slow
-def test_processes_give_what_one_process_gives_and_report_progress(
+def test_parallel_decoding_matches_serial_and_reports_progress(
     tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch, opened: set[str]
 ) -> None:
     root = write_studies(tmp_path / "studies", 4)
@@ -225,12 +227,12 @@ def test_processes_give_what_one_process_gives_and_report_progress(
     assert seen == [(k, total) for total in (5, 4) for k in range(1, total + 1)]
 
 
-def test_a_process_that_dies_is_one_error() -> None:
+def test_map_in_processes_raises_when_worker_dies() -> None:
     with pytest.raises(UsageError, match="E610"):
         list(map_in_processes(os._exit, [1, 1, 1]))
 
 
-def test_the_command_lists_and_clears_only_what_is_its_own(
+def test_cache_command_lists_and_clears_entries_but_keeps_unrelated_files(
     source: Dicom, cache: Path, tmp_path: Path
 ) -> None:
     other = Dicom(str(write_studies(tmp_path / "other", 2)), size=16, label="kernel")

@@ -117,7 +117,7 @@ def relabel_as_ct(raw: bytes) -> tuple[str, bytes] | None:
 
 
 @pytest.mark.slow
-def test_every_file_is_read_as_pydicom_reads_it_or_refused_with_a_reason() -> None:
+def test_dicom_reader_matches_pydicom_or_rejects_file_with_reason() -> None:
     with silence_pydicom():
         outcomes = Counter(compare_with_pydicom(raw) for _, raw in read_collected_files())
     print(outcomes.total(), dict(outcomes))
@@ -128,7 +128,7 @@ def test_every_file_is_read_as_pydicom_reads_it_or_refused_with_a_reason() -> No
 
 @pytest.mark.parametrize("size_cap", [2**16, pytest.param(2**30, marks=pytest.mark.slow)])
 @pytest.mark.slow
-def test_every_syntax_that_pydicom_decodes_gives_the_same_hu(size_cap: int) -> None:
+def test_dicom_reader_hu_values_match_pydicom_across_transfer_syntaxes(size_cap: int) -> None:
     pytest.importorskip("libjpeg", reason="needs the extra `compressed`")
     syntaxes = Counter[str]()
     with silence_pydicom():
@@ -140,7 +140,7 @@ def test_every_syntax_that_pydicom_decodes_gives_the_same_hu(size_cap: int) -> N
     assert len(syntaxes) >= 8
 
 
-def test_a_real_catphan_has_the_values_that_pylinac_publishes(tmp_path: Path) -> None:
+def test_catphan_phantom_measurements_match_published_pylinac_values(tmp_path: Path) -> None:
     """The output of `CatPhan504.run_demo()` in docs/source/cbct.rst of pylinac 3.0."""
     wheels = list(Path(DOWNLOADS).glob("pylinac-1.0.3-*.whl")) if DOWNLOADS else []
     if not wheels:

@@ -13,7 +13,7 @@ from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, element
 
 
 @pytest.mark.parametrize("syntax", [EXPLICIT, IMPLICIT, BIG_ENDIAN, DEFLATED])
-def test_only_the_chosen_elements_are_read(tmp_path: Path, syntax: str) -> None:
+def test_dicom_element_reader_reads_only_requested_tags(tmp_path: Path, syntax: str) -> None:
     path = write(tmp_path / "a", elements(), syntax)
     found = read_elements(path, "here", "Modality", "Rows", "PixelSpacing")
     assert (found.text("Modality"), found.unpack("Rows", "H")) == ("CT", 32)
@@ -23,7 +23,7 @@ def test_only_the_chosen_elements_are_read(tmp_path: Path, syntax: str) -> None:
         found.text("Modalty")
 
 
-def test_the_names_in_a_structure_set_are_read_without_its_contours(tmp_path: Path) -> None:
+def test_rtstruct_roi_names_are_read_without_loading_contours(tmp_path: Path) -> None:
     region, contour, data = Dataset(), Dataset(), Dataset()
     region.ROIName, contour.EncapsulatedDocument = "Печень", bytes(HEADER_CAP)
     data.SpecificCharacterSet, data.Modality = "ISO_IR 144", "RTSTRUCT"
@@ -38,12 +38,12 @@ def test_the_names_in_a_structure_set_are_read_without_its_contours(tmp_path: Pa
 
 
 @pytest.mark.parametrize("value", ["", "1", "1\\2\\3", "1\\x", "1\\1_0", "1\\inf", "1\\1e999"])
-def test_what_is_not_two_finite_numbers_is_none(tmp_path: Path, value: str) -> None:
+def test_malformed_dicom_pixel_spacing_parses_as_none(tmp_path: Path, value: str) -> None:
     path = write(tmp_path / "a", elements() | {0x00280030: ("DS", text(value))})
     assert read_elements(path, "here").numbers("PixelSpacing", 2) is None
 
 
-def test_ids_that_contradict_their_character_set_stay_different(tmp_path: Path) -> None:
+def test_patient_ids_stay_distinct_when_declared_charset_is_wrong(tmp_path: Path) -> None:
     found = []
     for name in ("Müller", "Möller"):
         tags = {0x00080005: ("CS", b"ISO_IR 192"), 0x00100020: ("LO", name.encode("latin-1"))}

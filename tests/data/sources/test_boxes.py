@@ -23,7 +23,7 @@ SMALL = SyntheticBoxes(patients=4, slices=2, size=64)
 ILL = Sample("", 0, 1, "p0001")
 
 
-def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> None:
+def test_mask_to_boxes_joins_diagonal_pixels_and_drops_small_components() -> None:
     mask = np.zeros((6, 8), bool)
     mask[1, 1] = mask[2, 2] = mask[3, 3] = mask[0, 6] = True
     assert project_boxes(find_bounding_slices(mask, 2)).tolist() == [[1, 1, 4, 4]]
@@ -38,7 +38,7 @@ def test_parts_that_touch_at_a_corner_are_one_and_small_ones_are_left_out() -> N
     assert project_boxes(find_bounding_slices(volume, 1)).tolist() == [[2, 1, 4, 3]]
 
 
-def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
+def test_synthetic_boxes_tightly_bound_lesions() -> None:
     case = SMALL.build_case(ILL, AcquisitionSettings(), seed=3)
     done, patient = case.render(), SyntheticPatient(case.seed, "nodule", 64)
     for level, boxes in zip(patient.choose_levels(2), done.facts["boxes"], strict=True):
@@ -55,7 +55,7 @@ def test_each_box_is_the_tight_bound_of_a_lesion() -> None:
         assert (lesion & ~boxed).sum() < MIN_FINDING_MM2 / patient.pixel_mm**2 * 7
 
 
-def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
+def test_synthetic_radiograph_is_denser_inside_lesion_boxes() -> None:
     source = replace(SMALL, view="radiograph", task="consolidation")
     case = source.build_case(ILL, AcquisitionSettings(), seed=2)
     ill, sound = case.render(), replace(case, pathology="normal").render()
@@ -71,7 +71,7 @@ def test_the_radiograph_is_denser_where_the_lesions_are() -> None:
 
 @pytest.mark.parametrize("view", ["ct", "radiograph"])
 @pytest.mark.slow
-def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
+def test_cached_synthetic_box_data_matches_direct_rendering(
     view: View, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if view == "ct":  # each renderer imports torch; the slow case has one for each core
@@ -105,7 +105,9 @@ def test_patients_are_drawn_once_and_read_back_as_they_are_drawn_here(
     assert all(np.array_equal(*pair) for pair in zip(other.boxes, cohort.boxes, strict=True))
 
 
-def test_what_was_not_drawn_or_is_damaged_is_refused(tmp_path: Path) -> None:
+def test_synthetic_boxes_reject_missing_or_corrupt_cache_and_unsupported_task(
+    tmp_path: Path,
+) -> None:
     assert catch_boxes_error(lambda: SMALL.read(SMALL.list_samples({}, 1).samples), "E301")
     (tmp_path / "x.npz").write_bytes(b"PK\3\4 not really")
     assert catch_boxes_error(
@@ -115,7 +117,7 @@ def test_what_was_not_drawn_or_is_damaged_is_refused(tmp_path: Path) -> None:
     assert len(SMALL.read([])) == 0
 
 
-def test_a_cache_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_synthetic_boxes_raise_when_cache_is_unwritable(tmp_path: Path) -> None:
     (tmp_path / "synthetic").write_text("a file where a folder should be")
     source = replace(SMALL, cache=str(tmp_path))
     shards = {"ct-01": Shard(source.list_samples({}, 1).samples[:1], (), ())}
@@ -123,12 +125,12 @@ def test_a_cache_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         source.prepare(shards, {"ct-01": AcquisitionSettings()}, 1, lambda done, of: None)
 
 
-def test_an_image_counts_as_its_lowest_kind() -> None:
+def test_box_cohort_rejects_images_without_box_lists() -> None:
     with pytest.raises(AssertionError):
         BoxCohort(np.zeros((1, 4, 4), np.uint8), np.zeros(1, np.int64), "grey")
 
 
-def test_a_picture_shows_frames_in_their_colour_and_what_is_inside_in_grey() -> None:
+def test_box_overlay_draws_colored_outline_and_keeps_interior_grey() -> None:
     red = (255, 0, 0)
     shown = draw_box_frames(
         np.full((6, 8), 0.2, np.float32),
@@ -162,7 +164,7 @@ def coco(folder: Path, **changes: Any) -> CocoBoxes:
     return CocoBoxes(str(folder), str(folder / "boxes.json"), size=80)
 
 
-def test_coco_boxes_follow_their_image_to_its_new_size(tmp_path: Path) -> None:
+def test_coco_boxes_are_rescaled_with_resized_image(tmp_path: Path) -> None:
     source = coco(tmp_path)
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("nothing", "lung", "opacity")
@@ -193,11 +195,13 @@ def test_coco_boxes_follow_their_image_to_its_new_size(tmp_path: Path) -> None:
         {"categories": [3]},
     ],
 )
-def test_a_file_that_is_not_coco_is_refused(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_coco_source_rejects_malformed_annotation_file(
+    tmp_path: Path, changes: dict[str, Any]
+) -> None:
     catch_boxes_error(lambda: coco(tmp_path, **changes).list_samples({}, 0), "E333")
 
 
-def test_a_category_that_is_not_there_gets_a_suggestion(tmp_path: Path) -> None:
+def test_coco_source_suggests_closest_name_for_unknown_category(tmp_path: Path) -> None:
     assert "opacity" in catch_boxes_error(
         lambda: replace(coco(tmp_path), classes=("opacities",)).list_samples({}, 0), "E333"
     )
@@ -210,7 +214,7 @@ def test_a_category_that_is_not_there_gets_a_suggestion(tmp_path: Path) -> None:
     )
 
 
-def test_an_empty_box_is_refused(tmp_path: Path) -> None:
+def test_coco_source_rejects_box_outside_image(tmp_path: Path) -> None:
     source = coco(tmp_path, annotations=[{"image_id": 7, "category_id": 5, "bbox": [50, 0, 5, 5]}])
     catch_boxes_error(lambda: source.read(source.list_samples({}, 0).samples), "E333")
 
@@ -221,7 +225,7 @@ VOC = (
 )
 
 
-def test_voc_boxes_follow_their_slice_to_its_new_size(tmp_path: Path) -> None:
+def test_pascal_voc_boxes_are_rescaled_with_resized_slice(tmp_path: Path) -> None:
     slices, voc = tmp_path / "slices", tmp_path / "voc"
     slices.mkdir()
     voc.mkdir()
@@ -246,7 +250,7 @@ def test_voc_boxes_follow_their_slice_to_its_new_size(tmp_path: Path) -> None:
         catch_boxes_error(lambda: source.read(catalogue.samples), "E333")
 
 
-def test_the_real_boxes_are_read(real_data: Path) -> None:
+def test_dicom_boxes_source_reads_real_pascal_voc_annotations(real_data: Path) -> None:
     folder = real_data / "dicom_ct"
     source = DicomBoxes(str(folder), str(folder / "annotations_voc"), size=128)
     samples = source.list_samples({}, 0).samples
@@ -257,7 +261,7 @@ def test_the_real_boxes_are_read(real_data: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_real_boxes_of_radiographs_are_read(real_data: Path) -> None:
+def test_coco_source_reads_real_radiograph_annotations(real_data: Path) -> None:
     folder = real_data / "xray_boxes"
     opacities = ("Ground Glass Opacities", "Consolidation")
     radiographs = CocoBoxes(

@@ -1,4 +1,4 @@
-"""The checksum by which `--resume` compares data follows their content, and not their place."""
+"""Test that the data checksum used by `--resume` depends on content, not on file location."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def checksum(source: DataSource) -> str:
     return source.list_samples({}, 0).checksum
 
 
-def test_moved_slices_are_the_same_but_another_pixel_spacing_is_not(tmp_path: Path) -> None:
+def test_dicom_checksum_ignores_folder_path_but_detects_pixel_spacing_change(
+    tmp_path: Path,
+) -> None:
     roots = [
         write_studies(tmp_path / "first"),
         shutil.copytree(tmp_path / "first", tmp_path / "moved"),
@@ -29,7 +31,7 @@ def test_moved_slices_are_the_same_but_another_pixel_spacing_is_not(tmp_path: Pa
     assert first == moved != other
 
 
-def test_a_moved_pascal_voc_box_is_other_data(tmp_path: Path) -> None:
+def test_data_checksum_changes_when_pascal_voc_box_changes(tmp_path: Path) -> None:
     source, found = DicomBoxes(str(write_studies(tmp_path / "d")), str(tmp_path)), []
     for right in (9, 10, 9):
         box = f"<bndbox><xmin>2</xmin><ymin>2</ymin><xmax>{right}</xmax><ymax>9</ymax></bndbox>"
@@ -38,7 +40,7 @@ def test_a_moved_pascal_voc_box_is_other_data(tmp_path: Path) -> None:
     assert found[0] == found[2] != found[1]
 
 
-def test_a_moved_coco_box_is_other_data(tmp_path: Path) -> None:
+def test_data_checksum_changes_when_coco_box_moves(tmp_path: Path) -> None:
     pixels = np.random.default_rng(0).integers(0, 256, (16, 16), np.uint8)
     Image.fromarray(pixels).save(tmp_path / "0.png")
     source, found = CocoBoxes(str(tmp_path), str(tmp_path / "boxes.json")), []

@@ -35,7 +35,9 @@ def write_coco(folder: Path, count: int, **extra: Any) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("key", ["iscrowd", "ignore"])
-def test_an_ignored_region_is_no_finding_and_is_cut_at_the_border(tmp_path: Path, key: str) -> None:
+def test_coco_ignore_region_is_excluded_from_targets_and_clipped_to_image(
+    tmp_path: Path, key: str
+) -> None:
     source = CocoBoxes(*write_coco(tmp_path, 2, bbox=[40, 40, 30, 10], **{key: 1}), size=128)
     catalogue = source.list_samples({}, 0)
     assert sum(note.startswith("E333 1 of 2") for note in catalogue.notes) == 2
@@ -45,7 +47,7 @@ def test_an_ignored_region_is_no_finding_and_is_cut_at_the_border(tmp_path: Path
 
 
 @pytest.mark.parametrize("box", [[5, 5, 0, 4], [70, 5, 4, 4], [9, 9, -4, -4], [1, 1, np.nan, 4]])
-def test_a_box_without_area_is_refused_or_its_image_left_out(tmp_path: Path, box: list) -> None:
+def test_coco_source_rejects_or_skips_image_with_degenerate_box(tmp_path: Path, box: list) -> None:
     files = write_coco(tmp_path, 3, bbox=box)
     with pytest.raises(DataError, match=r"E333.*image 1 of 3"):
         CocoBoxes(*files).list_samples({}, 0)
@@ -54,7 +56,9 @@ def test_a_box_without_area_is_refused_or_its_image_left_out(tmp_path: Path, box
     assert any(note.startswith("E333 1 of 3") for note in catalogue.notes)
 
 
-def test_the_starter_is_a_detector_with_a_twin_for_each_site(tmp_path: Path) -> None:
+def test_scenario_generated_from_coco_data_is_detection_with_one_twin_per_site(
+    tmp_path: Path,
+) -> None:
     write_coco(tmp_path / "data", 48, category_id=9)
     starter = write_starter(str(tmp_path / "spots"), data=tmp_path / "data")
     federation = build_federation(load_scenario(starter.path, ["model=compact"]))

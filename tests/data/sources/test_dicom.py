@@ -97,7 +97,7 @@ def folder(root: Path, count: int = 4, **changes: Element) -> Path:
 
 
 @pytest.mark.parametrize("syntax", [EXPLICIT, IMPLICIT, BIG_ENDIAN, DEFLATED])
-def test_hounsfield_units_are_slope_times_stored_plus_intercept_in_every_native_syntax(
+def test_dicom_reader_applies_rescale_slope_and_intercept_in_each_native_syntax(
     tmp_path: Path, syntax: str
 ) -> None:
     stored = make_generator(1, "stored").integers(0, 4096, (32, 32)).astype("<u2")
@@ -111,7 +111,7 @@ def test_hounsfield_units_are_slope_times_stored_plus_intercept_in_every_native_
     assert not strange
 
 
-def test_signed_pixels_keep_their_sign_and_bits_above_the_stored_ones_are_dropped(
+def test_dicom_reader_sign_extends_pixels_and_masks_unused_high_bits(
     tmp_path: Path,
 ) -> None:
     values = np.full((32, 32), -5, "<i2")
@@ -131,7 +131,7 @@ def test_signed_pixels_keep_their_sign_and_bits_above_the_stored_ones_are_droppe
     assert hu[1, 1] == 4096 - 5
 
 
-def test_padding_becomes_air_whatever_its_stored_value(tmp_path: Path) -> None:
+def test_dicom_padding_pixels_are_mapped_to_air_hu(tmp_path: Path) -> None:
     stored = np.full((32, 32), 1100, "<i2")
     stored[0], stored[1], stored[2] = -2000, -1995, 1000
     bits = {0x00280101: ("US", us(16)), 0x00280102: ("US", us(15)), 0x00280103: ("US", us(1))}
@@ -148,7 +148,7 @@ def test_padding_becomes_air_whatever_its_stored_value(tmp_path: Path) -> None:
     assert not strange
 
 
-def test_a_slice_turned_in_the_gantry_is_turned_back(tmp_path: Path) -> None:
+def test_prone_dicom_slice_is_rotated_to_standard_orientation(tmp_path: Path) -> None:
     stored = np.arange(1024, dtype="<u2").reshape(32, 32)
     upright = elements() | {PIXELS: ("OW", stored.tobytes())}
     prone = elements() | {
@@ -160,7 +160,7 @@ def test_a_slice_turned_in_the_gantry_is_turned_back(tmp_path: Path) -> None:
     )
 
 
-def test_hounsfield_units_out_of_range_are_noticed(tmp_path: Path) -> None:
+def test_dicom_source_warns_about_out_of_range_hu(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     write(root / "x.dcm", elements(instance="9", series="9") | {0x00281053: ("DS", text("20"))})
     notes = Dicom(str(root), size=16, label="kernel").list_samples({}, 0).notes
@@ -168,7 +168,7 @@ def test_hounsfield_units_out_of_range_are_noticed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("syntax", [RLELossless, JPEG2000Lossless])
-def test_compressed_slices_equal_the_uncompressed_ones(
+def test_losslessly_compressed_dicom_decodes_to_same_pixels(
     tmp_path: Path, syntax: pydicom.uid.UID
 ) -> None:
     if syntax == JPEG2000Lossless:
@@ -193,7 +193,7 @@ def test_compressed_slices_equal_the_uncompressed_ones(
     catch_dicom_error(lambda: read(packed), "E312")
 
 
-def test_the_claimed_size_of_a_code_stream_is_known_before_it_is_decoded() -> None:
+def test_jpeg_dimensions_are_read_from_header_without_decoding() -> None:
     assert read_stream_size(
         b"\0\0\xff\xd8\xff\xe0\x00\x04ab\xff\xc3\x00\x0b\x10\x02\x00\x01\x80\x01"
     ) == (512, 384)
@@ -203,7 +203,7 @@ def test_the_claimed_size_of_a_code_stream_is_known_before_it_is_decoded() -> No
     assert read_stream_size(b"\xff\xd8\xff") is None
 
 
-def test_a_compressed_stream_of_another_size_than_the_header_says_is_not_decoded(
+def test_dicom_reader_rejects_jpeg_stream_whose_size_contradicts_header(
     tmp_path: Path,
 ) -> None:
     bomb = (
@@ -225,7 +225,7 @@ def test_a_compressed_stream_of_another_size_than_the_header_says_is_not_decoded
 
 
 @pytest.mark.parametrize(("side", "size"), [(64, 16), (64, 24), (16, 64)])
-def test_resampling_keeps_the_mean_and_stays_inside_the_range(side: int, size: int) -> None:
+def test_image_resize_preserves_mean_and_stays_within_value_range(side: int, size: int) -> None:
     ramp = np.add.outer(np.arange(side), 2.0 * np.arange(side)).astype(np.float32)
     small = resize_to_square(ramp, size)
     assert small.shape == (size, size)
@@ -234,7 +234,7 @@ def test_resampling_keeps_the_mean_and_stays_inside_the_range(side: int, size: i
     assert small.max() <= ramp.max()
 
 
-def test_shrinking_averages_instead_of_picking_pixels() -> None:
+def test_image_downsampling_averages_pixels() -> None:
     chess = (np.indices((64, 64)).sum(0) % 2).astype(np.float32)
     np.testing.assert_allclose(resize_to_square(chess, 32), 0.5)
     np.testing.assert_allclose(resize_to_square(chess, 16), 0.5)
@@ -244,7 +244,7 @@ def test_shrinking_averages_instead_of_picking_pixels() -> None:
 # -----------------------------------------------------------------------------------------
 
 
-def test_the_catalogue_holds_no_identifier_and_slices_lie_in_the_order_of_space(
+def test_dicom_listing_pseudonymizes_patients_and_sorts_slices_by_position(
     tmp_path: Path,
 ) -> None:
     root = folder(tmp_path / "d")
@@ -265,7 +265,7 @@ def test_the_catalogue_holds_no_identifier_and_slices_lie_in_the_order_of_space(
     assert SECRET not in repr(read_header(Path(samples[0].file)))
 
 
-def test_reading_gives_the_catalogued_slices_in_the_order_asked_for(tmp_path: Path) -> None:
+def test_dicom_source_returns_slices_in_requested_order(tmp_path: Path) -> None:
     source = Dicom(str(folder(tmp_path / "d")), size=16, label="kernel")
     samples = source.list_samples({}, 0).samples
     cohort = source.read(samples[::-1])
@@ -278,7 +278,7 @@ def test_reading_gives_the_catalogued_slices_in_the_order_asked_for(tmp_path: Pa
     assert cohort.pixels[0, 0, 0] == -1000
 
 
-def test_blocks_keep_both_kernels_of_one_position_together(tmp_path: Path) -> None:
+def test_dicom_slice_blocks_keep_reconstructions_of_same_position_together(tmp_path: Path) -> None:
     for kernel_name in ("B70f", "B40f"):
         for i in range(10):
             tags = elements(
@@ -301,7 +301,7 @@ def test_blocks_keep_both_kernels_of_one_position_together(tmp_path: Path) -> No
     assert all(before[1] < after[0] for before, after in pairwise(spans))
 
 
-def test_a_lesion_is_a_slice_whose_annotation_holds_a_box(tmp_path: Path) -> None:
+def test_dicom_slice_is_labelled_lesion_when_annotation_has_box(tmp_path: Path) -> None:
     root, boxes = folder(tmp_path / "d"), tmp_path / "voc"
     boxes.mkdir()
     (boxes / "1.2.0.1.xml").write_text(
@@ -319,7 +319,7 @@ def test_a_lesion_is_a_slice_whose_annotation_holds_a_box(tmp_path: Path) -> Non
     assert "file 3 of 4" in error.where
 
 
-def test_a_manifest_chooses_files_and_overrides_the_header(tmp_path: Path) -> None:
+def test_manifest_selects_dicom_files_and_overrides_header_values(tmp_path: Path) -> None:
     root, table = folder(tmp_path / "d"), tmp_path / "d" / "table.csv"
     lines = [
         f"{SECRET}{p}/{i}.dcm,{'ab'[i % 2]},x{i},{('train', 'test')[i // 2]},GE BONE"
@@ -345,7 +345,7 @@ def test_a_manifest_chooses_files_and_overrides_the_header(tmp_path: Path) -> No
         ({0x00180050: ("DS", text("5"))}, "thicknesses"),
     ],
 )
-def test_a_series_that_is_not_of_one_piece_is_noticed(
+def test_dicom_source_warns_about_inconsistent_series(
     tmp_path: Path, change: dict[int, Element], says: str
 ) -> None:
     root = folder(tmp_path / "d")
@@ -357,7 +357,7 @@ def test_a_series_that_is_not_of_one_piece_is_noticed(
     assert any(note.startswith("E327") and says in note for note in findings), findings
 
 
-def test_skipping_leaves_bad_files_out_and_names_their_codes_only(tmp_path: Path) -> None:
+def test_dicom_skip_mode_counts_bad_files_without_leaking_identifiers(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     write(root / f"{SECRET}mr.dcm", elements(instance="8") | {0x00080060: ("CS", text("MR"))})
     (root / "empty.dcm").write_bytes(b"")
@@ -374,7 +374,7 @@ def test_skipping_leaves_bad_files_out_and_names_their_codes_only(tmp_path: Path
     catch_dicom_error(lambda: Dicom(str(root), label="kernel").list_samples({}, 0), "E310")
 
 
-def test_files_that_do_not_claim_to_be_dicom_are_passed_over(tmp_path: Path) -> None:
+def test_dicom_source_ignores_non_dicom_hidden_and_dicomdir_files(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     (root / "notes.txt").write_text("no image")
     (root / ".hidden.dcm").write_text("no image")
@@ -461,7 +461,7 @@ BAD: dict[str, tuple[str, Callable[[dict[int, Element]], bytes]]] = {
 
 
 @pytest.mark.parametrize(("code", "spoil"), BAD.values(), ids=BAD)
-def test_a_bad_file_is_refused_by_code_without_a_word_of_its_content(
+def test_malformed_dicom_file_is_rejected_without_leaking_content(
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
     code: str,
@@ -475,7 +475,7 @@ def test_a_bad_file_is_refused_by_code_without_a_word_of_its_content(
     assert "file 9 of 9" in error.where
 
 
-def test_a_file_that_shrank_after_it_was_listed_is_refused(tmp_path: Path) -> None:
+def test_dicom_source_rejects_file_truncated_after_listing(tmp_path: Path) -> None:
     source = Dicom(str(folder(tmp_path / "d")), label="kernel")
     samples = source.list_samples({}, 0).samples
     os.truncate(samples[3].file, 2000)
@@ -519,13 +519,15 @@ FOLDERS: dict[str, tuple[str, Callable[[Path], None]]] = {
 
 
 @pytest.mark.parametrize(("code", "spoil"), FOLDERS.values(), ids=FOLDERS)
-def test_a_bad_folder_is_refused(tmp_path: Path, code: str, spoil: Callable[[Path], None]) -> None:
+def test_dicom_source_rejects_unusable_folder(
+    tmp_path: Path, code: str, spoil: Callable[[Path], None]
+) -> None:
     root = folder(tmp_path / "d")
     spoil(root)
     catch_dicom_error(lambda: Dicom(str(root), label="kernel").list_samples({}, 0), code)
 
 
-def test_dead_links_and_pipes_are_left_out_if_asked_for(tmp_path: Path) -> None:
+def test_dicom_skip_mode_skips_broken_symlinks_and_named_pipes(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     dangling(root)
     pipe(root)
@@ -537,7 +539,7 @@ def test_dead_links_and_pipes_are_left_out_if_asked_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.name == "nt", reason="permissions are of the POSIX kind")
-def test_a_file_that_may_not_be_read_is_refused(tmp_path: Path) -> None:
+def test_dicom_source_rejects_file_without_read_permission(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     path = sorted(root.rglob("*.dcm"))[0]
     path.chmod(0)
@@ -562,7 +564,7 @@ def test_a_file_that_may_not_be_read_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("label", [None, "manifest", "boxes"])
-def test_a_label_without_its_source_is_refused(tmp_path: Path, label: str | None) -> None:
+def test_dicom_source_rejects_missing_label_source(tmp_path: Path, label: str | None) -> None:
     catch_dicom_error(
         lambda: Dicom(str(folder(tmp_path / "d")), label=label).list_samples({}, 0), "E333"
     )  # type: ignore[arg-type]
@@ -581,9 +583,7 @@ def outcome(path: Path) -> str:
 
 
 @pytest.mark.parametrize("attempts", [200, pytest.param(600, marks=pytest.mark.slow)])
-def test_whatever_bytes_are_flipped_only_our_own_error_escapes(
-    attempts: int, tmp_path: Path
-) -> None:
+def test_fuzzed_dicom_file_raises_only_data_error(attempts: int, tmp_path: Path) -> None:
     sound = {syntax: encode(elements(16), syntax) for syntax in (EXPLICIT, IMPLICIT, DEFLATED)}
     path = tmp_path / "mutant.dcm"
     outcomes: Counter[str] = Counter()
@@ -623,7 +623,7 @@ def test_whatever_bytes_are_flipped_only_our_own_error_escapes(
         (SECRET, "B70f", "unknown", "unknown"),
     ],
 )
-def test_kernel_texts_become_known_names_and_groups_or_unknown(
+def test_ct_kernel_string_maps_to_canonical_name_and_group_or_unknown(
     manufacturer: str, text_of_kernel: str, name: str, group: str
 ) -> None:
     assert parse_kernel(parse_vendor(manufacturer), text_of_kernel) == (name, group)
@@ -634,7 +634,7 @@ def test_kernel_texts_become_known_names_and_groups_or_unknown(
 
 
 @needs_real
-def test_real_slices_of_four_vendors_are_read_as_pydicom_reads_them() -> None:
+def test_real_multi_vendor_ct_slices_match_pydicom_decoding() -> None:
     for path in sorted(REAL.glob("*/*.dcm"))[::6]:
         header, hu, _ = read(path)
         dataset = pydicom.dcmread(path)
@@ -644,7 +644,7 @@ def test_real_slices_of_four_vendors_are_read_as_pydicom_reads_them() -> None:
 
 
 @needs_real
-def test_the_real_folder_is_catalogued_by_patient_scanner_and_box() -> None:
+def test_real_dicom_folder_has_expected_patient_scanner_and_label_counts() -> None:
     catalogue = Dicom(str(REAL), boxes=str(REAL / "annotations_voc")).list_samples({}, 0)
     samples = catalogue.samples
     assert Counter(s.scanner for s in samples) == {
@@ -661,7 +661,7 @@ def test_the_real_folder_is_catalogued_by_patient_scanner_and_box() -> None:
 
 
 @needs_real
-def test_the_real_folder_is_catalogued_in_a_fraction_of_a_second_and_read_at_128_pixels() -> None:
+def test_real_dicom_folder_is_listed_and_read_within_time_budget() -> None:
     source = Dicom(str(REAL), label="kernel_group")
     began = time.process_time()
     samples = source.list_samples({}, 0).samples
@@ -675,6 +675,6 @@ def test_the_real_folder_is_catalogued_in_a_fraction_of_a_second_and_read_at_128
     assert 0.2 < lungs.mean() < 0.8
 
 
-def test_pictures_made_by_pillow_are_not_dicom(tmp_path: Path) -> None:
+def test_dicom_source_rejects_folder_with_only_png_files(tmp_path: Path) -> None:
     Image.new("L", (32, 32)).save(tmp_path / "a.png")
     catch_dicom_error(lambda: Dicom(str(tmp_path), label="kernel").list_samples({}, 0), "E301")

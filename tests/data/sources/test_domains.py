@@ -56,7 +56,7 @@ def catch_domain_error(what: Callable[[], object], code: str) -> str:
     return str(caught.value)
 
 
-def test_every_twin_has_its_own_domain_in_order_and_its_own_classes(domains: Domains) -> None:
+def test_domains_are_assigned_to_twins_in_order_with_their_own_classes(domains: Domains) -> None:
     found = domains.list_samples(scanners(), 1)
     assert domains.assign_domains(TWINS) == {"ct-01": "wrist", "ct-02": "skull"}
     assert found.classes_by_twin == {
@@ -67,7 +67,7 @@ def test_every_twin_has_its_own_domain_in_order_and_its_own_classes(domains: Dom
     assert {sample.label for sample in found.samples if domain_of(sample) == "wrist"} == {0, 1}
 
 
-def test_twins_called_like_domains_have_the_one_of_their_name(domains: Domains) -> None:
+def test_domain_is_assigned_to_twin_with_same_name(domains: Domains) -> None:
     names = ("skull", "wrist")
     assert domains.assign_domains(names) == {"skull": "skull", "wrist": "wrist"}
     assert domains.list_samples(scanners(names), 1).classes_by_twin["wrist"] == (
@@ -76,7 +76,7 @@ def test_twins_called_like_domains_have_the_one_of_their_name(domains: Domains) 
     )
 
 
-def test_no_patient_and_no_image_stands_in_two_parts_or_with_two_twins(domains: Domains) -> None:
+def test_domain_split_has_no_patient_overlap_across_splits_or_twins(domains: Domains) -> None:
     found = domains.list_samples(scanners(), 1)
     made = make_twin_shards(domains, found, TWINS, Iid(), 0.3, 0.2, 1)
     parts = [
@@ -91,7 +91,7 @@ def test_no_patient_and_no_image_stands_in_two_parts_or_with_two_twins(domains: 
     }
 
 
-def test_so_many_patients_of_each_class_are_kept_at_most_and_the_seed_draws_them(
+def test_domain_max_patients_draws_seeded_subset_per_class(
     domains: Domains,
 ) -> None:
     def kept(seed: int) -> list[int]:
@@ -105,7 +105,7 @@ def test_so_many_patients_of_each_class_are_kept_at_most_and_the_seed_draws_them
     assert kept(1) == kept(1) != kept(2)
 
 
-def test_shares_that_do_not_overlap_have_no_patient_in_common_and_together_are_all(
+def test_complementary_domain_shares_partition_the_dataset(
     tmp_path: Path,
 ) -> None:
     source = archive(tmp_path, "wrist", 3)
@@ -129,7 +129,7 @@ def test_shares_that_do_not_overlap_have_no_patient_in_common_and_together_are_a
     )
 
 
-def test_pixels_are_those_of_the_sources_whatever_the_mixture(domains: Domains) -> None:
+def test_mixed_domain_batch_returns_pixels_of_each_source(domains: Domains) -> None:
     samples = domains.list_samples(scanners(), 1).samples
     chosen = (samples[3], samples[30], samples[0])
     cohort = domains.read(chosen)
@@ -142,7 +142,7 @@ def test_pixels_are_those_of_the_sources_whatever_the_mixture(domains: Domains) 
     assert domains.read(()).pixels.shape == (0, 16, 16)
 
 
-def test_hounsfield_units_are_seen_through_the_window_and_brought_to_size() -> None:
+def test_hu_to_grey_conversion_applies_window_and_resizes() -> None:
     pixels = np.full((1, 32, 32), -550, np.int16)
     pixels[0, :16] = 3000
     found = convert_to_grey(Cohort(pixels, np.zeros(1, np.int64), "HU"), 16)
@@ -151,7 +151,7 @@ def test_hounsfield_units_are_seen_through_the_window_and_brought_to_size() -> N
     assert set(found[0, 8:].ravel()) <= {127, 128}
 
 
-def test_synthetic_patients_of_two_domains_are_other_patients() -> None:
+def test_synthetic_domains_generate_different_patients() -> None:
     both = Domains(
         {
             "a": Domain(SyntheticCT(patients=8, slices=1)),
@@ -166,7 +166,7 @@ def test_synthetic_patients_of_two_domains_are_other_patients() -> None:
     assert labels["a"] != labels["b"]  # drawn from seeds of their own
 
 
-def test_one_image_in_two_domains_is_refused(tmp_path: Path) -> None:
+def test_domains_source_rejects_image_shared_by_two_domains(tmp_path: Path) -> None:
     source = archive(tmp_path, "wrist", 3)
     shared = Domains(
         {
@@ -182,7 +182,7 @@ def test_one_image_in_two_domains_is_refused(tmp_path: Path) -> None:
     assert apart.list_samples(scanners(), 1).classes_by_twin["ct-02"] == ("wrist 1", "wrist 2")
 
 
-def test_what_does_not_fit_is_refused(domains: Domains, tmp_path: Path) -> None:
+def test_domains_source_rejects_invalid_configuration(domains: Domains, tmp_path: Path) -> None:
     catch_domain_error(lambda: domains.list_samples(scanners(("x", "y", "z")), 1), "E303")
     catch_domain_error(lambda: replace(domains, left_out="ankle"), "E303")
     source = archive(tmp_path, "wrist", 3)
@@ -207,7 +207,7 @@ def test_what_does_not_fit_is_refused(domains: Domains, tmp_path: Path) -> None:
     )
 
 
-def test_who_is_left_out_is_known_by_domain_or_by_name(domains: Domains) -> None:
+def test_held_out_domain_maps_to_twin_by_position_or_name(domains: Domains) -> None:
     out = replace(domains, left_out="skull")
     assert [name for name in TWINS if out.is_left_out(name, TWINS)] == ["ct-02"]
     assert [name for name in ("skull", "wrist") if out.is_left_out(name, ("skull", "wrist"))] == [
@@ -216,7 +216,7 @@ def test_who_is_left_out_is_known_by_domain_or_by_name(domains: Domains) -> None
     assert not any(domains.is_left_out(name, TWINS) for name in TWINS)
 
 
-def test_two_parts_of_an_archive_have_no_image_in_common_and_one_has_all_of_its_own() -> None:
+def test_sample_location_depends_on_split_for_npz_but_not_png() -> None:
     train, test = (Sample("a.npz", 3, 0, f"{part}-3", split=part) for part in ("train", "test"))
     assert train.location != test.location
     assert train.location == replace(train, label=1, patient="p").location

@@ -72,7 +72,7 @@ def count_patients(catalogue: Catalogue) -> int:
         ({"QualityControlImage": "YES"}, "phantoms"),
     ],
 )
-def test_a_sound_file_of_another_kind_is_set_aside_and_counted(
+def test_dicom_source_skips_and_counts_scouts_reports_and_other_modalities(
     tmp_path: Path, tags: dict[str, Any], kind: str
 ) -> None:
     save(make_slice(HU, 1, 9, **tags), write_studies(tmp_path) / SECRET)
@@ -82,7 +82,7 @@ def test_a_sound_file_of_another_kind_is_set_aside_and_counted(
     assert has_parts(note, "E319 1 of 5 files", kind)
 
 
-def test_a_folder_with_nothing_usable_says_what_it_holds(tmp_path: Path) -> None:
+def test_error_for_folder_without_ct_slices_lists_file_types_found(tmp_path: Path) -> None:
     write_studies(tmp_path, ImageType=["ORIGINAL", "PRIMARY", "LOCALIZER"])
     (tmp_path / "viewer.exe").write_bytes(b"MZ" * 99)
     error = catch_dicom_error(lambda: list_folder(tmp_path), "E301")
@@ -90,7 +90,7 @@ def test_a_folder_with_nothing_usable_says_what_it_holds(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("implicit", [True, False])
-def test_a_file_without_preamble_is_read_and_the_guess_said(tmp_path: Path, implicit: bool) -> None:
+def test_dicom_file_without_preamble_is_read_with_warning(tmp_path: Path, implicit: bool) -> None:
     data = make_slice(HU, 7)
     del data.file_meta
     data.save_as(write_studies(tmp_path, 2) / "IM7", implicit_vr=implicit, little_endian=True)
@@ -99,7 +99,7 @@ def test_a_file_without_preamble_is_read_and_the_guess_said(tmp_path: Path, impl
     assert catalogue.notes[0].startswith("E310 1 of 3 slices ")
 
 
-def test_zipped_studies_and_names_that_are_not_utf8_read_as_plain_ones(tmp_path: Path) -> None:
+def test_dicom_source_reads_zipped_studies_and_non_utf8_paths(tmp_path: Path) -> None:
     plain = write_studies(tmp_path / "plain", slices=2)
     mixed = tmp_path / "mixed"
     shutil.copytree(plain / "1", mixed / os.fsdecode(b"M\xfcller"))
@@ -117,7 +117,7 @@ def test_zipped_studies_and_names_that_are_not_utf8_read_as_plain_ones(tmp_path:
     assert list_counts(catalogue.notes) == ["E333 4 of 8 files"]
 
 
-def test_a_damaged_zip_file_is_refused_or_counted_and_nothing_leaves_it(tmp_path: Path) -> None:
+def test_dicom_source_handles_corrupt_zip_and_blocks_path_traversal(tmp_path: Path) -> None:
     root = write_studies(tmp_path / "d")
     with zipfile.ZipFile(root / "climbs.zip", "w") as archive:
         archive.write(save(make_slice(HU, 9), tmp_path / "9.dcm"), "../../9.dcm")
@@ -128,7 +128,7 @@ def test_a_damaged_zip_file_is_refused_or_counted_and_nothing_leaves_it(tmp_path
 
 
 @pytest.mark.parametrize("syntax", [None, uid.RLELossless])
-def test_enhanced_ct_gives_the_slices_and_the_volume_of_single_files(
+def test_multi_frame_enhanced_ct_reads_same_as_single_frame_files(
     tmp_path: Path, syntax: uid.UID | None
 ) -> None:
     single = write_studies(tmp_path / "single", 2, slices=8)
@@ -152,7 +152,7 @@ def test_enhanced_ct_gives_the_slices_and_the_volume_of_single_files(
 # --- pixels
 
 
-def test_rle_whose_pixels_look_like_a_jpeg_marker_is_read(tmp_path: Path) -> None:
+def test_rle_dicom_containing_jpeg_marker_bytes_decodes_correctly(tmp_path: Path) -> None:
     hu = HU.copy()
     hu[8, 4:8] = -1, -40, -1, -9  # their low bytes are FF D8 FF F7
     data = make_slice(hu, 7)
@@ -160,12 +160,12 @@ def test_rle_whose_pixels_look_like_a_jpeg_marker_is_read(tmp_path: Path) -> Non
     np.testing.assert_array_equal(read_beside_others(tmp_path, data)[0], hu)
 
 
-def test_a_jpeg_whose_pixels_look_like_a_jpeg_2000_marker_keeps_its_size() -> None:
+def test_jpeg_size_parser_ignores_jpeg_2000_marker_in_pixel_data() -> None:
     jpeg = b"\xff\xd8\xff\xf7\x00\x0b\x10\x02\x00\x01\x80\x01" + b"\xff\x4f\xff\x51" + b"\7" * 40
     assert read_stream_size(jpeg) == (512, 384)
 
 
-def test_bytes_after_the_pixels_are_ignored(tmp_path: Path) -> None:
+def test_dicom_reader_ignores_trailing_pixel_bytes_with_warning(tmp_path: Path) -> None:
     data = make_slice(HU, 7)
     data.PixelData += bytes(16)
     pixels, notes = read_beside_others(tmp_path, data)
@@ -181,7 +181,7 @@ def test_bytes_after_the_pixels_are_ignored(tmp_path: Path) -> None:
         (-1024, {"RescaleIntercept": -3024, "RescaleSlope": 3}, ""),
     ],
 )
-def test_padding_is_never_bone(
+def test_extreme_dicom_padding_values_are_mapped_to_air_hu(
     tmp_path: Path, border: int, tags: dict[str, Any], note: str
 ) -> None:
     hu = HU.copy()
@@ -192,17 +192,17 @@ def test_padding_is_never_bone(
     assert bool(notes) == bool(note)
 
 
-def test_a_lost_intercept_is_doubted(tmp_path: Path) -> None:
+def test_dicom_source_warns_about_implausible_rescale_intercept(tmp_path: Path) -> None:
     _, notes = read_beside_others(tmp_path, make_slice(HU, 7, RescaleIntercept=0))
     assert "is RescaleIntercept right?" in notes
 
 
 @pytest.mark.parametrize("unit", ["HU", "hu", "Houndsfield Unit", "HOUNSFIELD_UNITS", ""])
-def test_spellings_of_hu_are_hu(tmp_path: Path, unit: str) -> None:
+def test_dicom_rescale_type_accepts_hounsfield_spelling_variants(tmp_path: Path, unit: str) -> None:
     assert read_beside_others(tmp_path, make_slice(HU, 7, RescaleType=unit))[1] == ""
 
 
-def test_an_unspecified_unit_is_hu_only_by_the_word_of_the_user(tmp_path: Path) -> None:
+def test_unspecified_dicom_rescale_type_requires_assume_hu_option(tmp_path: Path) -> None:
     _, notes = read_beside_others(tmp_path, make_slice(HU, 7, RescaleType="US"), assume_hu=True)
     assert notes.startswith("E320 1 of 3 slices ")
     assert "assume_hu" in catch_dicom_error(lambda: list_folder(tmp_path), "E320").fix
@@ -224,7 +224,7 @@ def lay_patient(hu: np.ndarray, turns: int, mirror: bool) -> tuple[np.ndarray, d
 
 @pytest.mark.parametrize("mirror", [False, True])
 @pytest.mark.parametrize("turns", range(4))
-def test_however_the_patient_lay_slice_box_and_volume_are_the_same(
+def test_slices_boxes_and_volumes_are_invariant_to_patient_orientation(
     tmp_path: Path, turns: int, mirror: bool
 ) -> None:
     upright = draw_slice(0, (32, 64))
@@ -257,7 +257,9 @@ def test_however_the_patient_lay_slice_box_and_volume_are_the_same(
 @pytest.mark.parametrize(
     ("shape", "spacing"), [((32, 64), [2, 2]), ((32, 64), [4, 2]), ((64, 64), [1, 2])]
 )
-def test_a_disc_stays_round(tmp_path: Path, shape: tuple[int, int], spacing: list[int]) -> None:
+def test_resizing_non_square_dicom_preserves_physical_aspect_ratio(
+    tmp_path: Path, shape: tuple[int, int], spacing: list[int]
+) -> None:
     y, x = (np.indices(shape).T - np.subtract(shape, 1) / 2).T * np.reshape(spacing, (2, 1, 1))
     disc = np.where(np.hypot(x, y) < 24, 40, -1000)
     pixels, notes = read_beside_others(tmp_path, make_slice(disc, 7, PixelSpacing=spacing))
@@ -279,7 +281,7 @@ def test_a_disc_stays_round(tmp_path: Path, shape: tuple[int, int], spacing: lis
         ({"InstitutionName": ("North", "South"), "PatientBirthDate": ("19500301",) * 2}, 2),
     ],
 )
-def test_the_same_id_at_two_hospitals_is_two_people_unless_more_speaks_for_one(
+def test_same_patient_id_at_two_hospitals_merges_only_if_issuer_or_birth_date_match(
     tmp_path: Path, tags: dict[str, tuple[str, str]], people: int
 ) -> None:
     for study in range(4):
@@ -295,7 +297,9 @@ def test_the_same_id_at_two_hospitals_is_two_people_unless_more_speaks_for_one(
 
 
 @pytest.mark.parametrize(("shared", "others"), [(SECRET, 0), ("Anonymized", 1), ("000", 1)])
-def test_one_id_for_everybody_is_not_one_patient(tmp_path: Path, shared: str, others: int) -> None:
+def test_placeholder_patient_id_does_not_merge_studies_into_one_patient(
+    tmp_path: Path, shared: str, others: int
+) -> None:
     write_studies(tmp_path, 4, slices=2, PatientID=shared)
     for study in range(others):
         save(make_slice(HU, 9 + study), tmp_path / "named.dcm")
@@ -304,12 +308,12 @@ def test_one_id_for_everybody_is_not_one_patient(tmp_path: Path, shared: str, ot
     assert "everybody" in catalogue.notes[0]
 
 
-def test_follow_up_under_a_pseudonym_stays_one_patient(tmp_path: Path) -> None:
+def test_studies_with_same_pseudonym_count_as_one_patient(tmp_path: Path) -> None:
     save(make_slice(HU, 9), write_studies(tmp_path, PatientID="anon10") / "other.dcm")
     assert count_patients(list_folder(tmp_path)) == 2
 
 
-def test_the_same_images_under_new_ids_are_one_patient(tmp_path: Path) -> None:
+def test_duplicate_images_under_different_ids_count_as_one_patient(tmp_path: Path) -> None:
     write_studies(tmp_path, 2, slices=2)
     again = make_slice(lay_patient(draw_slice(101), 2, False)[0], 7, **lay_patient(HU, 2, False)[1])
     again.compress(uid.RLELossless)
@@ -325,7 +329,7 @@ def test_the_same_images_under_new_ids_are_one_patient(tmp_path: Path) -> None:
     catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E305")
 
 
-def test_volumes_of_one_patient_or_with_the_same_slices_stay_together(tmp_path: Path) -> None:
+def test_volumes_with_same_patient_id_or_pixels_count_as_one_patient(tmp_path: Path) -> None:
     write_studies(tmp_path, 3, slices=3)
     for number in (1, 2, 3):
         save(make_slice(draw_slice(100 + number), 4, 1, number), tmp_path / "4" / f"{number}.dcm")
@@ -350,14 +354,16 @@ def test_volumes_of_one_patient_or_with_the_same_slices_stay_together(tmp_path: 
         "PatientID,SeriesInstanceUID,label\n,1.2.1.1,a\n,1.2.2.1,b",
     ],
 )
-def test_one_label_serves_a_patient_study_or_series(tmp_path: Path, table: str) -> None:
+def test_manifest_label_applies_to_all_slices_of_patient_study_or_series(
+    tmp_path: Path, table: str
+) -> None:
     root = write_studies(tmp_path / "d", 2, slices=2)
     catalogue = list_folder(root, manifest=write_table(tmp_path, table))
     assert [sample.label for sample in catalogue.samples] == [0, 0, 1, 1]
     assert (count_patients(catalogue), catalogue.notes) == (2, ())
 
 
-def test_ids_that_one_side_lacks_are_refused_or_counted(tmp_path: Path) -> None:
+def test_manifest_ids_without_matching_dicom_are_rejected_or_skipped(tmp_path: Path) -> None:
     root = write_studies(tmp_path / "d", 3)
     table = write_table(tmp_path, f"PatientID,label\n{SECRET}1,a\n{SECRET}2,b\n{SECRET}8,b")
     assert catch_dicom_error(lambda: list_folder(root, manifest=table), "E334").where.endswith(":4")
@@ -367,7 +373,7 @@ def test_ids_that_one_side_lacks_are_refused_or_counted(tmp_path: Path) -> None:
     ]
 
 
-def test_an_accession_number_labels_the_studies_of_one_patient_only(tmp_path: Path) -> None:
+def test_manifest_rejects_accession_number_shared_by_two_patients(tmp_path: Path) -> None:
     for study, number in enumerate(("007", "7", "8", "8"), 1):
         data = make_slice(draw_slice(study), study, AccessionNumber=number)
         save(data, tmp_path / "d" / f"{study}.dcm")
@@ -435,7 +441,9 @@ def exams(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ],
     ids=str,
 )
-def test_series_are_chosen_by_rule(exams: Path, keys: dict[str, Any], chosen: str) -> None:
+def test_series_filter_selects_matching_dicom_series(
+    exams: Path, keys: dict[str, Any], chosen: str
+) -> None:
     table, choice = str(exams / "labels.csv"), SeriesChoice(**keys)
     catalogue = list_folder(exams, manifest=table, series=choice)
     assert {Path(sample.file).parent.name for sample in catalogue.samples} == set(chosen)
@@ -458,7 +466,7 @@ def make_scenario(root: Path, **data: Any) -> dict[str, Any]:
     }
 
 
-def test_notes_stand_in_the_terminal_the_summary_and_the_report(tmp_path: Path) -> None:
+def test_data_warnings_appear_in_terminal_summary_and_report(tmp_path: Path) -> None:
     root = write_studies(tmp_path / "d", 8)
     save(make_slice(HU * 0, 1, number=2), root / os.fsdecode(b"blank\xff"))
     (root / "3").rename(root / os.fsdecode(b"M\xfcller"))
@@ -470,7 +478,7 @@ def test_notes_stand_in_the_terminal_the_summary_and_the_report(tmp_path: Path) 
     assert note in (tmp_path / "run/report.html").read_text()
 
 
-def test_images_that_a_split_by_scanner_gives_to_nobody_are_counted(tmp_path: Path) -> None:
+def test_scanner_split_reports_count_of_unassigned_images(tmp_path: Path) -> None:
     root = write_studies(tmp_path / "d", 8, slices=2)
     for study in range(1, 9):
         save(
@@ -483,6 +491,6 @@ def test_images_that_a_split_by_scanner_gives_to_nobody_are_counted(tmp_path: Pa
 
 
 @pytest.mark.parametrize("series", [{"thickness": "thin"}, {"description": "("}, {"kernal": "x"}])
-def test_a_bad_rule_for_series_is_refused_with_its_place(tmp_path: Path, series: Any) -> None:
+def test_invalid_series_filter_is_rejected_with_line_number(tmp_path: Path, series: Any) -> None:
     with pytest.raises(ScenarioError, match=r"\.yaml:\d+.*series"):
         load_scenario(write_scenario(tmp_path, make_scenario(tmp_path, series=series)))

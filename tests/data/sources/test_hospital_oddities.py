@@ -49,13 +49,15 @@ from tests.runs import here, write_scenario
     ("first", "second"),
     [("ANONKQZ", "ANONRTB"), ("0", "1"), ("Patient_000", "Patient_001"), ("0" * 60 + "7", "8")],
 )
-def test_a_pseudonym_is_no_placeholder(tmp_path: Path, first: str, second: str) -> None:
+def test_pseudonymous_patient_id_is_not_mistaken_for_placeholder(
+    tmp_path: Path, first: str, second: str
+) -> None:
     save(make_slice(HU, 9, PatientID=second), write_studies(tmp_path, PatientID=first) / "9.dcm")
     catalogue = list_folder(tmp_path)
     assert (count_patients(catalogue), catalogue.notes) == (2, ())
 
 
-def test_one_hospital_in_two_spellings_has_its_patients_once(tmp_path: Path) -> None:
+def test_institution_name_spelling_variants_do_not_duplicate_patients(tmp_path: Path) -> None:
     spellings = [("St. Jürgen", "ISO_IR 100"), ("ST JÜRGEN", "ISO_IR 192")]
     for study in range(4):
         name, coding = spellings[study // 2]
@@ -65,7 +67,7 @@ def test_one_hospital_in_two_spellings_has_its_patients_once(tmp_path: Path) -> 
     assert count_patients(list_folder(tmp_path)) == 2
 
 
-def test_the_names_of_the_files_decide_nothing(tmp_path: Path) -> None:
+def test_dicom_deduplication_is_independent_of_file_names(tmp_path: Path) -> None:
     results = []
     for name in ("0.dcm", "z.dcm"):
         root = write_studies(tmp_path / name, 3)
@@ -76,7 +78,7 @@ def test_the_names_of_the_files_decide_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("column", "is_noted"), [("Patient ID", True), ("age", False)])
-def test_a_column_of_patients_under_another_name_is_named(
+def test_manifest_suggests_renaming_misnamed_patient_column(
     tmp_path: Path, column: str, is_noted: bool
 ) -> None:
     table = write_table(folder(tmp_path, 2), f"file,label,{column}\na,ill,1\nb,well,1")
@@ -84,7 +86,7 @@ def test_a_column_of_patients_under_another_name_is_named(
     assert ["rename" in note for note in notes] == [True] * is_noted
 
 
-def test_a_run_is_resumed_on_data_that_moved_but_not_on_others(tmp_path: Path) -> None:
+def test_resume_accepts_moved_data_but_rejects_changed_data(tmp_path: Path) -> None:
     def plan(root: Path) -> RunPlanned:
         scenario = load_scenario(write_scenario(tmp_path, make_scenario(root)))
         return create_planned_event(compile_plan(scenario))
@@ -114,7 +116,7 @@ def test_a_run_is_resumed_on_data_that_moved_but_not_on_others(tmp_path: Path) -
     ],
 )
 @pytest.mark.parametrize("coding", ["ISO_IR 100", "ISO_IR 192"])
-def test_phases_as_radiographers_write_them(
+def test_contrast_phase_is_parsed_from_multilingual_series_descriptions(
     tmp_path: Path, description: str, phase: str, coding: str
 ) -> None:
     write_studies(tmp_path, 2, SpecificCharacterSet=coding, SeriesDescription=description)
@@ -122,7 +124,7 @@ def test_phases_as_radiographers_write_them(
     assert len(list_folder(tmp_path, series=choice).samples) == 2
 
 
-def test_a_series_is_judged_by_most_of_its_slices(tmp_path: Path) -> None:
+def test_series_plane_is_determined_by_majority_of_slices(tmp_path: Path) -> None:
     """Reformats begin with a picture that shows where their slices lie."""
     overview = make_slice(HU, 1, number=0, ImageOrientationPatient=[1, 0, 0, 0, 0, -1])
     save(overview, write_studies(tmp_path, 2, slices=2) / "0.dcm")
@@ -133,21 +135,21 @@ def test_a_series_is_judged_by_most_of_its_slices(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("start", [(2, 0), (8, 0), (8, 77777)])
-def test_a_file_of_the_viewer_on_a_cd_is_not_taken_for_dicom(
+def test_binary_viewer_file_is_not_mistaken_for_dicom(
     tmp_path: Path, start: tuple[int, int]
 ) -> None:
     (write_studies(tmp_path, 2) / "viewer.dat").write_bytes(struct.pack("<II", *start) + bytes(200))
     assert list_counts(list_folder(tmp_path).notes) == ["E310 1 of 3 files"]
 
 
-def test_members_of_a_zip_file_with_one_name_are_all_read(tmp_path: Path) -> None:
+def test_zip_members_with_duplicate_names_are_all_read(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive, pytest.warns(UserWarning):  # noqa: PT030, PT031
         for path in write_studies(tmp_path / "d", 3).glob("*/1.dcm"):
             archive.write(path, "IM1")
     assert len(list_folder(tmp_path / "all.zip").samples) == 3
 
 
-def test_archives_that_are_not_opened_are_called_so(tmp_path: Path) -> None:
+def test_dicom_source_warns_about_unread_tar_and_nested_zip_archives(tmp_path: Path) -> None:
     root, more = write_studies(tmp_path / "d", 2), write_studies(tmp_path / "more", 1)
     shutil.make_archive(str(root / "a"), "gztar", more)
     with zipfile.ZipFile(root / "outer.zip", "w") as archive:
@@ -157,7 +159,7 @@ def test_archives_that_are_not_opened_are_called_so(tmp_path: Path) -> None:
     assert note.startswith("E330 2 of 4 files ")
 
 
-def test_a_line_whose_folder_has_no_dicom_file_says_so(tmp_path: Path) -> None:
+def test_manifest_row_without_dicom_files_is_rejected_or_skipped(tmp_path: Path) -> None:
     (write_studies(tmp_path, 2) / "3").mkdir()
     table = write_table(tmp_path, "file,label\n1,a\n2,b\n3,b")
     error = catch_dicom_error(lambda: list_folder(tmp_path, manifest=table), "E301")
@@ -167,7 +169,7 @@ def test_a_line_whose_folder_has_no_dicom_file_says_so(tmp_path: Path) -> None:
     ]
 
 
-def test_pictures_that_no_line_names_are_counted(tmp_path: Path) -> None:
+def test_image_source_reports_files_missing_from_manifest(tmp_path: Path) -> None:
     root = folder(tmp_path, 2)
     table = write_table(root, "file,label\na,ill\nb/" + min((root / "b").iterdir()).name + ",well")
     notes = Images(str(root), table).list_samples({}, 0).notes
@@ -177,13 +179,13 @@ def test_pictures_that_no_line_names_are_counted(tmp_path: Path) -> None:
 # --- classes
 
 
-def test_a_hyphen_between_words_makes_no_class_but_one_between_numbers_does() -> None:
+def test_label_normalization_ignores_hyphens_except_between_digits() -> None:
     labels = ["non-covid", "non-covid", "NonCovid", "grade 1-2", "grade 12"]
     assert unify_spellings(labels, [""] * 5, None, "")[0] == ["non-covid"] * 3 + labels[3:]
 
 
 @pytest.mark.parametrize("pair", [("hypodense", "hyperdense"), ("micronodule", "macronodule")])
-def test_opposites_are_no_slips(pair: tuple[str, str]) -> None:
+def test_antonym_class_labels_are_not_flagged_as_typos(pair: tuple[str, str]) -> None:
     assert unify_spellings(pair, ["", ""], None, "")[1] == ()
 
 
@@ -206,7 +208,7 @@ def test_a_patient_without_a_usable_series_can_be_skipped(tmp_path: Path) -> Non
     assert "E341 1 of 3 cases" in list_counts(catalogue.notes)
 
 
-def test_a_choice_of_series_may_leave_a_patient_out_but_not_all(tmp_path: Path) -> None:
+def test_series_filter_raises_only_when_it_excludes_all_patients(tmp_path: Path) -> None:
     source = replace(write_masked_studies(tmp_path), series=SeriesChoice(kernel="B70f"))
     assert len(source.list_samples({}, 0).samples) == 2
     source = replace(source, series=SeriesChoice(kernel="lung"))
@@ -216,7 +218,7 @@ def test_a_choice_of_series_may_leave_a_patient_out_but_not_all(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("name", "code"), [("2/4.dcm", "E311"), ("2/more.zip", "E330"), ("3.zip", "E330")]
 )
-def test_a_damaged_file_among_volumes_is_refused_or_skipped(
+def test_labelled_volumes_source_rejects_or_skips_corrupt_file(
     tmp_path: Path, name: str, code: str
 ) -> None:
     start = (write_studies(tmp_path, 2, slices=4) / "2/4.dcm").read_bytes()[:200]
@@ -227,7 +229,9 @@ def test_a_damaged_file_among_volumes_is_refused_or_skipped(
     assert replace(source, broken="skip").list_samples({}, 0).notes[0].startswith(f"{code} 1 of")
 
 
-def test_nifti_files_that_are_not_read_are_counted_or_refused(tmp_path: Path) -> None:
+def test_labelled_volumes_source_reports_unused_nifti_and_rejects_zipped_nifti(
+    tmp_path: Path,
+) -> None:
     for number, name in enumerate(("1/ct", "1/ct_mask", "2/ct")):
         write_nifti(tmp_path / f"{name}.nii.gz", make_volume(number)[0])
     notes = LabelledVolumes(write_table(tmp_path, "file,label\n1,a\n2,b")).list_samples({}, 0).notes
@@ -239,7 +243,9 @@ def test_nifti_files_that_are_not_read_are_counted_or_refused(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("name", "code"), [("pipe.nii", "E308"), ("ct.nii.gz", "E330")])
-def test_a_pipe_or_a_damaged_gzip_file_is_refused(tmp_path: Path, name: str, code: str) -> None:
+def test_labelled_volumes_source_rejects_named_pipe_and_corrupt_gzip(
+    tmp_path: Path, name: str, code: str
+) -> None:
     os.mkfifo(tmp_path / "pipe.nii")
     (tmp_path / "ct.nii.gz").write_bytes(b"\x1f\x8b\x08" + bytes(7) + b"\xff" * 400)
     source = LabelledVolumes(write_table(tmp_path, f"file,label\n{name},a"))
@@ -249,7 +255,7 @@ def test_a_pipe_or_a_damaged_gzip_file_is_refused(tmp_path: Path, name: str, cod
 # --- boxes
 
 
-def test_dicom_boxes_has_the_keys_that_its_errors_name_and_counts_lost_boxes(
+def test_dicom_boxes_source_applies_filters_and_reports_unmatched_annotations(
     tmp_path: Path,
 ) -> None:
     root = write_studies(tmp_path / "d", 4, RescaleType="US")
@@ -275,7 +281,7 @@ def write_coco(root: Path, images: list[np.ndarray]) -> CocoBoxes:
     return CocoBoxes(str(root), str(root / "boxes.json"))
 
 
-def test_coco_images_are_checked_before_the_split(tmp_path: Path) -> None:
+def test_coco_listing_detects_blank_duplicate_and_missing_images(tmp_path: Path) -> None:
     source = write_coco(tmp_path, [levels(1), levels(1), levels(2)[:12], levels(3) * 0])
     catalogue = source.list_samples({}, 0)
     assert [sample.patient for sample in catalogue.samples] == ["p0001", "p0001", "p0002"]
@@ -286,7 +292,7 @@ def test_coco_images_are_checked_before_the_split(tmp_path: Path) -> None:
     catch_dicom_error(lambda: source.list_samples({}, 0), "E301")
 
 
-def test_coco_images_of_16_bits_keep_their_contrast_or_the_error_says_how(tmp_path: Path) -> None:
+def test_low_contrast_16_bit_coco_images_require_intensity_window(tmp_path: Path) -> None:
     source = write_coco(tmp_path, [levels(1).astype(np.uint16) * 8])
     assert "data.window" in catch_dicom_error(lambda: source.list_samples({}, 0), "E330").fix
     source = replace(source, window=(1024, 2048))

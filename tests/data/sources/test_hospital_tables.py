@@ -25,7 +25,9 @@ from tests.data.wording import has_parts, list_counts
         ('file,label,mm,"a;b;c;d;e"\na/1.png,Läsion,1.5,', "utf-8"),
     ],
 )
-def test_tables_of_spreadsheets_are_read(tmp_path: Path, text: str, encoding: str) -> None:
+def test_manifest_reader_handles_spreadsheet_delimiters_and_encodings(
+    tmp_path: Path, text: str, encoding: str
+) -> None:
     name = table(tmp_path, text.encode(encoding))
     manifest = read_manifest(name, None)
     assert [(row.file, row.label) for row in manifest.rows] == [(tmp_path / "a/1.png", "Läsion")]
@@ -34,11 +36,11 @@ def test_tables_of_spreadsheets_are_read(tmp_path: Path, text: str, encoding: st
 
 
 @pytest.mark.parametrize("text", ['file,mm\na,"1,500"', "file;mm\na;1.234,5"])
-def test_a_sign_for_thousands_is_never_a_decimal_sign(tmp_path: Path, text: str) -> None:
+def test_manifest_rejects_numbers_with_thousands_separator(tmp_path: Path, text: str) -> None:
     catch_image_error(lambda: read_manifest(table(tmp_path, text), None, ["mm"]), "E333")
 
 
-def test_capitals_and_spaces_make_no_class() -> None:
+def test_label_normalization_merges_case_and_separator_variants() -> None:
     labels = ["ground glass", "ground glass", "Ground_Glass", "HER2-", "HER2+", "HER2"]
     names, (finding,) = unify_spellings(labels, [""] * 6, None, "images")
     assert names == ["ground glass"] * 3 + labels[3:]
@@ -56,13 +58,15 @@ def test_capitals_and_spaces_make_no_class() -> None:
         (["grade II", "grade III"], "ns", False),
     ],
 )
-def test_a_near_spelling_is_named(labels: list[str], sites: list[str], is_noted: bool) -> None:
+def test_similar_class_spellings_across_sites_warn_but_are_not_merged(
+    labels: list[str], sites: list[str], is_noted: bool
+) -> None:
     names, findings = unify_spellings(labels, sites, None, "images")
     assert names == labels
     assert [all(name in f.problem for name in labels) for f in findings] == [True] * is_noted
 
 
-def test_a_site_may_lack_a_class_and_spell_another_in_capitals(tmp_path: Path) -> None:
+def test_site_class_folders_may_be_empty_or_differ_in_case(tmp_path: Path) -> None:
     folder(tmp_path / "north", 2, ("lesion", "normal"))
     (tmp_path / "south" / "Normal").mkdir(parents=True)
     Image.fromarray(levels(7)).save(tmp_path / "south" / "Normal" / "1.png")
@@ -74,14 +78,14 @@ def test_a_site_may_lack_a_class_and_spell_another_in_capitals(tmp_path: Path) -
     assert source.list_samples({}, 0).classes == ("lesion", "normal")
 
 
-def test_a_line_that_names_a_folder_is_one_patient(tmp_path: Path) -> None:
+def test_manifest_folder_row_groups_its_images_as_one_patient(tmp_path: Path) -> None:
     manifest = table(folder(tmp_path, 3), "file,label\na,ill\nb,well")
     samples = Images(manifest=manifest).list_samples({}, 0).samples
     assert [(s.label, s.patient) for s in samples] == [(0, "p0001")] * 3 + [(1, "p0002")] * 3
 
 
 @pytest.mark.parametrize(("offset", "suffix"), [(32768, "png"), (1024, "png"), (0, "tif")])
-def test_hu_in_16_bits_keep_their_contrast_or_the_error_says_how(
+def test_hu_encoded_png_or_tiff_requires_window_and_error_suggests_one(
     tmp_path: Path, offset: int, suffix: str
 ) -> None:
     hu = np.repeat([-1000, -800, 40], 96).reshape(18, 16)[:16]
@@ -96,7 +100,7 @@ def test_hu_in_16_bits_keep_their_contrast_or_the_error_says_how(
     assert np.unique(pixels[0]).tolist() == [51, 85, 228]
 
 
-def test_values_beyond_the_bits_are_refused(tmp_path: Path) -> None:
+def test_image_source_rejects_pixels_exceeding_declared_bit_depth(tmp_path: Path) -> None:
     Image.fromarray(levels(1).astype(np.uint16) * 255).save(folder(tmp_path) / "a" / "deep.png")
     assert (
         "beyond 12 bits"
@@ -106,7 +110,7 @@ def test_values_beyond_the_bits_are_refused(tmp_path: Path) -> None:
     )
 
 
-def test_all_that_happens_to_pictures_is_counted(tmp_path: Path) -> None:
+def test_image_source_reports_skipped_duplicate_and_converted_files(tmp_path: Path) -> None:
     root = folder(tmp_path, 2)
     Image.fromarray(levels(0)).save(root / "a" / "same pixels.bmp")
     Image.fromarray(levels(5)[:12] | 1).save(root / "a" / "wide.png")

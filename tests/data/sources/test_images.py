@@ -60,7 +60,7 @@ def catch_image_error(what: Callable[[], object], code: str) -> DataError:
 # -----------------------------------------------------------------------------------------------
 
 
-def test_class_folders_become_classes_and_pixels_come_back_as_they_were(tmp_path: Path) -> None:
+def test_image_source_maps_folders_to_classes_and_preserves_pixels(tmp_path: Path) -> None:
     source = Images(str(folder(tmp_path / "d")), size=24)
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("a", "b")
@@ -73,13 +73,13 @@ def test_class_folders_become_classes_and_pixels_come_back_as_they_were(tmp_path
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "LA", "P", "RGB", "RGBA"])
-def test_every_colour_mode_becomes_the_same_grey(tmp_path: Path, mode: str) -> None:
+def test_all_image_color_modes_decode_to_same_greyscale(tmp_path: Path, mode: str) -> None:
     pattern = np.kron(np.indices((6, 6)).sum(0) % 2, np.ones((4, 4))).astype(np.uint8) * 255
     Image.fromarray(pattern).convert(mode).save(tmp_path / "a.png")
     np.testing.assert_array_equal(read_grey_image(tmp_path / "a.png", 24), pattern)
 
 
-def test_transparent_pixels_are_black(tmp_path: Path) -> None:
+def test_transparent_pixels_decode_as_black(tmp_path: Path) -> None:
     picture = np.full((24, 24, 4), 200, np.uint8)
     picture[:12, :, 3], picture[12:, :, 3] = 0, 255
     Image.fromarray(picture).save(tmp_path / "a.png")
@@ -89,7 +89,7 @@ def test_transparent_pixels_are_black(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bits", [12, 16])
-def test_deep_grey_is_scaled_by_the_bits_it_uses(tmp_path: Path, bits: int) -> None:
+def test_12_and_16_bit_images_are_scaled_to_8_bit_range(tmp_path: Path, bits: int) -> None:
     deep = np.linspace(0, 2**bits - 1, 576).astype(np.uint16).reshape(24, 24)
     Image.fromarray(deep).save(tmp_path / "a.png")
     np.testing.assert_allclose(
@@ -99,7 +99,7 @@ def test_deep_grey_is_scaled_by_the_bits_it_uses(tmp_path: Path, bits: int) -> N
     )
 
 
-def test_a_photograph_turned_by_its_exif_tag_is_turned_back(tmp_path: Path) -> None:
+def test_image_decoder_applies_exif_orientation(tmp_path: Path) -> None:
     picture = Image.fromarray(np.tile(np.arange(0, 240, 10, dtype=np.uint8), (24, 1)))
     exif = Image.Exif()
     exif[0x0112] = 3
@@ -111,7 +111,7 @@ def test_a_photograph_turned_by_its_exif_tag_is_turned_back(tmp_path: Path) -> N
 # -------------------------------------------------------------------------------------------
 
 
-def test_names_are_ordered_as_people_count() -> None:
+def test_natural_sort_orders_numbers_in_file_names_numerically() -> None:
     names = ["case (10).png", "case (9).png", "case (1).png", "b2", "b10", "b"]
     assert sorted(names, key=natural_sort_key) == [
         "b",
@@ -123,7 +123,7 @@ def test_names_are_ordered_as_people_count() -> None:
     ]
 
 
-def test_blocks_of_consecutive_files_of_one_class_count_as_one_patient(tmp_path: Path) -> None:
+def test_block_option_groups_consecutive_images_as_one_patient(tmp_path: Path) -> None:
     samples = Images(str(folder(tmp_path / "d", 11)), block=4).list_samples({}, 0).samples
     numbers: dict[str, list[int]] = {}
     for sample in samples:
@@ -140,7 +140,7 @@ def test_blocks_of_consecutive_files_of_one_class_count_as_one_patient(tmp_path:
     ]
 
 
-def test_identical_files_are_one_patient_even_across_blocks(tmp_path: Path) -> None:
+def test_duplicate_images_merge_their_patient_groups(tmp_path: Path) -> None:
     root = folder(tmp_path / "d", 8)
     (root / "a" / "case (8).png").write_bytes((root / "a" / "case (1).png").read_bytes())
     catalogue = Images(str(root), block=2).list_samples({}, 0)
@@ -152,7 +152,7 @@ def test_identical_files_are_one_patient_even_across_blocks(tmp_path: Path) -> N
     assert list_counts(catalogue.notes) == ["E305 1 of 16 images", "E306"]
 
 
-def test_scanner_folders_hold_class_folders(tmp_path: Path) -> None:
+def test_image_source_reads_scanner_and_class_from_nested_folders(tmp_path: Path) -> None:
     for scanner in ("GE", "SIEMENS"):
         folder(tmp_path / "d" / scanner, 2)
     for i, path in enumerate(sorted((tmp_path / "d" / "GE").rglob("*.png"))):
@@ -177,7 +177,7 @@ def table(root: Path, text: str | bytes) -> str:
     return str(path)
 
 
-def test_a_manifest_names_everything(tmp_path: Path) -> None:
+def test_image_manifest_provides_label_patient_split_and_scanner(tmp_path: Path) -> None:
     root = folder(tmp_path / "d", 2)
     lines = (
         "\ufefflabel,file,extra,patient,split,scanner\r\n10,a/case"
@@ -231,20 +231,22 @@ MANIFESTS: dict[str, tuple[str, str | bytes]] = {
 
 
 @pytest.mark.parametrize(("code", "text"), MANIFESTS.values(), ids=MANIFESTS)
-def test_a_bad_manifest_is_refused(tmp_path: Path, code: str, text: str | bytes) -> None:
+def test_image_source_rejects_malformed_manifest(
+    tmp_path: Path, code: str, text: str | bytes
+) -> None:
     manifest = table(folder(tmp_path / "d", 2), text)
     classes = ("a", "b") if "label not among" in str(text) or ",q" in str(text) else None
     catch_image_error(lambda: Images(manifest=manifest, classes=classes).list_samples({}, 0), code)
 
 
-def test_a_mistake_in_a_manifest_is_shown_with_its_line(tmp_path: Path) -> None:
+def test_manifest_error_includes_line_number(tmp_path: Path) -> None:
     manifest = table(
         folder(tmp_path / "d", 2), 'file,label\n"a/case (1).png",a\n\nb/case (1).png,\n'
     )
     assert catch_image_error(lambda: read_manifest(manifest, None), "E333").where == f"{manifest}:4"
 
 
-def test_the_same_picture_under_two_patients_or_classes_is_refused(tmp_path: Path) -> None:
+def test_duplicate_image_with_conflicting_patient_or_class_is_rejected(tmp_path: Path) -> None:
     root = folder(tmp_path / "d", 2)
     (root / "a" / "case (2).png").write_bytes((root / "b" / "case (1).png").read_bytes())
     catch_image_error(lambda: Images(str(root)).list_samples({}, 0), "E305")
@@ -252,7 +254,7 @@ def test_the_same_picture_under_two_patients_or_classes_is_refused(tmp_path: Pat
     catch_image_error(lambda: Images(manifest=table(root, named)).list_samples({}, 0), "E305")
 
 
-def test_blocks_beside_named_patients_are_refused(tmp_path: Path) -> None:
+def test_block_option_is_rejected_when_manifest_has_patient_column(tmp_path: Path) -> None:
     manifest = table(
         folder(tmp_path / "d", 2), "file,label,patient\na/case (1).png,a,1\nb/case (1).png,b,2\n"
     )
@@ -314,7 +316,7 @@ PICTURES = [bomb, large, cmyk, floating, animated, pages, tiny, postscript, noth
 
 
 @pytest.mark.parametrize("spoil", PICTURES, ids=lambda spoil: spoil.__name__)
-def test_a_bad_picture_is_refused_before_it_is_decoded(
+def test_image_source_rejects_or_skips_unsupported_image(
     tmp_path: Path, spoil: Callable[[Path], None]
 ) -> None:
     root = folder(tmp_path / "d", 3)
@@ -326,7 +328,7 @@ def test_a_bad_picture_is_refused_before_it_is_decoded(
     assert len(catalogue.samples) == 6
 
 
-def test_a_picture_cut_short_is_refused_and_one_of_one_grey_counted(tmp_path: Path) -> None:
+def test_image_source_rejects_truncated_image_and_skips_blank_image(tmp_path: Path) -> None:
     root = folder(tmp_path / "d", 3)
     source = Images(str(root))
     samples = source.list_samples({}, 0).samples
@@ -340,7 +342,7 @@ def test_a_picture_cut_short_is_refused_and_one_of_one_grey_counted(tmp_path: Pa
     assert len(source.read(catalogue.samples)) == 5
 
 
-def test_a_folder_that_is_missing_empty_or_without_classes_is_refused(tmp_path: Path) -> None:
+def test_image_source_rejects_missing_empty_or_single_class_folder(tmp_path: Path) -> None:
     catch_image_error(lambda: Images().list_samples({}, 0), "E301")
     catch_image_error(lambda: Images(str(tmp_path / "nowhere")).list_samples({}, 0), "E301")
     catch_image_error(lambda: Images(str(tmp_path)).list_samples({}, 0), "E302")
@@ -352,7 +354,7 @@ def test_a_folder_that_is_missing_empty_or_without_classes_is_refused(tmp_path: 
     catch_image_error(lambda: Images(manifest=str(tmp_path / "no.csv")).list_samples({}, 0), "E301")
 
 
-def test_whatever_bytes_are_flipped_only_our_own_error_escapes(tmp_path: Path) -> None:
+def test_fuzzed_image_file_raises_only_data_error(tmp_path: Path) -> None:
     outcomes: Counter[str] = Counter()
     for kind in ("PNG", "JPEG", "TIFF", "BMP", "WEBP"):
         path = tmp_path / "a.png"
@@ -389,7 +391,7 @@ def own_link(path: Path) -> None:
         (os.mkfifo, "E308", "pipe"),
     ],
 )
-def test_what_is_no_file_is_named_by_its_number_or_left_out(
+def test_image_source_rejects_or_skips_broken_symlink_and_named_pipe(
     tmp_path: Path, make: Callable[[Path], None], code: str, says: str
 ) -> None:
     root = folder(tmp_path / "d")
@@ -404,13 +406,13 @@ def test_what_is_no_file_is_named_by_its_number_or_left_out(
 
 
 @pytest.mark.parametrize("name", [b"b\x1b[31m", b"b\xff"])
-def test_a_class_whose_name_cannot_be_shown_is_refused(tmp_path: Path, name: bytes) -> None:
+def test_image_source_rejects_unprintable_class_name(tmp_path: Path, name: bytes) -> None:
     root = folder(tmp_path / "d", classes=("a", os.fsdecode(name)))
     error = catch_image_error(lambda: Images(str(root)).list_samples({}, 0), "E333")
     assert "rename" in error.fix
 
 
-def test_a_class_folder_that_is_a_dead_link_is_never_left_out(tmp_path: Path) -> None:
+def test_broken_class_folder_symlink_raises_even_in_skip_mode(tmp_path: Path) -> None:
     root = folder(tmp_path / "d")
     dead_link(root / "c")
     error = catch_image_error(lambda: Images(str(root), broken="skip").list_samples({}, 0), "E301")
@@ -423,7 +425,7 @@ def test_a_class_folder_that_is_a_dead_link_is_never_left_out(tmp_path: Path) ->
 
 @needs("sars_cov2_ct")
 @pytest.mark.slow
-def test_the_real_covid_slices_are_catalogued_in_blocks_and_read() -> None:
+def test_image_source_lists_and_reads_real_covid_dataset() -> None:
     source = Images(str(DATA / "sars_cov2_ct"), block=10)
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("COVID", "NonCOVID")
@@ -441,7 +443,7 @@ def test_the_real_covid_slices_are_catalogued_in_blocks_and_read() -> None:
 
 
 @needs("iqothnccd_ct")
-def test_the_real_lung_cancer_slices_are_read() -> None:
+def test_image_source_reads_real_lung_cancer_dataset() -> None:
     source = Images(str(DATA / "iqothnccd_ct"), size=64, block=5)
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("benign", "malignant", "normal")

@@ -25,7 +25,7 @@ def make_source(folder: Path, table: str, **keys: Any) -> LabelledVolumes:
     return LabelledVolumes(str(folder / "labels.csv"), spacing=SPACING, **keys)
 
 
-def test_every_format_and_orientation_gives_the_same_box(tmp_path: Path) -> None:
+def test_dicom_and_reoriented_nifti_give_same_cropped_volume(tmp_path: Path) -> None:
     write_series(tmp_path / "a", HU)
     write_nifti(tmp_path / "b.nii.gz", HU, "PIR")
     depth, height, width = HU.shape
@@ -37,7 +37,7 @@ def test_every_format_and_orientation_gives_the_same_box(tmp_path: Path) -> None
     np.testing.assert_array_equal(cohort.pixels, [expected, expected])
 
 
-def test_all_volumes_of_a_folder_get_its_label_and_are_one_patient(tmp_path: Path) -> None:
+def test_volumes_in_one_folder_share_label_and_patient(tmp_path: Path) -> None:
     write_series(tmp_path / "a/2025", HU)
     for number, name in enumerate(("a/2026/ct.nii", "a/2026/liver.nii", "b/ct.nii")):
         write_nifti(tmp_path / name, HU + number)
@@ -45,14 +45,14 @@ def test_all_volumes_of_a_folder_get_its_label_and_are_one_patient(tmp_path: Pat
     assert [(s.label, s.patient) for s in samples] == [(0, "p0001"), (0, "p0001"), (1, "p0002")]
 
 
-def test_copies_of_a_file_are_one_patient(tmp_path: Path) -> None:
+def test_duplicate_nifti_files_count_as_one_patient(tmp_path: Path) -> None:
     for name, offset in zip("abc", (0, 1, 0), strict=True):
         write_nifti(tmp_path / f"{name}.nii", HU + offset)
     source = make_source(tmp_path, "file,label\na.nii,ill\nb.nii,well\nc.nii,ill")
     assert [s.patient for s in source.list_samples({}, 0).samples] == ["p0001", "p0002", "p0001"]
 
 
-def test_a_second_listing_and_reading_open_no_image_file(
+def test_cached_volumes_are_listed_and_read_without_opening_image_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     series = write_series(tmp_path / "a", HU)
@@ -71,7 +71,9 @@ def test_a_second_listing_and_reading_open_no_image_file(
 
 
 @pytest.mark.parametrize("change", ["voxel", "position", "slice"])
-def test_any_change_of_a_volume_is_noticed(tmp_path: Path, change: str) -> None:
+def test_volume_modified_after_listing_raises_and_changes_checksum(
+    tmp_path: Path, change: str
+) -> None:
     series, other = write_series(tmp_path / "a", HU), HU + 1
     write_nifti(tmp_path / "b.nii", other)
     source = make_source(tmp_path, "file,label\na,ill\nb.nii,well")
@@ -90,7 +92,9 @@ def test_any_change_of_a_volume_is_noticed(tmp_path: Path, change: str) -> None:
 
 
 @pytest.mark.parametrize("change", ["size", "no position"])
-def test_a_series_that_stops_being_a_volume_is_noticed(tmp_path: Path, change: str) -> None:
+def test_volume_read_raises_when_series_geometry_breaks_after_listing(
+    tmp_path: Path, change: str
+) -> None:
     series = write_series(tmp_path / "a", HU)
     write_nifti(tmp_path / "b.nii", HU + 1)
     source = make_source(tmp_path, "file,label\na,ill\nb.nii,well")
@@ -104,7 +108,7 @@ def test_a_series_that_stops_being_a_volume_is_noticed(tmp_path: Path, change: s
         source.read(samples)
 
 
-def test_samples_carry_no_header_and_are_read_without_a_cache(tmp_path: Path) -> None:
+def test_volume_samples_contain_no_dicom_ids_and_load_without_cache(tmp_path: Path) -> None:
     header = dcmread(write_series(tmp_path / "a", HU)[0])
     write_nifti(tmp_path / "b.nii", HU + 1)
     source = make_source(tmp_path, "file,label\na,ill\nb.nii,well")
@@ -116,12 +120,14 @@ def test_samples_carry_no_header_and_are_read_without_a_cache(tmp_path: Path) ->
     np.testing.assert_array_equal(rebuilt.pixels, source.read(samples).pixels)
 
 
-def test_a_window_needs_a_width(scenario: dict[str, Any], tmp_path: Path) -> None:
+def test_scenario_rejects_zero_width_intensity_window(
+    scenario: dict[str, Any], tmp_path: Path
+) -> None:
     with pytest.raises(ScenarioError, match="window"):
         load_scenario(write_scenario(tmp_path, scenario), ["data.window=[40, 0]"])
 
 
-def test_a_series_that_is_no_volume_is_refused_or_counted(tmp_path: Path) -> None:
+def test_labelled_volumes_source_rejects_or_skips_single_slice_series(tmp_path: Path) -> None:
     write_series(tmp_path / SECRET / "scan", HU)
     write_series(tmp_path / SECRET / "scout", HU[:1], "scout")
     write_nifti(tmp_path / "b.nii", HU)
@@ -133,7 +139,7 @@ def test_a_series_that_is_no_volume_is_refused_or_counted(tmp_path: Path) -> Non
     assert note.startswith("E341 1 of 7 slices ")
 
 
-def test_a_volume_cannot_have_two_lines(tmp_path: Path) -> None:
+def test_manifest_rejects_volume_listed_twice(tmp_path: Path) -> None:
     write_series(tmp_path / "a" / "scan", HU)
     with pytest.raises(DataError, match=r"E334.*csv:3.* already in .*csv:2"):
         make_source(tmp_path, "file,label\na,ill\na/scan,well").list_samples({}, 0)
@@ -172,7 +178,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ],
 )
 @pytest.mark.slow_after_first
-def test_twins_learn_from_whole_volumes(
+def test_federated_training_on_3d_volumes_reaches_target_score(
     changes: dict[str, Any], metric: str, scenario: dict[str, Any], tmp_path: Path
 ) -> None:
     data = scenario["data"] | ({"targets": ["cube"]} if "task" in changes else {})
@@ -182,7 +188,9 @@ def test_twins_learn_from_whole_volumes(
 
 
 @pytest.mark.slow
-def test_a_network_for_videos_takes_volumes(scenario: dict[str, Any], tmp_path: Path) -> None:
+def test_torchvision_video_model_is_accepted_for_3d_volumes(
+    scenario: dict[str, Any], tmp_path: Path
+) -> None:
     file = write_scenario(tmp_path, scenario, model="torchvision.models.video:r3d_18")
     assert compile_plan(load_scenario(file)).layout.shapes[-2] == (2, 512)
 
@@ -198,7 +206,7 @@ def test_a_network_for_videos_takes_volumes(scenario: dict[str, Any], tmp_path: 
     ],
     ids=str,
 )
-def test_what_is_for_slices_is_refused(
+def test_labelled_volumes_scenario_rejects_incompatible_models_and_tasks(
     changes: dict[str, Any], scenario: dict[str, Any], tmp_path: Path
 ) -> None:
     with pytest.raises(ScenarioError, match=r"E128.* volumes"):

@@ -1,4 +1,4 @@
-"""MedMNIST by name: what the package knows of a data set, and when it is downloaded."""
+"""Test the MedMNIST source: data set metadata, validation and downloads."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def make_up(
 
 
 @pytest.mark.skipif(not REAL.is_file(), reason="$P2PFTL_DATA/pneumoniamnist is not here")
-def test_the_real_file_has_its_classes_and_its_own_split() -> None:
+def test_real_pneumoniamnist_has_expected_classes_and_official_split() -> None:
     source = MedMnist("pneumoniamnist", size=32, folder=str(REAL.parent))
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("normal", "pneumonia")
@@ -51,7 +51,7 @@ def test_the_real_file_has_its_classes_and_its_own_split() -> None:
 
 
 @pytest.mark.parametrize(("file", "size"), [("nodulemnist3d", 28), ("nodulemnist3d_64", 64)])
-def test_a_3d_set_gives_volumes(
+def test_medmnist_3d_dataset_loads_as_volumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, size: int
 ) -> None:
     make_up(tmp_path, file, (size,) * 3, [[0], [1]], monkeypatch)
@@ -61,7 +61,9 @@ def test_a_3d_set_gives_volumes(
     assert source.read(catalogue.samples).pixels.shape == (6, size, size, size)
 
 
-def test_chestmnist_has_targets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chestmnist_loads_multilabel_targets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make_up(tmp_path, "chestmnist", (28, 28), np.eye(14, dtype=np.uint8), monkeypatch)
     source = MedMnist("chestmnist", folder=str(tmp_path))
     cohort = source.read(source.list_samples({}, 0).samples[:14])
@@ -77,13 +79,15 @@ def test_chestmnist_has_targets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         ({"name": "organmnist3d", "resolution": 224}, "28, 64"),
     ],
 )
-def test_what_does_not_exist_gets_a_suggestion(keys: dict[str, Any], fix: str) -> None:
+def test_medmnist_suggests_alternative_for_unknown_name_or_resolution(
+    keys: dict[str, Any], fix: str
+) -> None:
     with pytest.raises(ScenarioError, match="E118") as refused:
         MedMnist(**keys)
     assert fix in refused.value.fix
 
 
-def test_another_file_of_that_name_is_refused_and_kept(tmp_path: Path) -> None:
+def test_corrupt_medmnist_file_is_rejected_but_not_deleted(tmp_path: Path) -> None:
     path = tmp_path / "organamnist_128.npz"
     path.write_bytes(b"half")
     source = MedMnist("organamnist", size=200, folder=str(tmp_path))
@@ -94,7 +98,7 @@ def test_another_file_of_that_name_is_refused_and_kept(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", [None, OSError, KeyboardInterrupt])
-def test_a_missing_file_is_downloaded_once_or_not_at_all(
+def test_medmnist_downloads_once_and_leaves_no_partial_file_on_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: type[BaseException] | None
 ) -> None:
     remote, urls = make_up(tmp_path, "breastmnist", (28, 28), [[0], [1]], monkeypatch), []
@@ -118,7 +122,7 @@ def test_a_missing_file_is_downloaded_once_or_not_at_all(
 
 
 @pytest.mark.slow
-def test_validate_needs_no_file(tmp_path: Path) -> None:
+def test_validate_command_does_not_download_medmnist(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(
         "name: s\nrounds: 1\ntopology: {use: ring, twins: 3}\n"
         "data: {use: medmnist, name: organmnist3d, folder: sets}\n"

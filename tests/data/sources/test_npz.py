@@ -47,7 +47,9 @@ def catch_archive_error(what: Callable[[], object], code: str) -> DataError:
     return caught.value
 
 
-def test_the_archives_own_parts_are_kept_and_every_image_is_a_patient(tmp_path: Path) -> None:
+def test_npz_source_keeps_predefined_splits_and_treats_each_image_as_patient(
+    tmp_path: Path,
+) -> None:
     catalogue = Npz(archive(tmp_path / "a.npz", sound())).list_samples({}, 0)
     assert catalogue.classes == ("0", "1", "2")
     assert Counter(s.split for s in catalogue.samples) == {"train": 12, "val": 4, "test": 6}
@@ -56,7 +58,7 @@ def test_the_archives_own_parts_are_kept_and_every_image_is_a_patient(tmp_path: 
 
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
 @pytest.mark.parametrize("channels", [0, 1])
-def test_rows_come_back_in_the_order_asked_for(
+def test_npz_source_returns_samples_in_requested_order(
     tmp_path: Path, save: Callable[..., None], channels: int
 ) -> None:
     arrays = sound(channels)
@@ -71,7 +73,7 @@ def test_rows_come_back_in_the_order_asked_for(
         assert label == arrays[f"{sample.split}_labels"][sample.index, 0]
 
 
-def test_one_sample_may_be_asked_for_twice(tmp_path: Path) -> None:
+def test_npz_source_supports_repeated_sample_in_one_read(tmp_path: Path) -> None:
     source = Npz(archive(tmp_path / "a.npz", sound()), size=16)
     samples = source.list_samples({}, 0).samples
     cohort = source.read([samples[2], samples[5], samples[2]])
@@ -80,14 +82,14 @@ def test_one_sample_may_be_asked_for_twice(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("channels", [0, 1, 3])
-def test_grey_and_colour_become_grey_of_the_size_wanted(tmp_path: Path, channels: int) -> None:
+def test_npz_images_are_converted_to_greyscale_and_resized(tmp_path: Path, channels: int) -> None:
     source = Npz(archive(tmp_path / "a.npz", sound(channels)), size=32)
     cohort = source.read(source.list_samples({}, 0).samples)
     assert cohort.pixels.shape == (22, 32, 32)
     assert cohort.pixels.dtype == np.uint8
 
 
-def test_volumes_keep_their_slices_and_are_resized_within_them(tmp_path: Path) -> None:
+def test_npz_volumes_are_resized_in_plane_and_keep_slice_count(tmp_path: Path) -> None:
     volumes = make_generator(5, "volumes").integers(0, 256, (4, 9, 16, 16), dtype=np.uint8)
     path = archive(tmp_path / "a.npz", {"train_images": volumes, "train_labels": [0, 1, 0, 1]})
     source = Npz(path, size=16, slices=9)
@@ -103,7 +105,7 @@ def test_volumes_keep_their_slices_and_are_resized_within_them(tmp_path: Path) -
         assert "slices: 9" in error.fix
 
 
-def test_columns_of_labels_become_targets(tmp_path: Path) -> None:
+def test_npz_label_columns_become_multilabel_targets(tmp_path: Path) -> None:
     labels = np.arange(24).reshape(12, 2) % 3 // 2
     arrays = {"train_images": sound()["train_images"], "train_labels": labels}
     source = Npz(archive(tmp_path / "a.npz", arrays), targets=("a", "b"))
@@ -115,7 +117,7 @@ def test_columns_of_labels_become_targets(tmp_path: Path) -> None:
         catch_archive_error(lambda: source.list_samples({}, 0), "E333")
 
 
-def test_the_checksum_follows_pixels_and_labels_but_not_the_file(tmp_path: Path) -> None:
+def test_npz_checksum_depends_on_pixels_and_labels_but_not_file_name(tmp_path: Path) -> None:
     def compute(name: str, **changes: Any) -> str:
         return Npz(archive(tmp_path / name, sound(), **changes)).list_samples({}, 0).checksum
 
@@ -127,7 +129,9 @@ def test_the_checksum_follows_pixels_and_labels_but_not_the_file(tmp_path: Path)
     assert first != compute("a.npz", val_labels=np.ones(4, np.uint8))
 
 
-def test_an_archive_is_inflated_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_npz_archive_is_decompressed_only_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = Npz(archive(tmp_path / "a.npz", sound()), size=16)
     catalogue = source.list_samples({}, 0)
     monkeypatch.delattr(zipfile, "ZipFile")
@@ -137,7 +141,7 @@ def test_an_archive_is_inflated_once(tmp_path: Path, monkeypatch: pytest.MonkeyP
     )
 
 
-def test_classes_may_be_named(tmp_path: Path) -> None:
+def test_npz_class_names_must_cover_all_labels(tmp_path: Path) -> None:
     path = archive(tmp_path / "a.npz", sound())
     assert Npz(path, classes=("x", "y", "z", "never")).list_samples({}, 0).classes == (
         "x",
@@ -174,12 +178,14 @@ BAD: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize(("code", "changes"), BAD.values(), ids=BAD)
-def test_a_bad_archive_is_refused(tmp_path: Path, code: str, changes: dict[str, Any]) -> None:
+def test_npz_source_rejects_invalid_arrays(
+    tmp_path: Path, code: str, changes: dict[str, Any]
+) -> None:
     path = archive(tmp_path / "a.npz", sound(), **changes)
     catch_archive_error(lambda: Npz(path).list_samples({}, 0), code)
 
 
-def test_what_is_no_archive_is_refused(tmp_path: Path) -> None:
+def test_npz_source_rejects_missing_or_non_npz_file(tmp_path: Path) -> None:
     catch_archive_error(lambda: Npz(str(tmp_path / "no.npz")).list_samples({}, 0), "E301")
     catch_archive_error(lambda: Npz(str(tmp_path)).list_samples({}, 0), "E308")
     for content in (b"", b"nothing", b"\x93NUMPY\x01\x00"):
@@ -187,7 +193,7 @@ def test_what_is_no_archive_is_refused(tmp_path: Path) -> None:
         catch_archive_error(lambda: Npz(str(tmp_path / "b.npz")).list_samples({}, 0), "E330")
 
 
-def test_an_array_that_claims_more_than_it_holds_is_refused_without_allocating(
+def test_npz_source_rejects_header_declaring_huge_array(
     tmp_path: Path,
 ) -> None:
     head = io.BytesIO()
@@ -204,7 +210,7 @@ def test_an_array_that_claims_more_than_it_holds_is_refused_without_allocating(
     catch_archive_error(lambda: Npz(str(tmp_path / "a.npz")).list_samples({}, 0), "E330")
 
 
-def test_an_array_that_inflates_implausibly_is_refused(tmp_path: Path) -> None:
+def test_npz_source_rejects_decompression_bomb(tmp_path: Path) -> None:
     path = archive(
         tmp_path / "a.npz",
         sound(),
@@ -214,14 +220,14 @@ def test_an_array_that_inflates_implausibly_is_refused(tmp_path: Path) -> None:
     catch_archive_error(lambda: Npz(path).list_samples({}, 0), "E330")
 
 
-def test_an_archive_that_changed_after_it_was_listed_is_refused(tmp_path: Path) -> None:
+def test_npz_source_rejects_file_changed_after_listing(tmp_path: Path) -> None:
     path = archive(tmp_path / "a.npz", sound())
     samples = Npz(path).list_samples({}, 0).samples
     archive(tmp_path / "a.npz", {name: value[:3] for name, value in sound().items()})
     catch_archive_error(lambda: Npz(path).read(samples), "E330")
 
 
-def test_whatever_bytes_are_flipped_only_our_own_error_escapes(tmp_path: Path) -> None:
+def test_fuzzed_npz_file_raises_only_data_error(tmp_path: Path) -> None:
     path = Path(archive(tmp_path / "a.npz", sound()))
     raw, outcomes = path.read_bytes(), Counter[str]()
     for seed in range(200):
@@ -242,7 +248,7 @@ def test_whatever_bytes_are_flipped_only_our_own_error_escapes(tmp_path: Path) -
 @pytest.mark.skipif(
     not REAL.is_file(), reason="the real archive ($P2PFTL_DATA/pneumoniamnist) is not here"
 )
-def test_the_real_archive_is_read_row_for_row() -> None:
+def test_real_npz_archive_reads_same_as_numpy_load() -> None:
     source = Npz(str(REAL))
     samples = source.list_samples({}, 0).samples
     assert Counter(s.split for s in samples) == {"train": 4708, "val": 524, "test": 624}
@@ -252,7 +258,7 @@ def test_the_real_archive_is_read_row_for_row() -> None:
         np.testing.assert_array_equal(source.read(chosen).labels, oracle["val_labels"][:, 0])
 
 
-def test_a_stored_member_that_has_less_than_it_says_is_cut_short_and_nothing_of_the_next_is_read(
+def test_npz_source_rejects_truncated_uncompressed_array(
     tmp_path: Path,
 ) -> None:
     arrays = sound()

@@ -1,4 +1,4 @@
-"""Pictures in zip files, boxes on frames of enhanced CT, and boxes after an EXIF turn."""
+"""Test zipped images, boxes on enhanced CT frames, and boxes on EXIF-rotated images."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def read_all(source: Images) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("wrapped", [False, True])
 @pytest.mark.parametrize("packed", ["all", "all/north", "all/north/a"])
-def test_a_zip_file_of_pictures_reads_as_its_folder(
+def test_zipped_image_folder_reads_same_as_unzipped(
     tmp_path: Path, packed: str, wrapped: bool
 ) -> None:
     folder(tmp_path / "all/north", 2)
@@ -51,7 +51,7 @@ def test_a_zip_file_of_pictures_reads_as_its_folder(
     assert read_all(replace(source, path=str(archive)) if packed == "all" else source) == before
 
 
-def test_a_table_names_zip_files_and_what_is_in_them(tmp_path: Path) -> None:
+def test_image_manifest_can_reference_zip_files_and_their_members(tmp_path: Path) -> None:
     folder(tmp_path, 2, ("a", "b", "c"))
     first = min((tmp_path / "c").iterdir()).name
     pack(tmp_path / "a", False), pack(tmp_path / "b", True), pack(tmp_path / "c", False)
@@ -62,7 +62,7 @@ def test_a_table_names_zip_files_and_what_is_in_them(tmp_path: Path) -> None:
     assert "E333 1 of 6 files" in list_counts(catalogue.notes)
 
 
-def test_a_damaged_zip_file_of_pictures_is_refused_or_counted(tmp_path: Path) -> None:
+def test_image_source_rejects_or_skips_corrupt_zip(tmp_path: Path) -> None:
     archive = pack(folder(tmp_path, 2, ("a", "b", "c")) / "c", False)
     archive.write_bytes(archive.read_bytes()[:-40])
     with pytest.raises(DataError, match=r"E330 .*file 5 of 5"):
@@ -76,7 +76,7 @@ def read_boxes(source: CocoBoxes | DicomBoxes) -> BoxCohort:
     return source.read(source.list_samples({}, 0).samples)
 
 
-def test_a_frame_has_the_boxes_of_the_file_with_its_number(tmp_path: Path) -> None:
+def test_multi_frame_dicom_matches_box_annotations_by_frame_number(tmp_path: Path) -> None:
     frames = [make_slice(draw_slice(z, (32, 32)), 1, 1, z) for z in (3, 2, 1)]
     save(make_enhanced(frames), tmp_path / "ct/all.dcm")
     annotation = tmp_path / "1.2.1.1.3_001.xml"
@@ -110,7 +110,7 @@ def write_coco(file: Path, orientation: int, drawn_on: str, width: int = 32) -> 
 
 @pytest.mark.parametrize("suffix", ["png", "jpg", "tif"])
 @pytest.mark.parametrize("drawn_on", ["upright", "stored"])
-def test_boxes_frame_their_finding_after_every_exif_turn_or_are_refused(
+def test_coco_boxes_follow_exif_rotation_or_raise_when_ambiguous(
     tmp_path: Path, drawn_on: str, suffix: str
 ) -> None:
     for orientation, width in [*((turn, 32) for turn in range(1, 9)), (6, 16)]:
@@ -127,7 +127,7 @@ def test_boxes_frame_their_finding_after_every_exif_turn_or_are_refused(
         assert (f"boxes of the {drawn_on} picture" in notes) == (orientation > 1)
 
 
-def test_boxes_of_a_picture_that_has_lost_its_exif_tag_are_refused(tmp_path: Path) -> None:
+def test_coco_source_rejects_swapped_image_width_and_height(tmp_path: Path) -> None:
     source = write_coco(tmp_path / "a.png", 6, "upright")
     with pytest.raises(DataError, match="are swapped"):
         read_boxes(replace(source, exif="stored"))

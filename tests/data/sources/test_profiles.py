@@ -30,13 +30,13 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Dicom:
     return Dicom(str(root), 32, manifest=str(root / "t.csv"), window=(0, 100))
 
 
-def test_counts_are_of_patients(source: Dicom) -> None:
+def test_data_profile_counts_patients_not_slices(source: Dicom) -> None:
     kernels, thicknesses = {"SIEMENS B30f": 8, "SIEMENS B70f": 4}, {"1.25 mm": 4, "5 mm": 8}
     expected = DataProfile(12, {"ill": 4, "well": 8}, kernels, thicknesses)
     assert count_patients(source, source.list_samples({}, 0)) == expected
 
 
-def test_pictures_have_the_kernel_and_thickness_of_their_table(tmp_path: Path) -> None:
+def test_data_profile_reads_kernel_and_slice_thickness_from_image_manifest(tmp_path: Path) -> None:
     write_pictures(tmp_path, 0, "ab", count=1)
     (table := tmp_path / "t.csv").write_text("file;label;kernel;slice_mm\na;a;B30f;2,5\nb;b;;n/a")
     source = Images(manifest=str(table), size=16)
@@ -44,14 +44,14 @@ def test_pictures_have_the_kernel_and_thickness_of_their_table(tmp_path: Path) -
     assert (found.kernels, found.thicknesses) == ({"B30f": 1}, {"2.5 mm": 1})
 
 
-def test_histogram_is_that_of_the_ct_numbers_whatever_the_window(source: Dicom) -> None:
+def test_data_profile_histogram_uses_unwindowed_hu_values(source: Dicom) -> None:
     samples = source.list_samples({}, 0).samples
     bins = (source.read(samples).pixels.ravel() // 64 + 16).clip(0, 31)
     expected = np.bincount(bins, minlength=32) / len(bins)
     np.testing.assert_allclose(measure_histograms(source, samples).mean(0), expected)
 
 
-def test_plan_and_report_show_the_twins_side_by_side(source: Dicom, tmp_path: Path) -> None:
+def test_plan_and_report_show_data_profile_of_each_twin(source: Dicom, tmp_path: Path) -> None:
     data = {"use": "dicom", "path": source.path, "manifest": source.manifest, "size": 32}
     scenario = {"rounds": 1, "seed": 1, "topology": {"use": "line", "twins": 2}, "data": data}
     (file := tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario))

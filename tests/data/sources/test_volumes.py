@@ -59,7 +59,7 @@ def write_files(folder: Path) -> None:
     ],
     ids=["RTSTRUCT", "SEG", "NIfTI"],
 )
-def test_every_format_gives_the_same_volume_and_mask(
+def test_rtstruct_seg_and_nifti_give_same_volume_and_mask(
     tmp_path: Path, write: Callable[[Path], None]
 ) -> None:
     write(tmp_path)
@@ -70,14 +70,14 @@ def test_every_format_gives_the_same_volume_and_mask(
     assert (cohort.structures, cohort.spacing_mm) == (("liver", "tumour"), SPACING)
 
 
-def test_of_several_series_the_one_with_the_mask_counts(tmp_path: Path) -> None:
+def test_volumes_source_picks_series_referenced_by_mask(tmp_path: Path) -> None:
     write_dicom(tmp_path, write_seg)
     write_series(tmp_path / SECRET / "other", HU[:3] + 500, "other reconstruction")
     assert np.array_equal(read(tmp_path).volumes[0], HU)
 
 
 @pytest.mark.parametrize("axes", ["LPS", "RAS", "AIR", "SLP"])
-def test_all_orientations_become_one(tmp_path: Path, axes: str) -> None:
+def test_nifti_volumes_are_reoriented_to_canonical_axes(tmp_path: Path, axes: str) -> None:
     write_nifti(tmp_path / "a" / "image.nii", HU, axes)
     write_nifti(tmp_path / "a" / "labels.nii.gz", MASK)
     cohort = read(tmp_path, NUMBERS)
@@ -85,7 +85,7 @@ def test_all_orientations_become_one(tmp_path: Path, axes: str) -> None:
     assert np.array_equal(cohort.masks[0], MASK)
 
 
-def test_spacing_changes_the_voxels_not_the_size_of_a_structure(tmp_path: Path) -> None:
+def test_volume_resampling_preserves_physical_size_of_structures(tmp_path: Path) -> None:
     write_nifti(tmp_path / "a" / "ct.nii.gz", HU, "RAS")
     write_nifti(tmp_path / "a" / "labels.nii.gz", MASK)
     cohort = read(tmp_path, NUMBERS, spacing=(2.5, 1, 1))
@@ -97,7 +97,7 @@ def test_spacing_changes_the_voxels_not_the_size_of_a_structure(tmp_path: Path) 
     assert coarse.volumes[0].shape == (1, 1, 1)
 
 
-def test_borders_that_the_window_shows_black_are_cut_off(tmp_path: Path) -> None:
+def test_volumes_source_crops_borders_below_intensity_window(tmp_path: Path) -> None:
     write_nifti(tmp_path / "a" / "ct.nii.gz", HU, "RAS")
     write_nifti(tmp_path / "a" / "labels.nii.gz", MASK)
     cohort = read(tmp_path, NUMBERS, window=(100, 100))
@@ -106,7 +106,7 @@ def test_borders_that_the_window_shows_black_are_cut_off(tmp_path: Path) -> None
     assert np.array_equal(cohort.masks[0], MASK[organs])
 
 
-def test_a_structure_without_a_mask_is_unknown_unless_it_was_looked_for(tmp_path: Path) -> None:
+def test_structure_without_mask_is_unlabelled_unless_declared_complete(tmp_path: Path) -> None:
     write_nifti(tmp_path / "a" / "ct.nii.gz", HU)
     write_nifti(tmp_path / "a" / "labels.nii.gz", np.minimum(MASK, 1))
     assert read(tmp_path, NUMBERS).contoured.tolist() == [[True, False]]
@@ -116,7 +116,7 @@ def test_a_structure_without_a_mask_is_unknown_unless_it_was_looked_for(tmp_path
         read(tmp_path, {"spleen": "7"})
 
 
-def test_nnunet_folders_are_read_as_they_are(tmp_path: Path) -> None:
+def test_volumes_source_reads_nnunet_folder_layout(tmp_path: Path) -> None:
     for part, count in (("Tr", 3), ("Ts", 1)):
         for k in range(count):
             write_nifti(tmp_path / f"images{part}" / f"{SECRET}_{k}_0000.nii.gz", HU)
@@ -153,7 +153,7 @@ def write_table(folder: Path) -> Path:
     return table
 
 
-def test_a_table_gives_each_twin_the_patients_of_its_site(tmp_path: Path) -> None:
+def test_volume_manifest_site_column_assigns_patients_to_twins(tmp_path: Path) -> None:
     table = write_table(tmp_path)
     catalogue = Volumes(str(table), structures=NUMBERS).list_samples({}, 0)
     shards = split_into_shards(catalogue, ["north", "south"], BySite(), 0.25, 0, 0)
@@ -168,7 +168,7 @@ def test_a_table_gives_each_twin_the_patients_of_its_site(tmp_path: Path) -> Non
     assert np.array_equal(source.read(catalogue.samples[5:6]).masks[0], MASK)
 
 
-def test_a_table_says_which_structures_count(tmp_path: Path) -> None:
+def test_volume_manifest_structures_column_selects_annotated_structures(tmp_path: Path) -> None:
     table = write_table(tmp_path)
     first, second, *others = table.read_text().splitlines()[1:]
     lines = ["image,mask,patient,site,structures", f"{first},tumour", f"{second},tumour; liver"]
@@ -182,9 +182,7 @@ def test_a_table_says_which_structures_count(tmp_path: Path) -> None:
         source.list_samples({}, 0)
 
 
-def test_large_volumes_are_mapped_from_a_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_volumes_are_memory_mapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_dicom(tmp_path, write_rtstruct)
     monkeypatch.setattr(grid, "MEMORY_CAP", 1000)
     cohort = read(tmp_path)
@@ -240,7 +238,7 @@ def damage_volume(folder: Path) -> None:
         (lambda folder: None, "E301"),
     ],
 )
-def test_what_does_not_fit_is_refused_without_a_name(
+def test_invalid_volume_or_mask_is_rejected_without_leaking_patient_name(
     tmp_path: Path, write: Callable[[Path], None], code: str
 ) -> None:
     write(tmp_path)
@@ -253,7 +251,7 @@ def test_what_does_not_fit_is_refused_without_a_name(
         error = error.__context__
 
 
-def test_a_folder_that_cannot_be_listed_is_refused_without_its_name(tmp_path: Path) -> None:
+def test_mask_folder_symlink_loop_is_rejected_without_leaking_patient_name(tmp_path: Path) -> None:
     write_files(tmp_path)
     (tmp_path / SECRET / "masks" / "again").symlink_to(tmp_path / SECRET)
     table = tmp_path / "cases.csv"
@@ -271,7 +269,7 @@ def test_a_folder_that_cannot_be_listed_is_refused_without_its_name(tmp_path: Pa
         ({"complete": ("liwer",)}, "liver?"),
     ],
 )
-def test_structures_that_cannot_be_found_are_refused(
+def test_volumes_source_rejects_invalid_structures_setting(
     tmp_path: Path, keys: dict[str, Any], problem: str
 ) -> None:
     write_files(tmp_path)
@@ -280,13 +278,17 @@ def test_structures_that_cannot_be_found_are_refused(
     assert problem in str(refused.value)
 
 
-def test_without_the_extra_one_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_volumes_source_suggests_pip_install_when_nibabel_is_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "nibabel", None)
     with pytest.raises(DataError, match=r"E344 .*pip install nibabel"):
         Volumes("nowhere").list_samples({}, 0)
 
 
-def test_real_head_and_neck_volumes(real_data: Path, tmp_path: Path) -> None:
+def test_real_head_and_neck_volumes_load_with_expected_structures(
+    real_data: Path, tmp_path: Path
+) -> None:
     root = real_data / "volumes" / "openkbp"
     if not root.is_dir():
         pytest.skip("no volumes/openkbp in the real data")
@@ -312,7 +314,7 @@ def test_real_head_and_neck_volumes(real_data: Path, tmp_path: Path) -> None:
         ("dicom_seg", "Liver", (1, 0.810547, 0.810547), 107_098),
     ],
 )
-def test_real_dicom_masks(
+def test_real_rtstruct_and_seg_masks_have_expected_voxel_counts(
     real_data: Path, tmp_path: Path, folder: str, name: str, spacing: Any, voxels: int
 ) -> None:
     root = real_data / "volumes" / folder
@@ -327,7 +329,7 @@ def test_real_dicom_masks(
 
 
 @pytest.mark.slow
-def test_a_real_series_with_a_nifti_mask(real_data: Path, tmp_path: Path) -> None:
+def test_real_dicom_series_aligns_with_nifti_liver_mask(real_data: Path, tmp_path: Path) -> None:
     root = real_data / "volumes" / "totalseg_example"
     if not root.is_dir():
         pytest.skip("no volumes/totalseg_example in the real data")

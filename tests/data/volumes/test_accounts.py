@@ -1,4 +1,4 @@
-"""Test what becomes of odd masks: what is read, what is noted, and what is refused."""
+"""Test how unusual segmentation masks are read, reported or rejected."""
 
 from __future__ import annotations
 
@@ -88,12 +88,12 @@ def read_segments(folder: Path, mask: np.ndarray, *options: Any) -> Read:
     return Read(folder, {"lesion": "lesion"})
 
 
-def test_clean_masks_give_no_note(tmp_path: Path) -> None:
+def test_valid_masks_produce_no_warnings(tmp_path: Path) -> None:
     write_case(tmp_path, labels=LABELS)
     assert Read(tmp_path, NUMBERS).catalogue.notes == ()
 
 
-def test_a_label_map_of_nnunet_is_complete(tmp_path: Path) -> None:
+def test_structure_missing_from_nnunet_label_map_counts_as_absent(tmp_path: Path) -> None:
     write_nnunet(tmp_path, LABELS, np.minimum(LABELS, 1), LABELS * 0)
     read = Read(tmp_path, {})
     assert read.catalogue.notes == ()
@@ -104,7 +104,7 @@ def test_a_label_map_of_nnunet_is_complete(tmp_path: Path) -> None:
     assert other.cohort.contoured.tolist() == [[True, True, False]] * 3
 
 
-def test_a_value_that_nnunet_does_not_list_is_refused(tmp_path: Path) -> None:
+def test_nnunet_label_value_missing_from_dataset_json_is_rejected(tmp_path: Path) -> None:
     write_nnunet(tmp_path, LABELS, np.where(LESION, 17, LABELS))
     with pytest.raises(DataError, match=r"E333 .*\b17\b.*dataset\.json"):
         Read(tmp_path, {})
@@ -114,7 +114,9 @@ def test_a_value_that_nnunet_does_not_list_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("value", "dtype"), [(17, "u1"), (258, "u2"), (-1, "i2"), (70_000, "f4")])
-def test_any_value_is_a_structure_or_is_counted(tmp_path: Path, value: int, dtype: str) -> None:
+def test_unmapped_label_map_value_is_reported_with_voxel_count(
+    tmp_path: Path, value: int, dtype: str
+) -> None:
     write_case(tmp_path, labels=np.where(LESION, value, LABELS.astype(int)).astype(dtype))
     read = Read(tmp_path, NUMBERS)
     assert read.note(VoxelOutcome.UNLISTED) == f"value {value} (18)"
@@ -122,7 +124,7 @@ def test_any_value_is_a_structure_or_is_counted(tmp_path: Path, value: int, dtyp
     assert np.array_equal(Read(tmp_path, NUMBERS | {"lesion": str(value)}).cohort.masks[0], LABELS)
 
 
-def test_a_structure_that_some_masks_lack_is_noted_unless_it_is_complete(tmp_path: Path) -> None:
+def test_structure_missing_in_some_cases_warns_unless_declared_complete(tmp_path: Path) -> None:
     write_case(tmp_path, 0, organ=ORGAN & ~LESION, lesion=LESION)
     write_case(tmp_path, 1, organ=ORGAN, Laesion=LESION)
     read = Read(tmp_path, NAMES)
@@ -132,7 +134,7 @@ def test_a_structure_that_some_masks_lack_is_noted_unless_it_is_complete(tmp_pat
     assert "E345" not in str(Read(tmp_path, NAMES, complete=("lesion",)).catalogue.notes)
 
 
-def test_nearly_whole_labels_are_rounded(tmp_path: Path) -> None:
+def test_near_integer_label_map_values_are_rounded(tmp_path: Path) -> None:
     write_case(tmp_path, labels=LABELS * np.float32(0.99998) + 1e-5)
     assert np.array_equal(Read(tmp_path, NUMBERS).cohort.masks[0], LABELS)
 
@@ -140,21 +142,23 @@ def test_nearly_whole_labels_are_rounded(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "values", [LABELS * 0.7, np.where(LESION, np.nan, 1), np.arange(2048.0).reshape(SHAPE)]
 )
-def test_what_is_no_label_map_is_refused(tmp_path: Path, values: np.ndarray) -> None:
+def test_label_map_with_fractional_nan_or_too_many_values_is_rejected(
+    tmp_path: Path, values: np.ndarray
+) -> None:
     write_case(tmp_path, labels=values)
     with pytest.raises(DataError, match="E330") as refused:
         Read(tmp_path, NUMBERS)
     assert refused.value.fix
 
 
-def test_the_file_of_a_structure_may_have_several_values(tmp_path: Path) -> None:
+def test_multi_valued_structure_mask_is_binarized_with_warning(tmp_path: Path) -> None:
     write_case(tmp_path, organ=np.where(ORGAN, LABELS, np.int16(-1)))
     read = Read(tmp_path, {"organ": "organ"})
     assert (read.size(), read.note(VoxelOutcome.MANY_VALUES)) == (384, "organ (1)")
     assert read.note(VoxelOutcome.UNLISTED) == "value -1 (1,664)"
 
 
-def test_masks_of_one_structure_are_joined(tmp_path: Path) -> None:
+def test_masks_matching_same_structure_are_merged(tmp_path: Path) -> None:
     write_case(tmp_path, organ=ORGAN, lesion=LESION)
     read = Read(tmp_path, {"both": "organ|lesion"})
     assert (read.size(), read.note(VoxelOutcome.JOINED)) == (384, "both (1)")
@@ -163,7 +167,7 @@ def test_masks_of_one_structure_are_joined(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("order", [("organ", "lesion"), ("lesion", "organ")])
 @pytest.mark.parametrize("patterns", [NAMES, {"organ": "1|2", "lesion": "2"}])
-def test_a_lesion_inside_an_organ_keeps_its_voxels(
+def test_lesion_nested_in_organ_mask_keeps_its_label_in_any_order(
     tmp_path: Path, order: tuple[str, str], patterns: dict[str, str]
 ) -> None:
     masks = {"organ": ORGAN, "lesion": LESION} if patterns is NAMES else {"labels": LABELS}
@@ -179,7 +183,7 @@ def test_a_lesion_inside_an_organ_keeps_its_voxels(
     assert everywhere["organ"] == pytest.approx(2 * 384 / (384 + 2048))
 
 
-def test_nesting_is_that_of_the_data_set_and_not_of_the_patient(tmp_path: Path) -> None:
+def test_structure_nesting_is_inferred_per_dataset_not_per_patient(tmp_path: Path) -> None:
     sticking_out = LESION.copy()
     sticking_out[0, 0, 0] = True
     write_case(tmp_path, 0, organ=ORGAN, lesion=sticking_out)
@@ -189,7 +193,9 @@ def test_nesting_is_that_of_the_data_set_and_not_of_the_patient(tmp_path: Path) 
     assert read.score(LABELS, LABELS)["dice_by_patient"]["organ"] == [1, 1]
 
 
-def test_nnunet_cases_may_end_like_channels_and_lost_ones_are_counted(tmp_path: Path) -> None:
+def test_nnunet_reader_accepts_numbered_case_names_and_reports_orphan_labels(
+    tmp_path: Path,
+) -> None:
     write_nnunet(tmp_path)
     for k in range(3):
         write_image(tmp_path / f"imagesTr/amos_{k:04d}.nii.gz", make_hu(k))
@@ -200,14 +206,14 @@ def test_nnunet_cases_may_end_like_channels_and_lost_ones_are_counted(tmp_path: 
     assert (len(read.cohort), [note[:11] for note in read.catalogue.notes]) == (3, ["E341 1 of 4"])
 
 
-def test_a_copy_in_another_orientation_is_the_same_patient(tmp_path: Path) -> None:
+def test_reoriented_duplicate_volume_counts_as_same_patient(tmp_path: Path) -> None:
     for k, layout in enumerate([Layout(), Layout(order=(2, 0, 1), flips=(True, False, True))]):
         write_image(tmp_path / f"{k}/ct.nii.gz", make_hu(), layout)
         write_image(tmp_path / f"{k}/labels.nii.gz", LABELS, layout)
     assert len({sample.patient for sample in Read(tmp_path, NUMBERS).catalogue.samples}) == 1
 
 
-def test_a_mask_is_not_mirrored_by_a_header_that_contradicts_itself(tmp_path: Path) -> None:
+def test_nifti_mask_with_conflicting_qform_and_sform_is_rejected(tmp_path: Path) -> None:
     write_case(tmp_path, labels=LABELS)
     mask = nibabel.load(file := tmp_path / "0/labels.nii.gz")
     mirrored = mask.slicer[::-1].affine
@@ -218,7 +224,7 @@ def test_a_mask_is_not_mirrored_by_a_header_that_contradicts_itself(tmp_path: Pa
         Read(tmp_path, NUMBERS)
 
 
-def test_contours_in_another_frame_of_reference_are_refused(tmp_path: Path) -> None:
+def test_rtstruct_with_different_frame_of_reference_is_rejected(tmp_path: Path) -> None:
     assert read_contours(tmp_path, outline(2, *SQUARE)).size() == 16
     contours = dcmread(tmp_path / "a/rs.dcm")
     for region in contours.StructureSetROISequence:
@@ -228,7 +234,7 @@ def test_contours_in_another_frame_of_reference_are_refused(tmp_path: Path) -> N
         Read(tmp_path, NAMES)
 
 
-def test_a_nodule_that_vanishes_on_the_grid_stays_in_the_score(tmp_path: Path) -> None:
+def test_nodule_lost_in_resampling_is_scored_as_missed(tmp_path: Path) -> None:
     nodule = np.zeros(SHAPE, bool)
     nodule[0, 0, 0] = True
     write_case(tmp_path, lesion=nodule)
@@ -241,7 +247,7 @@ def test_a_nodule_that_vanishes_on_the_grid_stays_in_the_score(tmp_path: Path) -
     assert (scores["dice"], scores["lesion_sensitivity"]) == (0, 0)
 
 
-def test_structures_that_a_table_leaves_out_hide_no_other(tmp_path: Path) -> None:
+def test_structure_excluded_by_manifest_does_not_overwrite_other_labels(tmp_path: Path) -> None:
     write_case(tmp_path, organ=ORGAN, lesion=LESION)
     (tmp_path / "cases.csv").write_text("image,mask,structures\n0,0,organ")
     read = Read(tmp_path / "cases.csv", NAMES)
@@ -282,14 +288,14 @@ def test_structures_that_a_table_leaves_out_hide_no_other(tmp_path: Path) -> Non
     ],
     ids="hole twice crossing xor point open between thinner sparse gap outside tiny".split(),  # noqa: SIM905
 )
-def test_contours_are_read_or_counted(
+def test_irregular_rtstruct_contours_give_expected_voxels_and_warnings(
     tmp_path: Path, contours: list[Contour], size: int, fate: VoxelOutcome, counts: str
 ) -> None:
     read = read_contours(tmp_path, *contours)
     assert (read.size(), read.note(fate)) == (size, counts)
 
 
-def test_a_region_without_a_contour_in_a_slice_is_unknown(tmp_path: Path) -> None:
+def test_rtstruct_roi_without_in_plane_contour_counts_as_unannotated(tmp_path: Path) -> None:
     upright = "CLOSED_PLANAR", [(1, 2, 2), (5, 2, 2), (5, 2, 6), (1, 2, 6)]
     read = read_contours(tmp_path, upright, ("OPEN_NONPLANAR", upright[1]))
     assert read.cohort.contoured.tolist() == [[False, True]]
@@ -297,23 +303,23 @@ def test_a_region_without_a_contour_in_a_slice_is_unknown(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("contour", [outline(8, *SQUARE), outline(2, (20, 24), (2, 6))])
-def test_contours_that_miss_the_volume_are_refused(tmp_path: Path, contour: Contour) -> None:
+def test_rtstruct_contours_outside_volume_are_rejected(tmp_path: Path, contour: Contour) -> None:
     with pytest.raises(DataError, match="E342"):
         read_contours(tmp_path, contour)
 
 
-def test_fractions_of_a_segment_count_from_one_half(tmp_path: Path) -> None:
+def test_fractional_dicom_seg_is_thresholded_at_one_half(tmp_path: Path) -> None:
     read = read_segments(tmp_path, LABELS * 0.3, Layout(), "FRACTIONAL")
     assert (read.size(), read.note(VoxelOutcome.FAINT)) == (18, "lesion 366 of 384")
 
 
-def test_a_seg_may_be_a_label_map(tmp_path: Path) -> None:
+def test_labelmap_dicom_seg_is_read_without_warnings(tmp_path: Path) -> None:
     read = read_segments(tmp_path, LESION, Layout(), "LABELMAP")
     assert np.array_equal(read.cohort.masks[0], LESION)
     assert read.catalogue.notes == ()
 
 
-def test_frames_may_be_larger_than_the_slices(tmp_path: Path) -> None:
+def test_oversized_dicom_seg_frames_are_cropped_with_warning(tmp_path: Path) -> None:
     read = read_segments(tmp_path, np.ones((8, 16, 20), bool))
     assert read.note(VoxelOutcome.OUTSIDE) == "lesion 512 of 2,560"
 
@@ -321,12 +327,14 @@ def test_frames_may_be_larger_than_the_slices(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("slices", "spacing"), [(9, (3, 3, 3)), (8, (1.5, 3, 3)), (8, (3, 1.5, 1.5))]
 )
-def test_frames_that_miss_the_slices_are_refused(tmp_path: Path, slices: int, spacing: Any) -> None:
+def test_dicom_seg_frames_misaligned_with_ct_slices_are_rejected(
+    tmp_path: Path, slices: int, spacing: Any
+) -> None:
     with pytest.raises(DataError, match="E342"):
         read_segments(tmp_path, np.ones((slices, 16, 16), bool), Layout(spacing))
 
 
-def test_the_checksum_is_that_of_the_content(tmp_path: Path) -> None:
+def test_volumes_checksum_depends_on_labels_but_not_path_or_mtime(tmp_path: Path) -> None:
     def find_checksum(labels: np.ndarray = LABELS, **names: int) -> str:
         write_nnunet(tmp_path / "first", labels, **names)
         return Read(tmp_path / "first", {}).catalogue.checksum
@@ -341,7 +349,9 @@ def test_the_checksum_is_that_of_the_content(tmp_path: Path) -> None:
     assert Read(tmp_path / "moved", {}).catalogue.checksum == first
 
 
-def test_a_case_is_decoded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_segmentation_case_is_not_decoded_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_case(tmp_path, labels=LABELS)
     first = Read(tmp_path, NUMBERS, spacing=(6, 6, 6))
     monkeypatch.setattr(case_reader.CaseDecoder, "decode", None)
@@ -350,7 +360,7 @@ def test_a_case_is_decoded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert again.score(again.cohort.masks[0]) == first.score(first.cohort.masks[0])
 
 
-def test_masks_that_change_during_a_run_are_refused(tmp_path: Path) -> None:
+def test_volumes_source_rejects_mask_changed_after_listing(tmp_path: Path) -> None:
     write_case(tmp_path, labels=LABELS)
     source = Volumes(str(tmp_path), structures=NUMBERS)
     samples = source.list_samples({}, 0).samples

@@ -143,7 +143,9 @@ def check_account(drawing: Drawing, root: Path) -> None:
 @pytest.mark.parametrize("examples", [2, pytest.param(60, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.slow_after_first
-def test_no_voxel_is_unaccounted_for(format: str, examples: int) -> None:
+def test_every_voxel_of_random_masks_is_kept_or_reported_as_lost(
+    format: str, examples: int
+) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])
     @given(drawings(format))
     def check(drawing: Drawing) -> None:

@@ -1,4 +1,4 @@
-"""Every voxel keeps its place in the patient: from the file to the training grid, and back."""
+"""Test that resampling to the training grid and back preserves patient coordinates."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def check_ball(files: VolumeFiles) -> None:
 
 @pytest.mark.parametrize("name", SERIES)
 @pytest.mark.slow_after_first
-def test_a_ball_in_a_series_stays_round_and_in_its_place(tmp_path: Path, name: str) -> None:
+def test_dicom_resampling_preserves_sphere_shape_and_position(tmp_path: Path, name: str) -> None:
     files = find_volume(scan_series(tmp_path, **SERIES[name]))
     check_ball(files)
     told = " ".join(reason.text for reason in read_volume(files)[1].reasons)
@@ -63,13 +63,13 @@ def test_a_ball_in_a_series_stays_round_and_in_its_place(tmp_path: Path, name: s
 
 
 @pytest.mark.parametrize("name", AXES)
-def test_a_ball_in_a_nifti_file_stays_round_and_in_its_place(tmp_path: Path, name: str) -> None:
+def test_nifti_resampling_preserves_sphere_shape_and_position(tmp_path: Path, name: str) -> None:
     files = find_volume(tmp_path / "ct.nii", scan_nifti(AXES[name]))
     check_ball(files)
     assert len(read_volume(files)[1].reasons) == ("sheared" in name)
 
 
-def test_what_a_tilted_series_has_not_scanned_is_air_without_a_label() -> None:
+def test_resampling_tilted_series_fills_unscanned_voxels_with_unlabelled_air() -> None:
     affine = np.eye(4)
     affine[1, 0] = 1  # each slice lies one row further back
     geometry = Geometry.from_affine(affine, (3, 3, 2))
@@ -79,7 +79,7 @@ def test_what_a_tilted_series_has_not_scanned_is_air_without_a_label() -> None:
     np.testing.assert_array_equal(resample_image(ones, geometry, grid), np.where(labels, 1, -1024))
 
 
-def test_a_slice_reaches_halfway_to_its_neighbours() -> None:
+def test_unevenly_spaced_slices_extend_halfway_to_their_neighbours() -> None:
     corners = np.array([[0, 0, z] for z in (12.0, 6, 3, 0)])
     geometry = Geometry.from_corners(corners, np.array([[0, 10.0, 0], [10, 0, 0]]), (4, 1, 1))
     np.testing.assert_allclose(geometry.voxel_ml, [0.6, 0.45, 0.3, 0.3])
@@ -87,7 +87,7 @@ def test_a_slice_reaches_halfway_to_its_neighbours() -> None:
     assert np.rint(geometry.find_slices(points)).tolist() == [-1, 0, 0, 1, 2, 3, 4]
 
 
-def test_rounded_positions_are_even_and_small_differences_that_add_up_are_not(
+def test_even_slice_spacing_check_tolerates_rounding_but_not_cumulative_drift(
     tmp_path: Path,
 ) -> None:
     rounded = scan_series(tmp_path / "a", positions=(np.arange(12) * 0.625).round(2))
@@ -96,7 +96,7 @@ def test_rounded_positions_are_even_and_small_differences_that_add_up_are_not(
     assert not read_volume(find_volume(drifting))[1].geometry.is_even
 
 
-def test_one_missing_slice_is_interpolated_with_a_note(tmp_path: Path) -> None:
+def test_series_with_one_missing_slice_is_read_with_warning(tmp_path: Path) -> None:
     files = find_volume(scan_series(tmp_path, positions=EVEN[:11] + EVEN[12:]))
     assert [reason.code for reason in read_volume(files)[1].slice_reasons] == ["E327"]
 
@@ -106,6 +106,8 @@ def test_one_missing_slice_is_interpolated_with_a_note(tmp_path: Path) -> None:
     [(0, 3, 6, 15, 18, 21), (0, 3, 6, 9, 40), (0, 3, 30, 57, 60, 63), (0, 3, 30)],
     ids=["two missing", "one far away", "one in a hole", "three slices"],
 )
-def test_large_gaps_are_refused(tmp_path: Path, positions: tuple[int, ...]) -> None:
+def test_series_with_large_slice_gaps_is_rejected(
+    tmp_path: Path, positions: tuple[int, ...]
+) -> None:
     with pytest.raises(DataError, match="E341"):
         find_volume(scan_series(tmp_path, positions=positions))

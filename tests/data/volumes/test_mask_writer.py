@@ -1,4 +1,4 @@
-"""A written mask lies on its volume in SimpleITK, nibabel and highdicom."""
+"""Test that written masks align with their volume in SimpleITK, nibabel and highdicom."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def check_with_itk(mask_file: str, volume: SimpleITK.Image) -> None:
     np.testing.assert_array_equal(SimpleITK.GetArrayFromImage(laid), expected)
 
 
-def test_a_seg_has_the_inner_structure_in_the_outer_too(tmp_path: Path) -> None:
+def test_written_dicom_seg_includes_nested_lesion_in_organ_segment(tmp_path: Path) -> None:
     write_slices(tmp_path / "series", np.random.default_rng(0).integers(-99, 99, (2, 16, 16)))
     files, mask = find_volume(tmp_path / "series"), np.zeros((2, 16, 16), np.uint8)
     mask[:, 2:8, 2:8], mask[0, 3:5, 3:5] = 1, 2
@@ -76,7 +76,7 @@ def make_odd_nifti(name: str) -> Any:
         *("no orientation", "only qform", "two forms"),
     ],
 )
-def test_the_mask_of_a_nifti_file_lies_on_it(tmp_path: Path, name: str) -> None:
+def test_written_nifti_mask_aligns_with_source_volume(tmp_path: Path, name: str) -> None:
     image, file = make_odd_nifti(name), tmp_path / "ct.nii.gz"
     image.header["descrip"] = SECRET
     written, notes = write_ball(find_volume(file, image), tmp_path)
@@ -91,7 +91,9 @@ def test_the_mask_of_a_nifti_file_lies_on_it(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize("name", SERIES)
 @pytest.mark.slow_after_first
-def test_the_masks_of_a_series_lie_on_it(tmp_path: Path, name: str) -> None:
+def test_written_seg_and_nifti_masks_align_with_source_dicom_series(
+    tmp_path: Path, name: str
+) -> None:
     folder = scan_series(tmp_path / "series", **SERIES[name])
     written, notes = write_ball(find_volume(folder), tmp_path)
     slices = {data.SOPInstanceUID: data for data in map(dcmread, folder.iterdir())}

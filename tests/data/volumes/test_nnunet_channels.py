@@ -37,11 +37,11 @@ def check_ct(source: Volumes, code: str) -> None:
     "names",
     [["PET", "CT"], ["SUV", "CTres"], ["SPECT", "T2", "ct_venous"], ["PET of PET/CT", "CT"]],
 )
-def test_the_channel_called_ct_is_read(tmp_path: Path, names: list[str]) -> None:
+def test_nnunet_reader_selects_ct_channel_by_name(tmp_path: Path, names: list[str]) -> None:
     check_ct(write_set(tmp_path, names), "E319")
 
 
-def test_the_ct_is_taken_from_a_4d_file(tmp_path: Path) -> None:
+def test_nnunet_reader_extracts_ct_channel_from_4d_file(tmp_path: Path) -> None:
     source = write_set(tmp_path, ["PET", "CT"], "modality")
     files = sorted((tmp_path / "imagesTr").iterdir())
     nibabel.save(nibabel.concat_images(files), tmp_path / "imagesTr" / f"{SECRET}.nii.gz")
@@ -50,16 +50,16 @@ def test_the_ct_is_taken_from_a_4d_file(tmp_path: Path) -> None:
     check_ct(source, "E319")
 
 
-def test_a_single_channel_of_another_name_is_read_with_a_note(tmp_path: Path) -> None:
+def test_nnunet_single_non_ct_channel_is_read_with_warning(tmp_path: Path) -> None:
     check_ct(write_set(tmp_path, ["nonCT"]), "E320")
 
 
-def test_channels_without_a_ct_are_refused(tmp_path: Path) -> None:
+def test_nnunet_multi_channel_dataset_without_ct_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"E334 .*dataset\.json"):
         write_set(tmp_path, ["T2", "ADC"]).list_samples({}, 0)
 
 
-def test_a_case_that_lacks_its_ct_is_refused(tmp_path: Path) -> None:
+def test_nnunet_case_with_missing_ct_file_is_rejected(tmp_path: Path) -> None:
     source = write_set(tmp_path, ["PET", "CT"])
     (tmp_path / "imagesTr" / f"{SECRET}_0001.nii.gz").unlink()
     with pytest.raises(DataError, match=r"E301 .*case 1 of 1"):

@@ -38,7 +38,7 @@ def add_images(count: int, study: int = 0, **elements: Any) -> list[Dataset]:
         (3, OVERVIEW, False),
     ],
 )
-def test_volume_is_its_regular_slices(
+def test_volume_finder_drops_stray_slices_and_skips_series_with_second_stack(
     tmp_path: Path, count: int, changes: dict[str, Any], is_volume: bool
 ) -> None:
     for k, data in enumerate(reversed(add_images(count, **changes))):
@@ -51,7 +51,9 @@ def test_volume_is_its_regular_slices(
 
 
 @pytest.mark.parametrize(("missing", "state"), [(0, "complete"), (1, "incomplete")])
-def test_overview_is_no_gap_in_a_received_series(tmp_path: Path, missing: int, state: str) -> None:
+def test_received_series_completeness_check_ignores_overview_image(
+    tmp_path: Path, missing: int, state: str
+) -> None:
     slices = add_images(1, **OVERVIEW)
     del slices[2 : 2 + missing]
     with open_bench(tmp_path) as bench:

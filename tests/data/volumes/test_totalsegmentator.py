@@ -52,7 +52,7 @@ def source(tmp_path: Path) -> Volumes:
     return Volumes(str(root), spacing=(SLICE_MM, PIXEL_MM, PIXEL_MM))
 
 
-def test_structures_sites_and_splits_are_those_of_the_folder(source: Volumes) -> None:
+def test_totalsegmentator_folder_provides_structures_sites_and_splits(source: Volumes) -> None:
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("liver", "spleen")
     assert [(s.scanner, s.split) for s in catalogue.samples] == [line[:2] for line in LINES]
@@ -64,13 +64,13 @@ def test_structures_sites_and_splits_are_those_of_the_folder(source: Volumes) ->
     assert not picked.read(picked.list_samples({}, 0).samples[1:2]).masks[0].any()
 
 
-def test_a_missing_mask_file_is_unknown_and_not_absent(source: Volumes) -> None:
+def test_totalsegmentator_missing_mask_file_counts_as_unannotated(source: Volumes) -> None:
     Path(source.path, "s0001/segmentations/spleen.nii.gz").unlink()
     cohort = source.read(source.list_samples({}, 0).samples[1:3])
     assert cohort.contoured.tolist() == [[True, False], [True, True]]
 
 
-def test_a_site_that_is_too_small_is_refused_until_it_is_left_out(source: Volumes) -> None:
+def test_totalsegmentator_split_rejects_tiny_site_unless_excluded(source: Volumes) -> None:
     with pytest.raises(DataError, match="E304"):
         split_into_shards(source.list_samples({}, 0), list("abc"), BySite(), 0.2, 0, 0)
     catalogue = replace(source, sites=("A", "I")).list_samples({}, 0)
@@ -82,7 +82,7 @@ def test_a_site_that_is_too_small_is_refused_until_it_is_left_out(source: Volume
         replace(source, sites=("B",)).list_samples({}, 0)
 
 
-def test_sites_can_be_scanners_unless_the_table_is_of_version_1(source: Volumes) -> None:
+def test_totalsegmentator_grouping_by_scanner_requires_scanner_columns(source: Volumes) -> None:
     catalogue = replace(source, site_by="scanner").list_samples({}, 0)
     names = ["siemens sensation 64", "ge unknown", "siemens somatom force"]
     assert [sample.scanner for sample in catalogue.samples[-3:]] == names
@@ -94,7 +94,7 @@ def test_sites_can_be_scanners_unless_the_table_is_of_version_1(source: Volumes)
         replace(source, site_by="scanner").list_samples({}, 0)
 
 
-def test_what_is_missing_in_folder_or_table_is_counted(source: Volumes) -> None:
+def test_totalsegmentator_reports_mismatches_between_folders_and_metadata(source: Volumes) -> None:
     shutil.rmtree(Path(source.path, "s0001"))
     write_meta(Path(source.path), [("", "", "", ""), *LINES[1:-1]])
     catalogue = source.list_samples({}, 0)
@@ -103,7 +103,9 @@ def test_what_is_missing_in_folder_or_table_is_counted(source: Volumes) -> None:
     assert catalogue.samples[0].scanner == "unknown"
 
 
-def test_the_starter_has_a_twin_for_each_large_institute(source: Volumes, tmp_path: Path) -> None:
+def test_generated_totalsegmentator_scenario_has_one_twin_per_large_institute(
+    source: Volumes, tmp_path: Path
+) -> None:
     starter = write_starter(str(tmp_path / "mine"), data=Path(source.path))
     assert not starter.todo
     shards = compile_plan(load_scenario(starter.path)).shards.values()

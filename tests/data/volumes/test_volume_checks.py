@@ -44,7 +44,7 @@ def list_volumes(folder: Path, volumes: list[np.ndarray], **keys: Any) -> Any:
 @pytest.mark.parametrize(
     "name", ["0..1", "z-scores", "a mask", "HU + 1024", "HU + 1024 with padding"]
 )
-def test_a_later_volume_that_is_not_hu_is_refused_or_left_out(tmp_path: Path, name: str) -> None:
+def test_non_hu_volume_among_hu_volumes_is_rejected_or_skipped(tmp_path: Path, name: str) -> None:
     volumes = [CT, CT + 1, NOT_HU[name]]
     with pytest.raises(DataError, match=r"E320 .*labels\.csv:4"):
         list_volumes(tmp_path, volumes)
@@ -53,28 +53,28 @@ def test_a_later_volume_that_is_not_hu_is_refused_or_left_out(tmp_path: Path, na
 
 
 @pytest.mark.parametrize("name", ["0..255", "MR", "NaN outside", "infinite"])
-def test_a_later_volume_in_doubt_is_noted_with_its_number(tmp_path: Path, name: str) -> None:
+def test_suspicious_intensity_warning_identifies_volume_by_index(tmp_path: Path, name: str) -> None:
     (note,) = list_volumes(tmp_path, [CT, NOT_HU[name], CT + 1]).notes
     assert note.startswith("E325 1 of 3 volumes")
     assert "number 2" in note
 
 
-def test_a_blank_volume_is_left_out(tmp_path: Path) -> None:
+def test_blank_volume_is_skipped_with_warning(tmp_path: Path) -> None:
     assert list_volumes(tmp_path, [CT, CT + 1, NOT_HU["blank"]]).notes[0].startswith("E332 1 of 3")
 
 
-def test_hu_of_a_bone_and_a_data_set_without_air_need_no_note(tmp_path: Path) -> None:
+def test_hu_check_accepts_bone_rich_volume_and_uniformly_clipped_dataset(tmp_path: Path) -> None:
     assert list_volumes(tmp_path / "a", [CT, CT + 1, np.where(CT > 45, CT + 950, CT)]).notes == ()
     assert list_volumes(tmp_path / "b", [(CT + k).clip(-100, 250) for k in range(3)]).notes == ()
 
 
 @pytest.mark.parametrize("odd", [CT - 1024, CT / 10, CT.clip(-100, 250)])
-def test_a_volume_on_another_scale_than_the_others_is_noted(tmp_path: Path, odd: Any) -> None:
+def test_volume_with_outlier_intensity_scale_triggers_warning(tmp_path: Path, odd: Any) -> None:
     (note,) = list_volumes(tmp_path, [CT, CT + 1, odd]).notes
     assert note.startswith("E325 1 of 3 volumes")
 
 
-def test_shifted_values_need_a_shifted_window(tmp_path: Path) -> None:
+def test_volumes_with_hu_offset_1024_warn_unless_window_is_shifted(tmp_path: Path) -> None:
     volumes = [CT + 1024, CT + 1025]
     assert list_volumes(tmp_path, volumes).notes[0].startswith("E325 2 of 2 volumes")
     catalogue = list_volumes(tmp_path, volumes, window=(1064, 400))
@@ -92,7 +92,7 @@ def read_image(folder: Path, image: Any) -> Any:
 @pytest.mark.parametrize(
     ("unit", "notes"), [("meter", 1), ("micron", 1), ("mm", 0), ("unknown", 0)]
 )
-def test_lengths_are_converted_to_mm(tmp_path: Path, unit: str, notes: int) -> None:
+def test_nifti_spatial_units_are_converted_to_mm(tmp_path: Path, unit: str, notes: int) -> None:
     hu, facts = read_image(tmp_path, scan_nifti(unit=unit))
     assert facts.geometry.measure_ml(hu == BALL_HU, 1)[1] == pytest.approx(BALL_ML, rel=0.03)
     assert len(facts.reasons) == notes
@@ -101,7 +101,9 @@ def test_lengths_are_converted_to_mm(tmp_path: Path, unit: str, notes: int) -> N
 @pytest.mark.parametrize(
     ("real", "named"), [("meter", "unknown"), ("micron", "mm"), ("mm", "meter"), ("mm", "micron")]
 )
-def test_a_size_that_no_patient_has_is_refused(tmp_path: Path, real: str, named: str) -> None:
+def test_nifti_with_implausible_physical_size_is_rejected(
+    tmp_path: Path, real: str, named: str
+) -> None:
     image = scan_nifti(unit=real)
     image.header.set_xyzt_units(named)
     with pytest.raises(DataError, match="E341"):
@@ -112,7 +114,7 @@ def test_a_size_that_no_patient_has_is_refused(tmp_path: Path, real: str, named:
     ("qform", "sform", "notes"),
     [(None, 0, ["E341"]), ("same", 0, []), ("same", 1, []), ("mirrored", 1, ["E341"])],
 )
-def test_an_orientation_that_is_missing_or_ambiguous_is_noted(
+def test_nifti_with_missing_or_ambiguous_orientation_triggers_warning(
     tmp_path: Path, qform: str | None, sform: int, notes: list[str]
 ) -> None:
     scan = scan_nifti()
@@ -124,13 +126,13 @@ def test_an_orientation_that_is_missing_or_ambiguous_is_noted(
     assert not qform or facts.geometry.column_step == (2.5, 0, 0)
 
 
-def test_an_array_that_was_saved_without_its_geometry_is_noted(tmp_path: Path) -> None:
+def test_nifti_with_identity_affine_triggers_warning(tmp_path: Path) -> None:
     facts = read_image(tmp_path, nibabel.Nifti1Image(CT, np.eye(4)))[1]
     assert [reason.code for reason in facts.reasons] == ["E341"]
 
 
 @pytest.mark.parametrize("row", [(0, 0, 0, 0), (-2.5, 0, 0, 0), (0, 0, np.nan, 0)])
-def test_axes_that_span_no_volume_are_refused(tmp_path: Path, row: tuple[float, ...]) -> None:
+def test_nifti_with_degenerate_affine_is_rejected(tmp_path: Path, row: tuple[float, ...]) -> None:
     scan = scan_nifti()
     image = nibabel.Nifti1Image(scan.dataobj, None, scan.header)
     image.header["srow_z"] = row
@@ -138,13 +140,13 @@ def test_axes_that_span_no_volume_are_refused(tmp_path: Path, row: tuple[float, 
         read_image(tmp_path, image)
 
 
-def test_a_4d_file_is_read_only_if_it_has_one_volume(tmp_path: Path) -> None:
+def test_4d_nifti_is_accepted_only_with_single_channel(tmp_path: Path) -> None:
     assert read_image(tmp_path, nibabel.concat_images([scan_nifti()]))[0].ndim == 3
     with pytest.raises(DataError, match=r"E330 .*2 channels"):
         read_image(tmp_path, nibabel.concat_images([scan_nifti()] * 2))
 
 
-def test_a_file_with_a_wrong_gzip_checksum_is_refused(tmp_path: Path) -> None:
+def test_nifti_with_wrong_gzip_checksum_is_rejected(tmp_path: Path) -> None:
     """As s0864 in version 1 of TotalSegmentator."""
     files = find_volume(file := tmp_path / "ct.nii.gz", scan_nifti())
     content = bytearray(file.read_bytes())

@@ -20,7 +20,7 @@ def compare(**arguments: Any) -> p2pftl.Comparison:
 
 
 @pytest.mark.slow
-def test_an_interrupted_comparison_of_a_module_continues_to_the_scores_of_single_runs(
+def test_compare_api_resumes_after_interrupt_and_matches_single_run_loss(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     module, show, sent = Net(), QuietDisplay.__call__, []
@@ -40,7 +40,7 @@ def test_an_interrupted_comparison_of_a_module_continues_to_the_scores_of_single
     assert losses["gossip"] == pytest.approx(single.summary["mean"]["loss"], abs=1e-5)
 
 
-def test_a_comparison_has_a_table_and_a_report() -> None:
+def test_compare_api_returns_results_table_and_html_report() -> None:
     result = compare(model=Net(), seeds=1)
     assert list(result.table.query("metric == 'accuracy'")["variant"]) == ["gossip", "local"]
     assert html.escape(result.report.read_text()) in result._repr_html_()
@@ -48,7 +48,7 @@ def test_a_comparison_has_a_table_and_a_report() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_that_continues_without_a_report_does_not_keep_the_old_one() -> None:
+def test_resume_with_report_disabled_deletes_stale_report() -> None:
     report = train(model=Net, out="run").path / "report.html"
     assert report.exists()
     assert p2pftl.run("run", model=Net, rounds=2, report=False, quiet=True).summary["rounds"] == 2
@@ -56,7 +56,7 @@ def test_a_run_that_continues_without_a_report_does_not_keep_the_old_one() -> No
 
 
 @pytest.mark.slow
-def test_other_processes_give_the_table_of_this_one() -> None:
+def test_multiprocess_comparison_matches_in_process_results() -> None:
     there = compare(model=Net, seeds=2, out="there")
     here = compare(model=lambda classes: Net(classes), seeds=2, out="here")
     assert (there.path / "gossip/seed-1/code").is_dir()

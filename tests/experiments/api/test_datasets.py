@@ -42,7 +42,7 @@ def read_copy(data: dict[Any, Any]) -> tuple[list[dict[str, str]], np.ndarray]:
     return rows, np.stack([np.asarray(Image.open(table.parent / row["file"])) for row in rows])
 
 
-def test_a_module_is_trained_on_the_normalised_values_of_its_image_folders(
+def test_run_api_preserves_image_folder_normalization_in_training_and_prediction(
     tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     transform = transforms.Compose([transforms.ToTensor(), NORMALISE])
@@ -74,7 +74,9 @@ def test_a_module_is_trained_on_the_normalised_values_of_its_image_folders(
         twin.predict(tmp_path / "0")
 
 
-def test_each_twin_has_its_own_dataset_and_tensors_get_the_answers_of_files(tmp_path: Path) -> None:
+def test_run_api_gives_each_twin_its_dataset_and_predicts_same_for_tensors_and_files(
+    tmp_path: Path,
+) -> None:
     scenario = {"rounds": 1, "data": {"test": 0.34}, "topology": {"use": "line", "twins": 2}}
     data = {"site1": TensorDataset(*draw(1, count=24)), "site10": make_sites()["south"]}
     run = train(scenario=scenario, model="compact", data=data)
@@ -102,14 +104,14 @@ def test_each_twin_has_its_own_dataset_and_tensors_get_the_answers_of_files(tmp_
         DataLoader(TensorDataset(IMAGES, LABELS), batch_size=5, shuffle=True),
     ],
 )
-def test_every_form_of_a_dataset_gives_the_same_images(dataset: Any) -> None:
+def test_arrays_tensors_pil_lists_and_dataloaders_yield_same_images(dataset: Any) -> None:
     rows, pixels = read_copy({"north": dataset})
     assert np.array_equal(pixels, BYTES)
     assert [int(row["label"]) for row in rows] == LABELS.tolist()
 
 
 @show_notices()
-def test_patients_belong_to_their_site_and_their_ids_are_not_written(
+def test_dataset_patient_ids_are_scoped_per_site_and_pseudonymized(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     names = [f"Doe {k // 2}" for k in range(12)]
@@ -119,7 +121,7 @@ def test_patients_belong_to_their_site_and_their_ids_are_not_written(
 
 
 @show_notices()
-def test_random_transforms_and_rounding_are_reported_and_the_copy_is_made_once(
+def test_dataset_copy_is_cached_and_warns_on_random_transforms_and_quantization(
     tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flipped = ImageFolder(write_folder(tmp_path / "a", 0), transforms.RandomHorizontalFlip())
@@ -152,13 +154,15 @@ def test_random_transforms_and_rounding_are_reported_and_the_copy_is_made_once(
         ([], "E301"),
     ],
 )
-def test_a_bad_dataset_is_named_and_leaves_no_copy(south: Any, error: str, cache: Path) -> None:
+def test_run_api_rejects_invalid_dataset_and_leaves_no_cached_copy(
+    south: Any, error: str, cache: Path
+) -> None:
     with pytest.raises(P2pftlError, match=error):
         p2pftl.run(data={"north": draw(1), "south": south})
     assert not list(cache.glob("*"))
 
 
-def test_colours_outliers_and_different_classes_are_refused(tmp_path: Path) -> None:
+def test_run_api_rejects_color_images_outlier_pixels_and_mismatched_classes(tmp_path: Path) -> None:
     outlier = IMAGES.clone()
     outlier[0, 0, 0, 0] = 100
     for images in (torch.cat([IMAGES, IMAGES, 1 - IMAGES], 1), outlier):

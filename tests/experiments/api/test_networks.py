@@ -27,7 +27,7 @@ def build_linear() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(256, 3))
 
 
-def test_a_module_is_the_start_stays_unchanged_and_is_needed_to_load_elsewhere() -> None:
+def test_user_module_is_not_mutated_by_training_and_is_required_for_reload() -> None:
     module = Net()
     module.body.requires_grad_(False)
     start = copy.deepcopy(module.state_dict())
@@ -50,7 +50,7 @@ def test_a_module_is_the_start_stays_unchanged_and_is_needed_to_load_elsewhere()
 
 
 @pytest.mark.slow
-def test_a_run_continues_with_its_own_network_and_data_only() -> None:
+def test_resume_requires_same_network_and_data() -> None:
     module = Net()
     whole, run = train(model=module, rounds=3), train(model=module, rounds=2)
     BUILDERS.clear()
@@ -66,7 +66,7 @@ def test_a_run_continues_with_its_own_network_and_data_only() -> None:
     assert continued.summary["digest"] == whole.summary["digest"]
 
 
-def test_a_function_that_shares_a_backbone_does_not_change_it_and_must_stay_the_same() -> None:
+def test_model_factory_backbone_is_not_mutated_and_must_match_on_resume() -> None:
     backbone = nn.Sequential(nn.Flatten(), nn.Linear(256, 4))
     start = backbone[1].weight.clone()
     run = train(model=lambda n: nn.Sequential(backbone, nn.Linear(4, n)), data=make_sites(3))
@@ -78,7 +78,7 @@ def test_a_function_that_shares_a_backbone_does_not_change_it_and_must_stay_the_
 
 
 @pytest.mark.parametrize("model", [{"use": partial(Net, channels=3)}, build_linear])
-def test_a_class_or_function_is_saved_with_its_run(model: Any, tmp_path: Path) -> None:
+def test_model_class_or_factory_is_saved_with_run_and_reloads(model: Any, tmp_path: Path) -> None:
     run = train(model=model, data=make_sites(3))
     BUILDERS.clear()
     expected = run.twin("south").predict(IMAGES)
@@ -88,7 +88,9 @@ def test_a_class_or_function_is_saved_with_its_run(model: Any, tmp_path: Path) -
     assert p2pftl.load_model(alone, model=factory).predict(IMAGES).equals(expected)
 
 
-def test_source_is_used_only_if_it_builds_the_same_network(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_network_source_code_is_captured_only_if_it_rebuilds_same_network(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert describe_network(squeezenet1_1)[1]
     assert describe_network(Net)[1]
     monkeypatch.setattr(Net, "forward", lambda self, images: -self.head(images))
@@ -106,12 +108,14 @@ def test_source_is_used_only_if_it_builds_the_same_network(monkeypatch: pytest.M
         ({"data": make_sites()["north"]}, "E613"),
     ],
 )
-def test_an_unusable_argument_is_refused(arguments: dict[str, Any], code: str) -> None:
+def test_run_api_rejects_invalid_model_or_data_argument(
+    arguments: dict[str, Any], code: str
+) -> None:
     with pytest.raises(P2pftlError, match=code):
         train(**arguments)
 
 
 @pytest.mark.slow
-def test_ray_actors_build_a_class_and_read_the_datasets() -> None:
+def test_ray_and_local_executors_match_with_user_model_and_datasets() -> None:
     digests = {train(model=Net, executor=name).summary["digest"] for name in ("local", "ray")}
     assert len(digests) == 1

@@ -36,7 +36,9 @@ def run_and_audit(tmp_path: Path, shadows: int, **changes: Any) -> tuple[Result,
     return result, json.loads((ran.folder / "audit.json").read_text())
 
 
-def test_an_overfitted_run_is_caught_by_both_attacks(tmp_path: Path) -> None:
+def test_loss_and_likelihood_ratio_membership_attacks_expose_overfitted_model(
+    tmp_path: Path,
+) -> None:
     result, found = run_and_audit(tmp_path, 4, privacy=None)
     assert result.exit_code == 0
     assert found["members"] + found["non_members"] == 114  # patients, not images
@@ -54,7 +56,7 @@ def test_an_overfitted_run_is_caught_by_both_attacks(tmp_path: Path) -> None:
     assert sum("not attacked" in note for note in found["notes"]) == 1
 
 
-def test_the_same_run_with_privacy_shows_no_leak(tmp_path: Path) -> None:
+def test_membership_attacks_perform_at_chance_on_dp_trained_model(tmp_path: Path) -> None:
     result, found = run_and_audit(tmp_path, 4, privacy={"epsilon": 0.3}, rounds=1)
     for attack in found["attacks"].values():
         assert attack["auc_interval"][0] < 0.5 < attack["auc_interval"][1]
@@ -62,7 +64,7 @@ def test_the_same_run_with_privacy_shows_no_leak(tmp_path: Path) -> None:
     assert "exposed no patients" in result.stdout
 
 
-def test_training_that_forgets_its_noise_breaks_the_claim(
+def test_privacy_audit_detects_dp_training_without_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     draw = NoiseSource.draw_normal
@@ -72,7 +74,7 @@ def test_training_that_forgets_its_noise_breaks_the_claim(
     assert "THE CLAIM DOES NOT HOLD" in result.stdout
 
 
-def test_what_cannot_be_audited_is_said(tmp_path: Path) -> None:
+def test_audit_command_rejects_invalid_options_and_unauditable_runs(tmp_path: Path) -> None:
     assert audit(tmp_path).stderr.startswith("E501")
     assert audit(tmp_path, "--shadows", "3").stderr.startswith("E613")
     few = {"use": "by_heart:Noise", "patients": 6, "test": 0.3}
@@ -82,14 +84,14 @@ def test_what_cannot_be_audited_is_said(tmp_path: Path) -> None:
         assert (result.exit_code, result.stderr[:4]) == (2, code)
 
 
-def test_rates_are_what_counting_gives() -> None:
+def test_attack_auc_and_true_positive_rate_match_hand_computed_values() -> None:
     members, others = np.array([1.0, 150, 197.5, 300]), np.arange(200.0)
     assert statistics.compute_auc(members, others) == (1.5 + 150.5 + 198 + 200) / 800
     assert statistics.compute_true_positive_rate(members, others) == 0.5  # 198, 199 are above too
 
 
 @pytest.mark.parametrize(("others", "shift", "widest"), [(18, 0, 0.3), (2000, 2, 0.25)])
-def test_the_interval_of_the_rate_holds_the_true_one(
+def test_attack_true_positive_rate_interval_has_95_percent_coverage(
     others: int, shift: int, widest: float
 ) -> None:
     generator, true = np.random.default_rng(0), norm.sf(norm.isf(0.01) - shift)
@@ -99,13 +101,13 @@ def test_the_interval_of_the_rate_holds_the_true_one(
     assert np.median(high - low) < widest
 
 
-def test_equal_scores_are_as_good_as_guessing() -> None:
+def test_tied_attack_scores_give_chance_level_true_positive_rate() -> None:
     quantiles = statistics.convert_to_quantiles(np.zeros(20_000), np.random.default_rng(0))
     rate = statistics.compute_true_positive_rate(*np.split(quantiles, 2))
     assert rate == pytest.approx(statistics.compute_chance_rate(10_000), abs=0.004)
 
 
-def test_the_bound_stays_below_the_epsilon_of_a_known_mechanism_and_comes_near() -> None:
+def test_empirical_epsilon_lower_bound_is_valid_and_tight_for_laplace_mechanism() -> None:
     """Laplace noise of scale 1 on a difference of epsilon is epsilon-private, and no better."""
     generator = np.random.default_rng(0)
     for epsilon, least in ((0.0, 0.0), (1.0, 0.7)):
@@ -118,7 +120,7 @@ def test_the_bound_stays_below_the_epsilon_of_a_known_mechanism_and_comes_near()
         assert np.median(bounds) >= least
 
 
-def test_the_likelihood_ratio_sees_through_patients_that_are_just_easy() -> None:
+def test_likelihood_ratio_attack_corrects_for_per_patient_difficulty() -> None:
     generator = np.random.default_rng(0)
     inside = generator.permuted(np.tile(np.arange(8) % 2 == 0, (400, 1)), axis=1).T
     ease, is_member = generator.normal(0, 10, 400), np.arange(400) < 200

@@ -52,7 +52,7 @@ def private_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_lda(tmp_path_factory.mktemp("private"), 3, secure_aggregation={"k": 3})
 
 
-def test_exact_records_their_sum_and_their_differences_show_the_patients(tmp_path: Path) -> None:
+def test_membership_attacks_succeed_on_noise_free_lda_statistics(tmp_path: Path) -> None:
     code, text, found = audit_lda(run_lda(tmp_path))
     assert code == 0
     for name in ("record", "sum", "patient_added", "patient_withdrawn"):
@@ -70,14 +70,16 @@ def test_exact_records_their_sum_and_their_differences_show_the_patients(tmp_pat
 
 
 @pytest.mark.slow
-def test_differences_of_records_hold_whole_groups(tmp_path: Path) -> None:
+def test_audit_reports_lda_updates_differ_by_at_least_min_patients(tmp_path: Path) -> None:
     found = audit_lda(run_lda(tmp_path, knowledge={"use": "lda", "min_patients": 8}))[2]
     assert get_smallest_difference(found) == 8
     assert found["attacks"]["patient_withdrawn"]["auc"] > 0.99  # the group itself shows
 
 
 @pytest.mark.slow
-def test_a_secure_sum_hides_the_records_but_not_the_patients(tmp_path: Path) -> None:
+def test_secure_aggregation_without_noise_still_leaks_membership_through_sum(
+    tmp_path: Path,
+) -> None:
     found = audit_lda(run_lda(tmp_path, secure_aggregation={"k": 3}))[2]
     assert found["attacks"].keys() == {"loss", "sum", "patient_added"}
     assert min(found["attacks"][name]["auc"] for name in ("sum", "patient_added")) > 0.99
@@ -86,7 +88,7 @@ def test_a_secure_sum_hides_the_records_but_not_the_patients(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [None, "patient", "image"])
-def test_the_best_attack_at_epsilon_3_reaches_what_theory_allows(
+def test_strongest_membership_attack_at_epsilon_3_reaches_theoretical_auc(
     unit: str | None, private_run: Path, tmp_path: Path
 ) -> None:
     """With the secure sum (None), and without."""
@@ -105,7 +107,7 @@ def test_the_best_attack_at_epsilon_3_reaches_what_theory_allows(
 
 
 @pytest.mark.slow
-def test_a_leak_of_the_blended_models_breaks_no_claim(
+def test_audit_does_not_count_leak_from_site_local_models_as_dp_violation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(release_attacks, "TRIALS", 200)
@@ -118,7 +120,7 @@ def test_a_leak_of_the_blended_models_breaks_no_claim(
 
 
 @pytest.mark.slow
-def test_a_claim_that_holds_can_be_too_weak(
+def test_audit_reports_exposure_without_dp_violation_at_huge_epsilon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(release_attacks, "TRIALS", 200)
@@ -130,7 +132,7 @@ def test_a_claim_that_holds_can_be_too_weak(
 
 @pytest.mark.parametrize("fault", ["no noise", "small share", "no clipping"])
 @pytest.mark.slow
-def test_a_faulty_release_breaks_the_claim(
+def test_audit_detects_dp_violation_from_faulty_noise_or_clipping(
     fault: str, private_run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clip = private_statistics.sum_clipped

@@ -32,7 +32,9 @@ def exact_run(data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) ->
     return train(tmp_path_factory.mktemp("exact"), data).path
 
 
-def test_exact_statistics_of_key_slices_expose_their_patients(exact_run: Path) -> None:
+def test_audit_detects_membership_leak_in_noise_free_study_level_statistics(
+    exact_run: Path,
+) -> None:
     _, text, found = audit_lda(exact_run)
     assert found["members"] + found["non_members"] == 32  # patients, not slices
     assert found["attacks"]["record"]["auc"] > 0.9
@@ -40,7 +42,7 @@ def test_exact_statistics_of_key_slices_expose_their_patients(exact_run: Path) -
     assert "key slices" in text
 
 
-def test_a_patient_scores_the_same_as_member_and_as_non_member(exact_run: Path) -> None:
+def test_leverage_attack_score_is_independent_of_membership_label(exact_run: Path) -> None:
     """Else the attack would tell key slices from other slices, with or without a leak."""
     ((_, sender),) = read_senders(restore_plan(exact_run), ["ct-01"])
     rows = sender.with_new_ledger().select_batch(sender.is_training)
@@ -51,7 +53,9 @@ def test_a_patient_scores_the_same_as_member_and_as_non_member(exact_run: Path) 
     assert scores[is_member] == pytest.approx(scores[~is_member])
 
 
-def test_a_study_has_the_loss_of_its_key_slices(data: dict[str, Any], tmp_path: Path) -> None:
+def test_audit_uses_one_pooled_loss_for_all_slices_of_study(
+    data: dict[str, Any], tmp_path: Path
+) -> None:
     run = train(tmp_path, data, method="fedavg", rounds=1, training={"steps": 1})
     plan = restore_plan(run.path)
     factory, samples = plan.make_participant_factory(None), plan.shards["ct-01"].train
@@ -67,7 +71,7 @@ def test_a_study_has_the_loss_of_its_key_slices(data: dict[str, Any], tmp_path: 
     assert audit_lda(run.path)[2]["attacks"]["loss"]["members"] > len(patients)
 
 
-def test_private_statistics_of_whole_studies_keep_their_claim(
+def test_dp_study_level_statistics_pass_privacy_audit(
     data: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(release_attacks, "TRIALS", 1000)

@@ -1,6 +1,4 @@
-"""The bounds start where the method starts: same test images, same studies, same first parameters,
-as many images seen.
-"""
+"""Test that the local and pooled baselines share the data, start and budget of the method."""
 
 from __future__ import annotations
 
@@ -66,7 +64,7 @@ def method(eight: Path) -> Scenario:
     return load_variants(eight, ())[0].scenario
 
 
-def test_pooled_is_tested_on_the_same_images_and_holds_exactly_what_all_twins_hold(
+def test_pooled_baseline_uses_same_test_set_and_union_of_training_data(
     method: Scenario,
 ) -> None:
     apart, together = compile_plan(method), compile_plan(make_pooled_bound(method))
@@ -86,13 +84,15 @@ def test_pooled_is_tested_on_the_same_images_and_holds_exactly_what_all_twins_ho
     )
 
 
-def test_pooled_scans_every_patient_with_the_scanner_of_its_twin(method: Scenario) -> None:
+def test_pooled_baseline_keeps_original_scanner_of_each_patient(method: Scenario) -> None:
     apart, together = compile_plan(method), compile_plan(make_pooled_bound(method))
     assert (together.acquired_shards, together.acquired_by) == (apart.shards, apart.scanners)
     assert together.scanners[together.topology.names[0]].speed == 7.5
 
 
-def test_both_bounds_stand_on_the_footing_of_the_method(method: Scenario) -> None:
+def test_local_and_pooled_baselines_match_method_conditions_except_data_split(
+    method: Scenario,
+) -> None:
     mine = get_fairness_conditions(compile_plan(method))
     assert (
         describe_differences(get_fairness_conditions(compile_plan(make_local_bound(method))), mine)
@@ -103,7 +103,9 @@ def test_both_bounds_stand_on_the_footing_of_the_method(method: Scenario) -> Non
     ) == ["splits the studies differently"]
 
 
-def test_pooled_sees_as_many_images_with_epochs(method: Scenario) -> None:
+def test_pooled_baseline_matches_total_samples_seen_when_training_by_epochs(
+    method: Scenario,
+) -> None:
     apart, together = compile_plan(method), compile_plan(make_pooled_bound(method))
     lesson = apart.transfer.plan(0, apart.layout)
     (whole,) = together.shards.values()
@@ -113,7 +115,9 @@ def test_pooled_sees_as_many_images_with_epochs(method: Scenario) -> None:
 
 
 @pytest.mark.parametrize("steps", [1, 5, 12, 40])
-def test_pooled_sees_the_nearest_number_of_images_with_steps(method: Scenario, steps: int) -> None:
+def test_pooled_baseline_step_count_best_matches_total_samples_seen(
+    method: Scenario, steps: int
+) -> None:
     method = replace(method, training=replace(method.training, steps=steps))
     apart = compile_plan(method)
     lesson = apart.transfer.plan(0, apart.layout)
@@ -131,7 +135,7 @@ def test_pooled_sees_the_nearest_number_of_images_with_steps(method: Scenario, s
     assert off(found.steps) <= min(off(found.steps + 1), off(max(1, found.steps - 1)))
 
 
-def test_local_keeps_what_happens_to_twins_and_drops_what_happens_to_the_cloud(
+def test_local_baseline_keeps_twin_outages_and_drops_server_outages(
     method: Scenario,
 ) -> None:
     alone = make_local_bound(method)
@@ -140,14 +144,16 @@ def test_local_keeps_what_happens_to_twins_and_drops_what_happens_to_the_cloud(
     assert alone.cloud is None
 
 
-def test_bounds_can_be_written_and_read_back(eight: Path, method: Scenario, tmp_path: Path) -> None:
+def test_baseline_scenarios_round_trip_through_yaml(
+    eight: Path, method: Scenario, tmp_path: Path
+) -> None:
     for scenario in (make_local_bound(method), make_pooled_bound(method)):
         file = tmp_path / "bound.yaml"
         file.write_text(dump_scenario(scenario), encoding="utf-8")
         assert load_scenario(file) == scenario
 
 
-def test_bounds_are_added_once_and_a_variant_of_that_name_must_be_one(
+def test_local_and_pooled_baselines_are_added_once_and_their_names_are_reserved(
     eight: Path, method: Scenario
 ) -> None:
     rows = add_bounds([Variant("hybrid", method)], FILE)
@@ -167,7 +173,7 @@ def test_bounds_are_added_once_and_a_variant_of_that_name_must_be_one(
             add_bounds([Variant("hybrid", method), Variant(name, method)], FILE)
 
 
-def test_a_bound_that_starts_elsewhere_is_refused(
+def test_fairness_check_rejects_local_baseline_with_different_round_count(
     eight: Path, method: Scenario, tmp_path: Path
 ) -> None:
     rows = add_bounds(

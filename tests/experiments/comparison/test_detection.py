@@ -87,7 +87,7 @@ ABOUT = ComparisonInfo(
 )
 
 
-def test_tables_page_and_terminal_tell_average_precision(
+def test_detection_comparison_shows_average_precision_in_csv_report_and_terminal(
     results: ComparisonResults,
 ) -> None:
     assert results.metric_names == TABLED
@@ -113,7 +113,7 @@ def test_tables_page_and_terminal_tell_average_precision(
     assert any(line.split()[:3] == ["gossip", "8", "0.645"] for line in lines)
 
 
-def test_targets_are_those_of_what_is_compared() -> None:
+def test_target_option_accepts_only_metrics_of_compared_task() -> None:
     assert parse_target(None, DETECTION_METRICS) == ("map_50", None)
     assert parse_target("map_30=0.2", DETECTION_METRICS) == ("map_30", 0.2)
     assert parse_target("sensitivity=0.5", DETECTION_METRICS) == ("sensitivity", 0.5)
@@ -127,7 +127,7 @@ def test_targets_are_those_of_what_is_compared() -> None:
         assert caught.value.code == "E613"
 
 
-def test_a_course_has_the_weakest_twin_and_the_curves_of_a_detector() -> None:
+def test_detection_run_result_has_worst_twin_score_and_learning_curves() -> None:
     summary = RunSummary()
     facts = {"model": {}, "twins": {}, "data": {"test": 20}}
     events = [
@@ -169,7 +169,7 @@ def test_a_course_has_the_weakest_twin_and_the_curves_of_a_detector() -> None:
     assert [list(row) for row in found.confusion] == [[5, 5], [2, 8]]
 
 
-def test_stages_stand_on_the_same_footing_and_another_width_does_not(
+def test_fairness_check_reports_different_detector_stages_and_width(
     file: Path, tmp_path: Path
 ) -> None:
     rows = load_variants(file, ())
@@ -180,7 +180,7 @@ def test_stages_stand_on_the_same_footing_and_another_width_does_not(
     assert apart["wide"] == ["starts from other parameters"]
 
 
-def test_the_bounds_of_a_detector_hold_the_same_boxes(file: Path) -> None:
+def test_detection_baselines_use_same_training_and_test_data(file: Path) -> None:
     rows = add_bounds(load_variants(file, ()), file)
     assert [row.name for row in rows][-2:] == ["local", "pooled"]
     plans = {
@@ -199,7 +199,9 @@ def test_the_bounds_of_a_detector_hold_the_same_boxes(file: Path) -> None:
     assert len(plans["pooled"].shards) == 1
 
 
-def test_the_screen_names_what_it_shows(file: Path, tmp_path: Path) -> None:
+def test_comparison_progress_uses_primary_metric_of_detection_task(
+    file: Path, tmp_path: Path
+) -> None:
     cell = RunSpec("gossip", 1, load_variants(file, ())[0].scenario, "", tmp_path)
     assert ComparisonProgress([cell], 1, quiet=True).headline_metric == DETECTION_METRICS.leading
     assert ComparisonOptions(file).kind == "comparison"

@@ -1,4 +1,4 @@
-"""What makes two variants unequal is found and named."""
+"""Test that unequal conditions between variants are detected and described."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def at(folder: Path, *changes: str) -> FairnessConditions:
         ["twins={ct-01: {speed: 0.1}}"],
     ],
 )
-def test_methods_that_differ_in_exchange_alone_stand_on_the_same_footing(
+def test_fairness_check_ignores_differences_in_federation_method(
     tmp_path: Path, changes: Sequence[str]
 ) -> None:
     assert describe_differences(at(tmp_path, *changes), at(tmp_path)) == []
@@ -88,11 +88,13 @@ def test_methods_that_differ_in_exchange_alone_stand_on_the_same_footing(
         ),
     ],
 )
-def test_what_differs_is_named(tmp_path: Path, changes: Sequence[str], said: Sequence[str]) -> None:
+def test_fairness_check_describes_each_unequal_condition(
+    tmp_path: Path, changes: Sequence[str], said: Sequence[str]
+) -> None:
     assert describe_differences(at(tmp_path, *changes), at(tmp_path)) == list(said)
 
 
-def test_a_weights_file_counts_by_its_content(tmp_path: Path) -> None:
+def test_fairness_check_compares_weights_files_by_content(tmp_path: Path) -> None:
     for name, value in (("a", 1.0), ("b", 1.0), ("c", 2.0)):
         save_file({"w": np.full(3, value, np.float32)}, tmp_path / f"{name}.safetensors")
     file = tmp_path / "four.yaml"

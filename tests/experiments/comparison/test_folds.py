@@ -46,12 +46,12 @@ def test_cross_validation_scores_each_site(tmp_path: Path, folds: int | str) -> 
 
 
 @pytest.mark.parametrize("folds", [1, "site", -3])
-def test_invalid_folds_are_refused(tmp_path: Path, folds: int | str) -> None:
+def test_compare_rejects_invalid_folds_option(tmp_path: Path, folds: int | str) -> None:
     with pytest.raises(P2pftlError, match="E613"):
         p2pftl.compare("scenarios/quickstart.yaml", folds=folds, out=tmp_path / "out")
 
 
-def test_joined_folds_equal_one_test_set() -> None:
+def test_merged_fold_predictions_give_same_estimate_as_single_test_set() -> None:
     right, patients = make_generator(1, "folds").random(60) < 0.7, np.arange(60) // 2
     folds = [cell(1, right[rows], patients[rows]) for rows in (patients < 8, patients >= 8)]
     (joined,), (whole,) = (
@@ -60,7 +60,7 @@ def test_joined_folds_equal_one_test_set() -> None:
     assert (joined.mean, *joined.interval) == pytest.approx((whole.mean, *whole.interval))
 
 
-def test_metric_without_patients_has_the_corrected_interval_over_folds() -> None:
+def test_cross_validated_loss_uses_nadeau_bengio_corrected_interval() -> None:
     run, values = cell(1, np.ones(4, bool), np.arange(4)), [0.3, 0.5, 0.4, 0.45, 0.2]
     joined = join_folds([replace(run, values={"loss": value}) for value in values])
     (found,) = estimate_runs("loss", [[joined]], None, joined.test_train_ratio)
@@ -68,7 +68,7 @@ def test_metric_without_patients_has_the_corrected_interval_over_folds() -> None
     assert found.compute_half_width() == pytest.approx(expected)
 
 
-def test_auroc_over_folds_ignores_their_offsets_and_covers_the_truth() -> None:
+def test_cross_validated_auroc_interval_keeps_coverage_despite_fold_offsets() -> None:
     patients, rng, covered = np.arange(200) // 2, make_generator(1, "coverage"), []
     is_ill, folds = patients % 2 > 0, patients % 5
     for _ in range(300):
@@ -79,7 +79,7 @@ def test_auroc_over_folds_ignores_their_offsets_and_covers_the_truth() -> None:
     assert 0.93 <= np.mean(covered) <= 0.995
 
 
-def test_difference_over_many_small_sites_covers_the_truth() -> None:
+def test_auroc_difference_interval_has_nominal_coverage_with_many_small_sites() -> None:
     rng, is_ill, covered = make_generator(1, "sites"), np.arange(9) < 2, []
     for _ in range(300):
         one, other = (
@@ -108,7 +108,9 @@ def compare_with_pooled(folder: Path, folds: int | str, *attackers: str) -> Any:
 
 
 @pytest.mark.slow
-def test_left_out_attacker_keeps_the_intervals_over_patients(tmp_path: Path) -> None:
+def test_leave_one_site_out_excludes_attacker_and_keeps_patient_level_intervals(
+    tmp_path: Path,
+) -> None:
     table = compare_with_pooled(tmp_path, "sites", "east").table.set_index(["variant", "metric"])
     rows = table.loc["gossip_lda"].loc[["accuracy", "site_auroc"]]
     assert list(rows["resampled"]) == ["patients"] * 2
@@ -121,7 +123,7 @@ def test_left_out_attacker_keeps_the_intervals_over_patients(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_pooled_model_is_scored_within_the_same_sites(tmp_path: Path) -> None:
+def test_cross_validation_scores_pooled_and_federated_models_on_same_sites(tmp_path: Path) -> None:
     import pandas
 
     compare_with_pooled(tmp_path, 2, "east")
@@ -129,12 +131,12 @@ def test_pooled_model_is_scored_within_the_same_sites(tmp_path: Path) -> None:
     assert list(parts.groupby("variant")["part"].agg(tuple)) == [SITES[1:]] * 2
 
 
-def test_left_out_sites_need_two_twins_that_count(tmp_path: Path) -> None:
+def test_leave_one_site_out_requires_two_honest_twins(tmp_path: Path) -> None:
     with pytest.raises(P2pftlError, match="E613"):
         compare_with_pooled(tmp_path, "sites", *SITES[1:])
 
 
-def test_secure_sum_does_not_count_the_left_out_site(tmp_path: Path) -> None:
+def test_held_out_site_does_not_count_toward_secure_aggregation_group_size(tmp_path: Path) -> None:
     scenario = describe_scenario(write_sites(tmp_path, patients=8))
     scenario["secure_aggregation"] = {"k": len(SITES)}
     with pytest.raises(P2pftlError, match=codes.INVALID_SECURE_GROUP):

@@ -1,6 +1,6 @@
-"""Cells in processes of their own: they end, fail, are stopped and go on.
+"""Test the process pool of a comparison: completion, failure, interrupt and resume.
 
-And whole comparisons, as a user meets them.
+Also test whole comparisons through the command line.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def bad(tmp_path: Path) -> list[RunSpec]:
 
 
 @pytest.mark.slow
-def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
+def test_process_pool_reports_failure_reason_of_each_run(
     bad: list[RunSpec], tmp_path: Path
 ) -> None:
     ended: list[FinishedProcess] = []
@@ -85,7 +85,7 @@ def test_a_run_that_fails_says_why_and_does_not_stop_the_others(
     assert all("E109" in one.reason and "rouds: unknown key" in one.reason for one in ended)
 
 
-def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
+def test_process_pool_interrupt_terminates_workers_and_releases_lock(
     bad: list[RunSpec], tmp_path: Path
 ) -> None:
     with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
@@ -106,7 +106,9 @@ def test_an_interrupt_ends_the_processes_and_leaves_their_lock(
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_lines_say_what_ended(bad: list[RunSpec], capsys: pytest.CaptureFixture[str]) -> None:
+def test_comparison_progress_prints_one_line_per_finished_run(
+    bad: list[RunSpec], capsys: pytest.CaptureFixture[str]
+) -> None:
     with ComparisonProgress(bad, 1, quiet=False) as screen:
         screen(bad[:1], None)
         screen(bad[1:], FinishedProcess(bad[0], "failed", "E109 no such key", 3.0))
@@ -116,7 +118,7 @@ def test_lines_say_what_ended(bad: list[RunSpec], capsys: pytest.CaptureFixture[
     ]
 
 
-def test_a_terminal_shows_a_table(bad: list[RunSpec]) -> None:
+def test_comparison_progress_shows_table_and_eta_on_terminal(bad: list[RunSpec]) -> None:
     from rich.console import Console
 
     console = Console(force_terminal=True, width=80, record=True, _environ={})
@@ -146,7 +148,7 @@ def test_a_terminal_shows_a_table(bad: list[RunSpec]) -> None:
         (["--out", "taken"], "E601"),
     ],
 )
-def test_what_cannot_be_compared_is_one_line_and_leaves_nothing(
+def test_compare_command_rejects_invalid_options_without_creating_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], code: str
 ) -> None:
     (tmp_path / "tiny.yaml").write_text(TINY, encoding="utf-8")
@@ -166,7 +168,7 @@ def left(folder: Path) -> list[str]:
     return ["runs"] if (folder / "runs").is_dir() and not any((folder / "runs").iterdir()) else []
 
 
-def test_two_comparisons_do_not_share_a_folder(tmp_path: Path) -> None:
+def test_compare_command_rejects_locked_output_folder(tmp_path: Path) -> None:
     (tmp_path / "tiny.yaml").write_text(TINY, encoding="utf-8")
     out = tmp_path / "out"
     out.mkdir()
@@ -177,7 +179,7 @@ def test_two_comparisons_do_not_share_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_comparison_runs_goes_on_and_is_the_same_again(tmp_path: Path) -> None:
+def test_compare_command_reuses_finished_runs_when_seeds_are_added(tmp_path: Path) -> None:
     file, out = tmp_path / "quick.yaml", tmp_path / "out"
     file.write_text(QUICK, encoding="utf-8")
     code, text, err = run_pool_command(
@@ -239,7 +241,7 @@ def files(plan: Plan, part: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_comparison_that_is_interrupted_keeps_what_is_done(tmp_path: Path) -> None:
+def test_interrupted_comparison_resumes_without_repeating_finished_runs(tmp_path: Path) -> None:
     file, out = tmp_path / "quick.yaml", tmp_path / "out"
     file.write_text(QUICK, encoding="utf-8")
 
@@ -259,7 +261,7 @@ def test_a_comparison_that_is_interrupted_keeps_what_is_done(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_a_comparison_with_other_rounds_is_run_again(tmp_path: Path) -> None:
+def test_comparison_reruns_when_round_count_changes(tmp_path: Path) -> None:
     changes = {"models": "all", "variants": {"alone": {"partners": "none"}}}
     file = write_scenario(tmp_path, base(tmp_path, "small"), seed=1, **changes)
     for rounds in (2, 3):
@@ -273,7 +275,7 @@ def test_a_comparison_with_other_rounds_is_run_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_sweep_compares_the_points_of_a_grid(tmp_path: Path) -> None:
+def test_sweep_command_runs_and_compares_each_grid_point(tmp_path: Path) -> None:
     file, out = tmp_path / "quick.yaml", tmp_path / "out"
     file.write_text(QUICK, encoding="utf-8")
     code, text, err = run_pool_command(

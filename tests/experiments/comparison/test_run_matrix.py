@@ -42,7 +42,7 @@ def tiny(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_plain_scenario_comes_first_and_is_named_after_its_method(tiny: Path) -> None:
+def test_base_scenario_is_first_variant_and_named_after_its_method(tiny: Path) -> None:
     found = load_variants(tiny, ())
     assert [(one.name, one.scenario.name, one.scenario.rounds) for one in found] == [
         ("gossip", "tiny", 3), ("fedavg", "tiny-fedavg", 3), ("more", "tiny-more", 5),
@@ -53,31 +53,31 @@ def test_the_plain_scenario_comes_first_and_is_named_after_its_method(tiny: Path
     )
 
 
-def test_a_tree_without_drift_correction_is_not_described_as_having_it(tiny: Path) -> None:
+def test_variant_description_omits_drift_correction_when_disabled(tiny: Path) -> None:
     tiny.write_text(TINY.partition("variants")[0] + "exchange: tree")
     (plain,) = load_variants(tiny, ())
     assert (plain.name, plain.scenario.training.drift_correction) == ("gossip_exact", 0)
     assert "drift" not in plain.description
 
 
-def test_an_empty_variant_takes_the_place_of_the_plain_scenario(tiny: Path) -> None:
+def test_empty_variant_replaces_base_scenario(tiny: Path) -> None:
     tiny.write_text(TINY.replace("more: {rounds: 5}", "ours: {}"), encoding="utf-8")
     assert [row.name for row in load_variants(tiny, ())] == ["fedavg", "ours"]
 
 
-def test_only_the_variants_asked_for_are_run(tiny: Path) -> None:
+def test_select_variants_keeps_requested_order_and_rejects_unknown_name(tiny: Path) -> None:
     chosen = select_variants(load_variants(tiny, ()), "more, fedavg")
     assert [variant.name for variant in chosen] == ["more", "fedavg"]
     with pytest.raises(UsageError, match=r"E613 .*fedavg"):
         select_variants(load_variants(tiny, ()), "fedavgs")
 
 
-def test_models_are_kept_only_if_asked_for(tiny: Path) -> None:
+def test_comparison_saves_models_only_on_request(tiny: Path) -> None:
     assert {one.scenario.models for one in load_variants(tiny, ())} == {"none"}
     assert {one.scenario.models for one in load_variants(tiny, ["models=trained"])} == {"trained"}
 
 
-def test_a_variant_that_cannot_name_a_folder_is_refused(tiny: Path) -> None:
+def test_variant_name_must_be_valid_folder_name(tiny: Path) -> None:
     tiny.write_text(TINY.replace("  more:", '  "..":'), encoding="utf-8")
     with pytest.raises(ScenarioError, match="E125"):
         load_variants(tiny, ())
@@ -94,11 +94,13 @@ def test_a_variant_that_cannot_name_a_folder_is_refused(tiny: Path) -> None:
         ("9,3,5", [9, 3, 5]),
     ],
 )
-def test_seeds_are_counted_or_listed(tiny: Path, wanted: str | None, expected: list[int]) -> None:
+def test_seeds_option_accepts_count_or_list(
+    tiny: Path, wanted: str | None, expected: list[int]
+) -> None:
     assert choose_seeds(tiny, (), wanted) == expected
 
 
-def test_without_seeds_there_are_three_from_the_scenarios_own(tiny: Path) -> None:
+def test_comparison_defaults_to_three_seeds_starting_at_scenario_seed(tiny: Path) -> None:
     tiny.write_text(TINY.replace("seeds: [1, 2]", ""), encoding="utf-8")
     assert choose_seeds(tiny, (), None) == [4, 5, 6]
     tiny.write_text(TINY.replace("seeds: [1, 2]", "").replace("seed: 4", ""), encoding="utf-8")
@@ -106,12 +108,12 @@ def test_without_seeds_there_are_three_from_the_scenarios_own(tiny: Path) -> Non
 
 
 @pytest.mark.parametrize("wanted", ["0", "x", "1,1", ",", "1,x", "1001", "-3"])
-def test_seeds_that_are_none_are_refused(tiny: Path, wanted: str) -> None:
+def test_seeds_option_rejects_invalid_values(tiny: Path, wanted: str) -> None:
     with pytest.raises(UsageError, match="E613"):
         choose_seeds(tiny, (), wanted)
 
 
-def test_a_grid_has_a_variant_per_point(tiny: Path) -> None:
+def test_sweep_grid_expands_to_one_variant_per_point(tiny: Path) -> None:
     found = expand_grid(tiny, (), ["rounds=2,3", "data.split={use: dirichlet, alpha: 0.3},iid"])
     assert [one.name for one in found] == [
         "rounds-2_split-dirichlet-alpha-0.3",
@@ -137,7 +139,7 @@ def test_a_grid_has_a_variant_per_point(tiny: Path) -> None:
     )
 
 
-def test_points_whose_names_begin_alike_are_told_apart_when_cut(tiny: Path) -> None:
+def test_sweep_variant_names_stay_unique_after_truncation(tiny: Path) -> None:
     long = "{use: dirichlet, alpha: 0.30000000000000000000000000000000000000000000000000"
     found = [
         one.name for one in expand_grid(tiny, (), [f"data.split={long}1}},{long}2}}", "rounds=2,3"])
@@ -146,7 +148,7 @@ def test_points_whose_names_begin_alike_are_told_apart_when_cut(tiny: Path) -> N
     assert all(len(name) <= 64 for name in found)
 
 
-def test_seeds_are_read_where_only_the_grid_makes_a_scenario_whole(tiny: Path) -> None:
+def test_sweep_reads_seeds_from_scenario_valid_only_with_grid_overrides(tiny: Path) -> None:
     tiny.write_text(f"{TINY}task: detection\n", encoding="utf-8")
     with pytest.raises(P2pftlError):
         choose_seeds(tiny, (), None)
@@ -161,7 +163,7 @@ def test_seeds_are_read_where_only_the_grid_makes_a_scenario_whole(tiny: Path) -
         (["rouds=1,2"], "E109"), (["rounds=1,x"], "E1"),
     ],
 )  # fmt: skip
-def test_a_grid_that_cannot_be_is_refused(tiny: Path, axes: list[str], code: str) -> None:
+def test_sweep_rejects_malformed_or_oversized_grid(tiny: Path, axes: list[str], code: str) -> None:
     with pytest.raises(P2pftlError, match=code):
         expand_grid(tiny, (), axes)
 
@@ -176,7 +178,7 @@ def finish(cell: RunSpec, status: str = "done") -> None:
     (cell.folder / "summary.json").write_text(json.dumps({"status": status}), encoding="utf-8")
 
 
-def test_cells_are_variants_times_seeds_and_lie_apart(tiny: Path, tmp_path: Path) -> None:
+def test_each_variant_and_seed_pair_gets_its_own_output_paths(tiny: Path, tmp_path: Path) -> None:
     found = all_of(tiny, tmp_path / "out")
     assert [(one.variant, one.seed) for one in found] == [
         (name, seed) for seed in (1, 2) for name in ("gossip", "fedavg", "more")
@@ -203,7 +205,7 @@ def load_back(cell: RunSpec, folder: Path) -> object:
     [("done", False), ("degraded", False), ("interrupted", True), ("failed", True)],
 )
 @pytest.mark.slow_after_first
-def test_only_a_run_that_came_to_its_end_is_not_run_again(
+def test_comparison_reruns_interrupted_and_failed_runs_only(
     tiny: Path, tmp_path: Path, status: str, again: bool
 ) -> None:
     cell = all_of(tiny, tmp_path / "out")[0]
@@ -212,9 +214,7 @@ def test_only_a_run_that_came_to_its_end_is_not_run_again(
     assert (cell.summary is None) is again
 
 
-def test_a_run_of_another_scenario_is_run_again_and_more_seeds_are_no_other_scenario(
-    tiny: Path, tmp_path: Path
-) -> None:
+def test_comparison_reruns_only_changed_variants_and_new_seeds(tiny: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     for cell in all_of(tiny, out):
         finish(cell)
@@ -228,7 +228,7 @@ def test_a_run_of_another_scenario_is_run_again_and_more_seeds_are_no_other_scen
     assert left == [("more", 1), ("more", 2), ("gossip", 3), ("fedavg", 3), ("more", 3)]
 
 
-def test_clearing_a_cell_leaves_what_is_no_part_of_a_run(tiny: Path, tmp_path: Path) -> None:
+def test_clearing_comparison_run_folder_keeps_user_files(tiny: Path, tmp_path: Path) -> None:
     cell = all_of(tiny, tmp_path / "out")[0]
     finish(cell)
     (cell.folder / "notes.txt").write_text("mine")

@@ -1,6 +1,4 @@
-"""A source task is run once per seed for all variants of a comparison that name it, and counts as
-where they start.
-"""
+"""Test that variants of a comparison share one run of their source task per seed."""
 
 from __future__ import annotations
 
@@ -47,7 +45,7 @@ def file(tmp_path: Path) -> Path:
     return pair(tmp_path, variants=VARIANTS)
 
 
-def test_variants_with_the_same_source_share_its_run_and_start_alike(
+def test_variants_with_same_pretraining_task_share_one_pretraining_run(
     file: Path, tmp_path: Path
 ) -> None:
     found = build_cells(load_variants(file, ()), [4, 5], tmp_path / "out", apply_seed)
@@ -71,7 +69,9 @@ def test_variants_with_the_same_source_share_its_run_and_start_alike(
         assert describe_differences(feet[name], feet["gossip"]) == ["starts from other parameters"]
 
 
-def test_a_pretrained_source_counts_as_finished_after_its_run(tmp_path: Path) -> None:
+def test_pretraining_run_with_initial_weights_file_is_recognized_as_finished(
+    tmp_path: Path,
+) -> None:
     file, weights = pair(tmp_path), tmp_path / "weights.safetensors"
     model = build_model(ModelSpec(), 2, 0)
     tensors = model.layout.unflatten(model.to_vector())
@@ -84,12 +84,16 @@ def test_a_pretrained_source_counts_as_finished_after_its_run(tmp_path: Path) ->
     assert source.summary is not None
 
 
-def test_bounds_start_from_the_source_as_well(file: Path, tmp_path: Path) -> None:
+def test_local_and_pooled_baselines_add_no_extra_pretraining_run(
+    file: Path, tmp_path: Path
+) -> None:
     rows = add_bounds(load_variants(file, ())[:1], file)
     assert len(list_source_cells(build_cells(rows, [4], tmp_path / "out", apply_seed))) == 1
 
 
-def test_a_source_that_is_done_elsewhere_is_not_run(file: Path, tmp_path: Path) -> None:
+def test_comparison_skips_pretraining_when_source_run_folder_is_given(
+    file: Path, tmp_path: Path
+) -> None:
     row = load_variants(file, ())[0]
     assert row.scenario.source is not None
     done = replace(
@@ -101,7 +105,7 @@ def test_a_source_that_is_done_elsewhere_is_not_run(file: Path, tmp_path: Path) 
     assert list_source_cells(build_cells([done], [4], tmp_path / "out", apply_seed)) == []
 
 
-def test_keys_that_change_together_are_one_axis(file: Path) -> None:
+def test_sweep_varies_comma_joined_keys_together_as_one_axis(file: Path) -> None:
     found = expand_grid(file, (), ["rounds,training.batch=[10,1],[5,2]", "topology.twins=2,3"])
     assert [(one.scenario.rounds, one.scenario.training.batch, one.name) for one in found] == [
         (10, 1, "rounds-10_batch-1_twins-2"), (10, 1, "rounds-10_batch-1_twins-3"),
@@ -118,13 +122,13 @@ def test_keys_that_change_together_are_one_axis(file: Path) -> None:
         "rounds,=[1,2]",
     ],
 )
-def test_keys_that_change_together_need_lists_of_their_length(axis: str, file: Path) -> None:
+def test_multi_key_sweep_axis_requires_one_value_per_key(axis: str, file: Path) -> None:
     with pytest.raises(UsageError, match="E613"):
         expand_grid(file, (), [axis])
 
 
 @pytest.mark.slow
-def test_a_bad_source_is_refused_before_anything_runs(tmp_path: Path) -> None:
+def test_comparison_rejects_pretraining_on_target_data_before_running(tmp_path: Path) -> None:
     path = pair(
         tmp_path,
         stage={"data": base(tmp_path, "target")["data"]},
@@ -138,7 +142,7 @@ def test_a_bad_source_is_refused_before_anything_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_comparison_runs_the_source_first_and_once_and_goes_on_with_it(tmp_path: Path) -> None:
+def test_comparison_runs_pretraining_first_and_does_not_repeat_it(tmp_path: Path) -> None:
     path = pair(tmp_path, variants={"scratch": {"source": None}})
     order = ["compare", str(path), "--seeds", "4,", "--jobs", "2", "--out", str(tmp_path / "out")]
     first = CliRunner().invoke(app, order)
@@ -156,7 +160,7 @@ def test_a_comparison_runs_the_source_first_and_once_and_goes_on_with_it(tmp_pat
 
 
 @pytest.mark.slow
-def test_where_the_source_fails_its_cells_say_so_and_the_others_run(tmp_path: Path) -> None:
+def test_failed_pretraining_marks_dependent_comparison_runs_as_failed(tmp_path: Path) -> None:
     path = pair(
         tmp_path,
         stage={"training": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},

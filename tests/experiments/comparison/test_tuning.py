@@ -1,4 +1,4 @@
-"""Every variant gets settings of its own: the best of as many trials, on validation data."""
+"""Test hyperparameter tuning: equal trial budgets per variant, selection on validation data."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def finish(cell: RunSpec, accuracy: float, loss: float) -> None:
 
 
 @pytest.mark.slow
-def test_every_variant_has_as_many_trials_and_they_differ(file: Path) -> None:
+def test_tuning_gives_each_variant_same_number_of_distinct_trials(file: Path) -> None:
     trials = plan_trials(file)
     assert {name: len(own) for name, own in trials.items()} == {"gossip": 3, "fedavg": 3, "more": 3}
     assert [trial.variant.scenario.training.lr for trial in trials["fedavg"]] == [0.001, 0.01, 0.1]
@@ -65,7 +65,7 @@ def test_every_variant_has_as_many_trials_and_they_differ(file: Path) -> None:
     ]
 
 
-def test_the_best_on_validation_data_is_used_and_the_loss_decides_a_tie(file: Path) -> None:
+def test_tuning_picks_best_validation_score_and_breaks_ties_by_loss(file: Path) -> None:
     rows, trials = load_variants(file, ())[:1], plan_trials(file)["gossip"]
     cells = build_cells([trial.variant for trial in trials], [0], file.parent / "out", apply_seed)
     finish(cells[0], 0.7, 0.5)
@@ -82,7 +82,7 @@ def test_the_best_on_validation_data_is_used_and_the_loss_decides_a_tie(file: Pa
     assert format_trials_csv(results).splitlines()[2] == "gossip,0.01,0.7,0.4,1"
 
 
-def test_another_metric_may_choose(file: Path) -> None:
+def test_tuning_selects_by_configured_metric(file: Path) -> None:
     rows, trials = load_variants(file, ())[:1], plan_trials(file, "tune.metric=loss")["gossip"]
     cells = build_cells([trial.variant for trial in trials], [0], file.parent / "out", apply_seed)
     finish(cells[0], 0.8, 0.5)
@@ -93,14 +93,14 @@ def test_another_metric_may_choose(file: Path) -> None:
         plan_trials(file, "tune.metric=dice")
 
 
-def test_too_few_values_and_unknown_keys_are_refused(file: Path) -> None:
+def test_tuning_rejects_too_few_candidate_values_and_unknown_keys(file: Path) -> None:
     with pytest.raises(ScenarioError, match=r"E118 .*gossip.* 3 .* 4 "):
         plan_trials(file, "tune.trials=4")
     with pytest.raises(P2pftlError, match=r"training\.rate"):
         plan_trials(file, "tune.values={training.rate: [1, 2, 3]}")
 
 
-def test_a_sweep_is_tuned_where_only_the_grid_makes_a_scenario_whole(tmp_path: Path) -> None:
+def test_sweep_checks_tuning_settings_after_applying_grid_overrides(tmp_path: Path) -> None:
     file = tmp_path / "tiny.yaml"
     file.write_text((TINY + TUNE).replace("rounds: 3\n", ""), encoding="utf-8")
     options = ComparisonOptions(file, ["tune.trials=4"], axes=["rounds=1,2"], out=tmp_path / "out")
@@ -108,7 +108,7 @@ def test_a_sweep_is_tuned_where_only_the_grid_makes_a_scenario_whole(tmp_path: P
         run_comparison(options, ComparisonProgress)
 
 
-def test_settings_for_a_variant_that_does_not_exist_are_refused(file: Path, tmp_path: Path) -> None:
+def test_tuning_rejects_settings_for_unknown_variant(file: Path, tmp_path: Path) -> None:
     settings = ["tune.variants={mroe: {training.batch: [4]}}"]
     with pytest.raises(UsageError, match=r"E613 .*mroe"):
         run_comparison(ComparisonOptions(file, settings, out=tmp_path / "out"), ComparisonProgress)

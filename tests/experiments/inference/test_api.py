@@ -48,7 +48,7 @@ class Mean(WeightedMean):
     """The usual mean under another name."""
 
 
-def test_a_run_from_python_is_that_of_the_command_and_its_curves_end_in_the_summary(
+def test_python_api_run_matches_cli_run_and_its_curves_match_summary(
     pictures: Path, tmp_path: Path
 ) -> None:
     torch.set_num_threads(2)
@@ -77,7 +77,7 @@ def test_a_run_from_python_is_that_of_the_command_and_its_curves_end_in_the_summ
 
 
 @pytest.mark.slow
-def test_ctrl_c_saves_the_run_and_it_continues_to_the_same_end(
+def test_python_api_run_resumes_after_ctrl_c_with_identical_result(
     pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = train(tmp_path / "whole", describe_pictures(pictures), rounds=4)
@@ -95,7 +95,7 @@ def test_ctrl_c_saves_the_run_and_it_continues_to_the_same_end(
     assert p2pftl.run(tmp_path / "cut", quiet=True).summary["digest"] == whole.summary["digest"]
 
 
-def test_code_of_a_notebook_takes_along_what_it_names_or_says_what_it_cannot() -> None:
+def test_notebook_code_export_includes_dependencies_and_rejects_stateful_globals() -> None:
     namespace: dict[str, object] = {}
     exec(write_module({"Other": Net}), namespace)
     assert namespace["Other"](2).head.in_features == WIDTH
@@ -107,7 +107,7 @@ def test_code_of_a_notebook_takes_along_what_it_names_or_says_what_it_cannot() -
         write_module({"add_noise": add_noise})
 
 
-def test_a_bad_setting_is_named(pictures: Path, tmp_path: Path) -> None:
+def test_python_api_rejects_invalid_arguments_with_hint(pictures: Path, tmp_path: Path) -> None:
     with pytest.raises(P2pftlError, match=r"E109.* rounds"):
         train(tmp_path, describe_pictures(pictures), round=2)
     with pytest.raises(P2pftlError, match=r"E613.*classes="):
@@ -128,7 +128,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return calls
 
 
-def test_a_variant_wins_over_a_mapping_and_its_classes_and_a_setting_over_both(
+def test_run_keywords_override_variant_and_variant_overrides_scenario(
     started: list[Any], pictures: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scenario = {
@@ -144,7 +144,7 @@ def test_a_variant_wins_over_a_mapping_and_its_classes_and_a_setting_over_both(
     assert capsys.readouterr().out.startswith("note Mean")
 
 
-def test_out_may_begin_at_home_and_is_never_the_folder_of_the_scenario(
+def test_output_path_expands_tilde_and_must_not_be_scenario_folder(
     started: list[Any], tmp_path: Path
 ) -> None:
     shutil.copy(ROOT / "scenarios/quickstart-source.yaml", tmp_path)

@@ -44,7 +44,7 @@ def predict_bright_boxes(run: p2pftl.Run, folder: Path, **images: object) -> lis
     return sorted(predict_files(model, [folder], folder, "image").rows, key=lambda row: row["file"])
 
 
-def test_boxes_are_in_the_pixels_of_a_picture_as_it_is_shown(
+def test_predicted_boxes_use_pixel_coordinates_after_exif_rotation(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     pixels, exif = np.zeros((128, 256), np.uint8), Image.Exif()
@@ -58,7 +58,9 @@ def test_boxes_are_in_the_pixels_of_a_picture_as_it_is_shown(
     assert empty == {"file": str(tmp_path / "c.png"), **dict.fromkeys(BOX_COLUMNS)}
 
 
-def test_zipped_pictures_get_the_same_answers(detector: p2pftl.Run, tmp_path: Path) -> None:
+def test_detector_predicts_same_boxes_for_zipped_and_unzipped_images(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
     pixels, plain, packed = np.zeros((128, 256), np.uint8), tmp_path / "plain", tmp_path / "packed"
     pixels[20:60, 160:200] = 255
     (plain / "day").mkdir(parents=True)
@@ -73,7 +75,7 @@ def test_zipped_pictures_get_the_same_answers(detector: p2pftl.Run, tmp_path: Pa
     assert any("1 of 2" in note and "zip file" in note for note in notes.notes)
 
 
-def test_boxes_are_in_the_stored_pixels_of_a_slice_however_the_patient_lay(
+def test_predicted_boxes_use_stored_dicom_coordinates_for_any_orientation(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     hu, expected = np.full((64, 128), -1000), []
@@ -87,15 +89,13 @@ def test_boxes_are_in_the_stored_pixels_of_a_slice_however_the_patient_lay(
     assert [[row[key] for key in EDGES] for row in rows] == expected
 
 
-def test_a_detector_for_pictures_says_that_it_takes_no_dicom(
-    detector: p2pftl.Run, tmp_path: Path
-) -> None:
+def test_detector_trained_on_png_rejects_dicom_input(detector: p2pftl.Run, tmp_path: Path) -> None:
     save(make_slice(np.zeros((64, 64)), 1), tmp_path / "1.dcm")
     with pytest.raises(P2pftlError, match=r"E301.*DICOM"):
         predict_bright_boxes(detector, tmp_path)
 
 
-def test_a_model_file_with_keys_of_an_earlier_detector_is_of_another_version(
+def test_load_model_rejects_detector_with_obsolete_config_keys(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     card, tensors = read_model_file(detector.path / "models/ct-01.safetensors")
@@ -106,7 +106,7 @@ def test_a_model_file_with_keys_of_an_earlier_detector_is_of_another_version(
 
 
 @pytest.mark.slow
-def test_each_twin_of_an_encoder_takes_its_own_kind_of_files_and_names_its_own_classes(
+def test_twins_with_shared_encoder_predict_with_own_input_format_and_classes(
     pictures: Path, tmp_path: Path
 ) -> None:
     root = write_studies(tmp_path / "d", 12)

@@ -1,4 +1,4 @@
-"""Test the flag for unfamiliar input, answers by series and study, and the pages of cases."""
+"""Test out-of-distribution flags, series- and study-level predictions, and case reports."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     return train(tmp_path_factory.mktemp("run"), describe_pictures(pictures), **ALONE)
 
 
-def test_the_limit_holds_for_new_patients_although_the_images_of_one_are_alike() -> None:
+def test_ood_threshold_generalizes_to_new_patients_despite_correlated_images() -> None:
     generator, patients = np.random.default_rng(0), np.repeat(np.arange(12), 20)
     embeddings = generator.normal(size=(12, 50))[patients] + generator.normal(0, 0.01, (240, 50))
     reference = fit_reference(embeddings, patients)
@@ -48,7 +48,7 @@ def test_the_limit_holds_for_new_patients_although_the_images_of_one_are_alike()
     assert (measure_distances(reference, new + 2) > reference["limit"]).mean() > 0.95
 
 
-def test_a_patient_with_many_images_does_not_decide_the_mean() -> None:
+def test_ood_reference_mean_weights_patients_equally() -> None:
     patients = np.array([0] * 91 + [*range(1, 10)])
     reference = fit_reference(patients[:, None] ** 2.0, patients)
     assert reference is not None
@@ -56,13 +56,13 @@ def test_a_patient_with_many_images_does_not_decide_the_mean() -> None:
     assert fit_reference(np.ones((100, 3)), patients) is None
 
 
-def test_the_histogram_of_a_volume_is_that_of_the_window_without_the_air_around_it() -> None:
+def test_volume_histogram_applies_window_and_excludes_surrounding_air() -> None:
     volume = np.array([[[45, -1000, 45, 3000]]], np.int16)
     shares = compute_histogram(np.pad(volume, 3, constant_values=-1000), (40, 320)) ** 2
     assert shares[[0, 16, 31]] == pytest.approx([0.25, 0.5, 0.25])
 
 
-def test_stray_voxels_beside_the_patient_do_not_change_the_histogram() -> None:
+def test_volume_histogram_ignores_stray_voxels_outside_body() -> None:
     volume = np.pad(np.full((10, 10, 10), 45, np.int16), 5, constant_values=-1000)
     volume[0, 0, 0] = volume[-1, -1, -1] = 0
     assert compute_histogram(volume, (40, 320))[16] == 1
@@ -81,7 +81,9 @@ class TwoViews(nn.Module):
         return sum(map(self.head, views))
 
 
-def test_a_network_whose_head_runs_twice_knows_its_images(pictures: Path, tmp_path: Path) -> None:
+def test_ood_check_accepts_in_distribution_images_when_head_is_called_twice(
+    pictures: Path, tmp_path: Path
+) -> None:
     run = train(
         tmp_path / "run", describe_pictures(pictures), model=f"{__name__}:TwoViews", **ALONE
     )
@@ -89,7 +91,7 @@ def test_a_network_whose_head_runs_twice_knows_its_images(pictures: Path, tmp_pa
     assert table[UNFAMILIAR].tolist() == [False] * 8
 
 
-def test_other_images_are_flagged_with_one_warning(
+def test_predict_flags_out_of_distribution_image_with_single_warning(
     run: p2pftl.Run, pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stripes = np.tile(np.arange(48) // 4 % 2 * 255, (40, 1)).astype(np.uint8)
@@ -108,7 +110,7 @@ def test_other_images_are_flagged_with_one_warning(
     ],
     ids=["few patients", "min_patients", "privacy"],
 )
-def test_where_statistics_would_tell_of_patients_nothing_is_checked_and_predict_says_so(
+def test_ood_check_is_skipped_with_notice_for_small_cohorts_or_dp_models(
     settings: dict[str, Any], pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = train(tmp_path, describe_pictures(pictures), **settings).twin("ct-01")
@@ -118,13 +120,15 @@ def test_where_statistics_would_tell_of_patients_nothing_is_checked_and_predict_
 
 
 @pytest.mark.parametrize("change", [{"std": [1.0]}, {"limit": 0.0}, {"mean": "x"}], ids=str)
-def test_a_damaged_reference_is_refused(run: p2pftl.Run, change: dict[str, Any]) -> None:
+def test_model_card_with_invalid_ood_reference_is_rejected(
+    run: p2pftl.Run, change: dict[str, Any]
+) -> None:
     card = run.twin("ct-01").card
     with pytest.raises(P2pftlError, match=r"E502.*familiar"):
         check_card({**card, "familiar": card["familiar"] | change}, "file")
 
 
-def test_a_series_gets_the_answer_of_its_key_slices_and_the_flag_of_most(run: p2pftl.Run) -> None:
+def test_series_prediction_pools_top_slices_and_takes_majority_ood_flag(run: p2pftl.Run) -> None:
     model = load_model(run.path / "models/ct-01.safetensors")
     slices = [("a", 0.4, True), ("a", 0.4, True), ("b", 0.1, False), ("a", 0.9, False)]
     rows = [
@@ -146,7 +150,9 @@ def test_a_series_gets_the_answer_of_its_key_slices_and_the_flag_of_most(run: p2
 
 
 @pytest.mark.parametrize("change", [{"share": 0.0}, {"negative": 2}, {"offsets": [1.0]}], ids=str)
-def test_a_damaged_pooling_is_refused(run: p2pftl.Run, change: dict[str, Any]) -> None:
+def test_model_card_with_invalid_pooling_settings_is_rejected(
+    run: p2pftl.Run, change: dict[str, Any]
+) -> None:
     model = load_model(run.path / "models/ct-01.safetensors")
     card = {**model.card, "pooling": model.card["pooling"] | change}
     with pytest.raises(P2pftlError, match=r"E502.*pooling"):  # noqa: PT012
@@ -154,7 +160,7 @@ def test_a_damaged_pooling_is_refused(run: p2pftl.Run, change: dict[str, Any]) -
         check_card_for_task(card, model.task, "file")
 
 
-def test_dicom_rows_name_study_and_series_and_pictures_have_none(
+def test_predict_groups_by_study_or_series_only_for_dicom_input(
     run: p2pftl.Run, pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = write_studies(tmp_path / "d", 10)
@@ -171,7 +177,9 @@ def test_dicom_rows_name_study_and_series_and_pictures_have_none(
         run.twin("ct-01").predict(pictures, by="series")
 
 
-def test_examples_come_in_even_steps_from_all_images(run: p2pftl.Run, pictures: Path) -> None:
+def test_prediction_examples_are_sampled_evenly_from_all_images(
+    run: p2pftl.Run, pictures: Path
+) -> None:
     model = load_model(run.path / "models/ct-01.safetensors")
     found = predict_files(model, [pictures] * 3, Path(), with_examples=True)
     assert found.images == 72 > MAX_EXAMPLES
@@ -180,7 +188,9 @@ def test_examples_come_in_even_steps_from_all_images(run: p2pftl.Run, pictures: 
 
 
 @pytest.mark.slow
-def test_explain_writes_a_private_page(run: p2pftl.Run, pictures: Path, tmp_path: Path) -> None:
+def test_predict_explain_writes_saliency_report_with_owner_only_permissions(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path
+) -> None:
     files = [run.path / "models/ct-01.safetensors", *list_test_files(pictures)]
     arguments = ["predict", *map(str, files), "--explain", "--out", str(tmp_path / "a.csv")]
     assert CliRunner().invoke(app, arguments).exit_code == 0
@@ -190,7 +200,9 @@ def test_explain_writes_a_private_page(run: p2pftl.Run, pictures: Path, tmp_path
 
 
 @pytest.mark.slow
-def test_the_cases_of_a_run_have_its_errors_and_go_with_it(run: p2pftl.Run, tmp_path: Path) -> None:
+def test_case_report_lists_misclassified_images_first_and_is_deleted_on_rerun(
+    run: p2pftl.Run, tmp_path: Path
+) -> None:
     copy = shutil.copytree(run.path, tmp_path / "run")
     page = copy / "cases.html"
     assert not page.exists()

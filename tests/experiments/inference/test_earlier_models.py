@@ -1,4 +1,4 @@
-"""The code of a saved model may import what version 0.2.0 had; its hash forbids a correction."""
+"""Test that the code in models saved by version 0.2.0 can still use its old import paths."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from p2pftl.tasks.network_task import NetworkTask
 """
 
 
-def test_model_with_the_own_task_of_0_2_0_predicts(tmp_path: Path) -> None:
+def test_version_0_2_0_model_with_custom_task_still_predicts(tmp_path: Path) -> None:
     source = (ROOT / "examples/own_task.py").read_text()
     old = source.replace(IMPORTS, IMPORTS_OF_0_2_0).encode()
     (tmp_path / "own_task.py").write_bytes(old)
@@ -56,7 +56,7 @@ def test_model_with_the_own_task_of_0_2_0_predicts(tmp_path: Path) -> None:
         ("from p2pftl.policies import Batch", "Batch", "Batch"),
     ],
 )
-def test_model_code_finds_moved_names_also_in_a_later_call(
+def test_saved_model_code_resolves_legacy_imports_inside_functions(
     statement: str, expression: str, name: str
 ) -> None:
     source = f"def find():\n    {statement}\n    return {expression}\n".encode()
@@ -64,7 +64,7 @@ def test_model_code_finds_moved_names_also_in_a_later_call(
     assert module.find() is getattr(policies, name)
 
 
-def test_model_code_that_needs_a_removed_name_gets_its_line() -> None:
+def test_saved_model_code_importing_removed_name_raises_with_line_number() -> None:
     source = b"import os, sys\n\nfrom p2pftl.strategies.server.ifca import Ifca\n"
     with pytest.raises(P2pftlError, match=rf"{codes.USER_CODE_NOT_LOADED}.*old\.py:3"):
         import_policy_file(PolicyFile("old.py", source, is_of_model=True))

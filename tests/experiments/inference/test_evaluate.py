@@ -1,4 +1,4 @@
-"""Test `p2pftl evaluate` against the figures of the run that made the model."""
+"""Test `p2pftl evaluate` against the metrics of the run that trained the model."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     return train(tmp_path_factory.mktemp("run"), data, topology=ALONE, evaluate=rule)
 
 
-def test_classifier_has_the_figures_of_its_run_however_the_data_are_given(
+def test_evaluate_reproduces_classifier_metrics_for_every_data_input_form(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:
     folders = copy_test_files(pictures, tmp_path / "new", clear="Clear", lesion="LESION")
@@ -71,7 +71,7 @@ def test_classifier_has_the_figures_of_its_run_however_the_data_are_given(
         assert_same_classifier(evaluate(run, path, tmp_path), run)
 
 
-def test_data_of_one_class_have_a_sensitivity_and_no_auroc(
+def test_evaluate_on_single_class_data_reports_sensitivity_but_no_auroc(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:
     shutil.copytree(pictures / "lesion", tmp_path / "d")
@@ -81,7 +81,9 @@ def test_data_of_one_class_have_a_sensitivity_and_no_auroc(
     assert scores["sensitivity"]
 
 
-def test_data_that_do_not_fit_are_refused(run: p2pftl.Run, pictures: Path, tmp_path: Path) -> None:
+def test_evaluate_rejects_incompatible_data_and_existing_output(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path
+) -> None:
     copy_test_files(pictures, tmp_path / "renamed", clear="clear", lesion="tumour")
     write_studies(tmp_path / "dicom", 2)
     cases = {"renamed": "E333", "renamed/clear": "E333", "dicom": "E346", "nothing": "E301"}
@@ -93,7 +95,9 @@ def test_data_that_do_not_fit_are_refused(run: p2pftl.Run, pictures: Path, tmp_p
     assert "E601" in invoke(run, pictures, tmp_path).output
 
 
-def test_crop_covariates_and_subgroups_are_as_in_the_run(pictures: Path, tmp_path: Path) -> None:
+def test_evaluate_reproduces_run_metrics_with_crop_covariates_and_subgroups(
+    pictures: Path, tmp_path: Path
+) -> None:
     model = {"use": "compact", "crop": 0.5, "covariates": {"mm": {"range": [100, 124]}}}
     settings = {"model": model, "evaluate": {"subgroups": ["late"]}, "method": "gossip_lda"}
     run = train(tmp_path / "run", describe_pictures(pictures), topology=ALONE, **settings)
@@ -116,7 +120,9 @@ def write_studies(root: Path, count: int) -> Path:
     return root / "labels.csv"
 
 
-def test_studies_are_pooled_as_in_their_run_and_no_patient_is_named(tmp_path: Path) -> None:
+def test_evaluate_reproduces_study_level_metrics_without_leaking_patient_ids(
+    tmp_path: Path,
+) -> None:
     table = write_studies(tmp_path / "d", 16)
     data = {"use": "dicom", "path": table.parent, "manifest": table, "window": [0, 700], "size": 32}
     task = {"use": "classification", "key_slices": 0.5}
@@ -131,7 +137,7 @@ TASKS = ("multilabel", "regression", "segmentation", "detection")
 
 
 @pytest.mark.parametrize("task", keep_fast(TASKS, *TASKS[:2]))
-def test_other_tasks_have_the_scores_of_their_run(
+def test_evaluate_reproduces_run_metrics_for_each_task_type(
     task: str, pictures: Path, tmp_path: Path
 ) -> None:
     run = train(tmp_path / "run", **describe_task(task, pictures, tmp_path))
@@ -146,7 +152,7 @@ def test_other_tasks_have_the_scores_of_their_run(
         assert low is None or low <= value <= high
 
 
-def test_task_with_only_a_score_gets_the_same_interval(
+def test_evaluate_fallback_interval_matches_task_specific_interval(
     pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = train(tmp_path / "run", **describe_task("regression", pictures, tmp_path))
@@ -157,14 +163,16 @@ def test_task_with_only_a_score_gets_the_same_interval(
 
 
 @pytest.mark.slow
-def test_encoder_with_a_head_is_a_classifier(pictures: Path, tmp_path: Path) -> None:
+def test_evaluate_scores_shared_encoder_with_local_head_as_classifier(
+    pictures: Path, tmp_path: Path
+) -> None:
     run = train(tmp_path / "run", **describe_task("universal", pictures, tmp_path))
     found = evaluate(run, pictures, tmp_path)["classifier"]
     assert found["confusion"] == run.summary["twins"]["ct-02"]["test"]["confusion"]
 
 
 @pytest.mark.slow
-def test_structures_are_matched_by_name_and_sites_are_subgroups(tmp_path: Path) -> None:
+def test_evaluate_matches_structures_by_name_and_reports_dice_per_site(tmp_path: Path) -> None:
     lines = ["image,mask,site,split"]
     for k in range(8):
         hu, mask = make_volume(k)
@@ -185,7 +193,7 @@ def test_structures_are_matched_by_name_and_sites_are_subgroups(tmp_path: Path) 
     assert (sites["a"]["dice"][0] + sites["b"]["dice"][0]) / 2 == pytest.approx(expected[0], 1e-3)
 
 
-def test_jackknife_of_a_mean_is_the_t_interval_over_patients_not_images() -> None:
+def test_jackknife_interval_of_mean_equals_patient_level_t_interval() -> None:
     values, patients = np.random.default_rng(0).normal(size=12), np.repeat(np.arange(12), 5)
     found = estimate_by_jackknife(lambda kept: {"": values[patients][kept].mean()}, patients)[""]
     assert found is not None

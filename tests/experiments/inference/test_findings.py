@@ -57,7 +57,7 @@ def read_regions(report: Dataset, series: Sequence[Dataset]) -> np.ndarray:
 
 
 @pytest.mark.parametrize("on_side", [False, True])
-def test_findings_have_the_position_and_diameter_of_the_planted_spheres(
+def test_3d_detections_match_position_and_diameter_of_synthetic_spheres(
     model: TrainedModel, tmp_path: Path, on_side: bool
 ) -> None:
     series = scan_spheres(1, PLANTED)
@@ -78,7 +78,7 @@ def test_findings_have_the_position_and_diameter_of_the_planted_spheres(
     assert (tmp_path / "page.html").read_text().count('class="found"') == 11
 
 
-def test_boxes_of_slices_without_a_position_are_not_joined(
+def test_detections_are_not_merged_across_slices_without_position(
     model: TrainedModel, tmp_path: Path
 ) -> None:
     for data in (series := scan_spheres(1, PLANTED[:1])):
@@ -88,7 +88,7 @@ def test_boxes_of_slices_without_a_position_are_not_joined(
 
 
 @pytest.mark.parametrize("spheres", [PLANTED, ()])
-def test_the_sr_has_a_region_for_each_finding_and_the_mark_of_a_quarantine(
+def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
     model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spheres: tuple
 ) -> None:
     monkeypatch.setattr(compose, "load_serving", lambda *_: model)
@@ -100,7 +100,7 @@ def test_the_sr_has_a_region_for_each_finding_and_the_mark_of_a_quarantine(
     assert len(report.get_evidence()) == len(series)
 
 
-def test_the_page_tells_hits_from_misses_and_false_positives(
+def test_detection_report_distinguishes_hits_misses_and_false_positives(
     model: TrainedModel, tmp_path: Path
 ) -> None:
     source = DicomBoxes(**write_annotated(tmp_path, 4), size=64)
@@ -111,7 +111,7 @@ def test_the_page_tells_hits_from_misses_and_false_positives(
     assert outcomes == [["hit"], ["false positive", "miss"]]
 
 
-def test_the_page_of_a_run_draws_its_test_findings(detector: p2pftl.Run) -> None:
+def test_detection_case_report_draws_all_test_lesions(detector: p2pftl.Run) -> None:
     page = write_run_cases(detector.path, pytest.fail).read_text()
     drawn = page.count('class="hit"') + page.count('class="miss"')
     assert drawn >= detector.summary["evaluation"]["detector"]["all"]["findings"] > 0
@@ -121,7 +121,7 @@ def test_the_page_of_a_run_draws_its_test_findings(detector: p2pftl.Run) -> None
     ("heights", "slices", "has_gaps"),
     [((0, 1, 2), [3], False), ((0, 10, 20), [3], True), ((0, 1, 40), [1, 2], True)],
 )
-def test_a_gap_between_slices_is_noted_and_splits_only_findings_smaller_than_it(
+def test_slice_gap_warns_and_splits_only_detections_smaller_than_gap(
     model: TrainedModel, tmp_path: Path, heights: tuple, slices: list, has_gaps: bool
 ) -> None:
     for data, z in zip(series := scan_spheres(1, PLANTED[:1], 3), heights, strict=True):
@@ -133,7 +133,7 @@ def test_a_gap_between_slices_is_noted_and_splits_only_findings_smaller_than_it(
 
 
 @pytest.mark.parametrize("on_side", [False, True])
-def test_findings_are_measured_in_mm_where_pixels_are_not_square(
+def test_detection_position_and_diameter_are_correct_for_non_square_pixels(
     model: TrainedModel, tmp_path: Path, on_side: bool
 ) -> None:
     for data in (series := scan_spheres(1, PLANTED[:1], 3)):

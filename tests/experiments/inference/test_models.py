@@ -59,7 +59,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     ids=str,
 )
 @pytest.mark.slow_after_first
-def test_predictions_from_files_have_the_loss_that_the_run_scored(
+def test_saved_model_predictions_reproduce_test_loss_of_run(
     pictures: Path, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
     run = train(tmp_path, describe_pictures(pictures), **settings)
@@ -68,14 +68,16 @@ def test_predictions_from_files_have_the_loss_that_the_run_scored(
     assert loss == pytest.approx(run.summary["twins"]["ct-01"]["test"]["loss"], rel=1e-3)
 
 
-def test_an_estimate_comes_in_the_unit_of_the_table(pictures: Path, tmp_path: Path) -> None:
+def test_regression_predictions_are_in_original_target_units(
+    pictures: Path, tmp_path: Path
+) -> None:
     run = train(tmp_path, describe_pictures(pictures, targets=["mm"]), task="regression")
     estimates = run.twin("ct-02").predict(*list_test_files(pictures))["mm"]
     error = np.abs(estimates - np.arange(100, 108)).mean()
     assert error == pytest.approx(run.summary["twins"]["ct-02"]["test"]["mae"], abs=1e-3)
 
 
-def test_dicom_gets_the_window_of_the_training_and_scouts_are_counted(
+def test_dicom_prediction_uses_training_window_and_reports_skipped_scouts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = write_studies(tmp_path / "d", 10)
@@ -90,7 +92,7 @@ def test_dicom_gets_the_window_of_the_training_and_scouts_are_counted(
     assert "scouts" in capsys.readouterr().out
 
 
-def test_whole_volumes_get_the_box_of_the_training(tmp_path: Path) -> None:
+def test_volume_prediction_uses_same_preprocessing_as_training(tmp_path: Path) -> None:
     pytest.importorskip("nibabel")
     lines = ["file,a,b,split"]
     for k in range(10):
@@ -107,7 +109,7 @@ def test_whole_volumes_get_the_box_of_the_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_volumes_are_compared_with_those_of_the_training_and_never_cached(
+def test_predict_skips_volumes_with_wrong_intensity_scale_and_writes_no_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for k in range(8):
@@ -129,7 +131,7 @@ def test_volumes_are_compared_with_those_of_the_training_and_never_cached(
     assert not (tmp_path / "empty").exists()
 
 
-def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path) -> None:
+def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> None:
     highdicom, nibabel = pytest.importorskip("highdicom"), pytest.importorskip("nibabel")
     for seed in range(6):
         hu, mask = make_volume(seed)
@@ -173,7 +175,7 @@ def test_masks_lie_on_the_voxels_of_their_volume_in_both_formats(tmp_path: Path)
     ["squeezenet1_1", "mobilenet_v3_small", pytest.param("resnet18", marks=pytest.mark.slow)],
 )
 @pytest.mark.slow_after_first
-def test_a_network_of_torchvisions_name_answers_the_same_there(
+def test_saved_weights_give_same_outputs_in_stock_torchvision_model(
     pictures: Path, tmp_path: Path, backbone: str
 ) -> None:
     twin = train(
@@ -190,7 +192,7 @@ def test_a_network_of_torchvisions_name_answers_the_same_there(
 
 
 @pytest.mark.slow
-def test_the_recipe_of_the_page_works_in_a_process_without_p2pftl(
+def test_documented_inference_snippet_works_without_p2pftl_installed(
     pictures: Path, tmp_path: Path
 ) -> None:
     data = describe_pictures(pictures)
@@ -211,7 +213,7 @@ def test_the_recipe_of_the_page_works_in_a_process_without_p2pftl(
 @pytest.mark.parametrize(
     "format", ["torch", "torchscript", pytest.param("onnx", marks=pytest.mark.slow)]
 )
-def test_an_exported_file_answers_the_same_and_names_its_classes(
+def test_exported_model_matches_original_outputs_and_includes_class_names(
     run: p2pftl.Run, tmp_path: Path, format: str
 ) -> None:
     arguments = ["export", str(run.path), "--format", format, "--twin", "ct-02", "--out", tmp_path]
@@ -241,9 +243,7 @@ class Moody(torch.nn.Module):
         return self.head(images.flatten(1)) * (1 if len(images) == 2 else 2)
 
 
-def test_an_export_that_would_answer_otherwise_is_not_written(
-    pictures: Path, tmp_path: Path
-) -> None:
+def test_export_writes_no_file_when_traced_outputs_differ(pictures: Path, tmp_path: Path) -> None:
     run = train(tmp_path, describe_pictures(pictures), classes={"Moody": Moody}, model="Moody")
     with pytest.raises(P2pftlError, match=r"E620.*would answer otherwise"):
         run.twin("ct-01").export("torchscript")
@@ -255,7 +255,7 @@ def test_an_export_that_would_answer_otherwise_is_not_written(
         p2pftl.load_model(alone)
 
 
-def test_the_command_writes_a_table_and_overwrites_nothing_unasked(
+def test_predict_command_writes_csv_and_overwrites_only_with_force(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:
     model, table = run.path / "models/best/ct-01.safetensors", tmp_path / "answers.csv"
@@ -273,7 +273,7 @@ def test_the_command_writes_a_table_and_overwrites_nothing_unasked(
     assert [file.name for file in masks.iterdir()] == ["mine.dcm"]
 
 
-def test_pictures_in_a_zip_file_get_the_answers_of_their_folder(
+def test_classifier_predicts_same_for_zipped_and_unzipped_images(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:
     model, packed = run.twin("ct-01"), shutil.make_archive(str(tmp_path / "a"), "zip", pictures)
@@ -281,7 +281,7 @@ def test_pictures_in_a_zip_file_get_the_answers_of_their_folder(
         assert model.predict(place)["p(clear)"].equals(model.predict(pictures)["p(clear)"])
 
 
-def test_a_bad_model_or_input_gets_one_error(
+def test_inference_api_rejects_corrupt_model_unknown_twin_and_wrong_input(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:
     content = (run.path / "models/ct-01.safetensors").read_bytes()
@@ -305,7 +305,7 @@ def forge_card(run: p2pftl.Run, file: Path, **changes: Any) -> Path:
     return file
 
 
-def test_a_damaged_card_gets_one_error(run: p2pftl.Run, tmp_path: Path) -> None:
+def test_load_model_rejects_malformed_model_card(run: p2pftl.Run, tmp_path: Path) -> None:
     images = run.twin("ct-01").card["input"]
     damages = [{"size": "32"}, {"size": None}, {"size": 10**6}, {"unit": "HU"}, {"slices": 4}]
     for changes in [
@@ -317,7 +317,7 @@ def test_a_damaged_card_gets_one_error(run: p2pftl.Run, tmp_path: Path) -> None:
             p2pftl.load_model(forge_card(run, tmp_path / "m", **changes))
 
 
-def test_a_card_runs_no_code_unannounced(
+def test_load_model_requires_trust_or_prints_notice_before_running_custom_code(
     run: p2pftl.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     hostile = {"use": "numpy.testing:runstring", "astr": "print('ran')", "dict": {}}
@@ -338,7 +338,9 @@ def make_frozen_body(classes: int) -> torch.nn.Module:
     return torch.nn.Sequential(torch.nn.Flatten(), body, torch.nn.Linear(4, classes))
 
 
-def test_a_frozen_pretrained_body_leaves_with_the_model(pictures: Path, tmp_path: Path) -> None:
+def test_saved_model_includes_frozen_pretrained_backbone_weights(
+    pictures: Path, tmp_path: Path
+) -> None:
     weights, files = tmp_path / "w.safetensors", list_test_files(pictures)
     save_file({k: 5 * v for k, v in make_frozen_body(2).state_dict().items()}, weights)
     settings = {"classes": {"Net": make_frozen_body}, "model": {"use": "Net", "weights": weights}}
@@ -348,7 +350,7 @@ def test_a_frozen_pretrained_body_leaves_with_the_model(pictures: Path, tmp_path
     assert loss == pytest.approx(run.summary["twins"]["ct-01"]["test"]["loss"], rel=1e-3)
 
 
-def test_a_deep_picture_that_turns_black_is_noted(
+def test_predict_warns_about_low_contrast_16_bit_image(
     run: p2pftl.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     Image.fromarray(np.arange(1600, dtype=np.uint16).reshape(40, 40)).save(tmp_path / "deep.png")

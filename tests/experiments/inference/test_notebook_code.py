@@ -33,7 +33,7 @@ def run_cell(monkeypatch: pytest.MonkeyPatch) -> RunCell:
     return run
 
 
-def test_a_class_without_methods_is_its_last_definition(run_cell: RunCell) -> None:
+def test_notebook_code_export_uses_latest_definition_of_dataclass(run_cell: RunCell) -> None:
     run_cell("from dataclasses import dataclass")
     for k in (1, 2):
         cells = run_cell(f"@dataclass(frozen=True)\nclass Policy:\n    k: int = {k}")
@@ -41,13 +41,13 @@ def test_a_class_without_methods_is_its_last_definition(run_cell: RunCell) -> No
     assert PolicyFile("notebook.py", source.encode()).import_module().Policy().k == 2
 
 
-def test_two_classes_of_one_name_are_not_taken_for_one(run_cell: RunCell) -> None:
+def test_notebook_code_export_rejects_two_classes_with_same_name(run_cell: RunCell) -> None:
     old, new = (run_cell(f"class Net:\n    def width(self): return {k}")["Net"] for k in (1, 2))
     with pytest.raises(P2pftlError, match="called Net"):
         write_module({"Old": old, "New": new})
 
 
-def test_submodules_and_postponed_annotations_go_along(run_cell: RunCell) -> None:
+def test_notebook_code_export_keeps_submodule_and_future_imports(run_cell: RunCell) -> None:
     run_cell("from __future__ import annotations\nimport PIL.ImageOps")
     cells = run_cell("class Net:\n    def flip(self) -> Net: return PIL.ImageOps.flip(self)")
     source = write_module({"Net": cells["Net"]})

@@ -1,4 +1,4 @@
-"""Test the flag for unfamiliar input on real images."""
+"""Test the out-of-distribution flag on real images."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BACKBONE = "timm/resnet18.a1_in1k"
 
 
 @pytest.mark.slow
-def test_hands_are_flagged_and_held_out_ct_is_not(real_data: Path, tmp_path: Path) -> None:
+def test_ood_check_flags_hand_xrays_but_not_held_out_ct(real_data: Path, tmp_path: Path) -> None:
     require_hub_model(BACKBONE)
     manifest = real_data / "sars_cov2_ct" / "manifest.csv"
     scenario = {
@@ -44,7 +44,9 @@ def test_hands_are_flagged_and_held_out_ct_is_not(real_data: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_an_abdomen_is_flagged_and_held_out_heads_are_not(real_data: Path, tmp_path: Path) -> None:
+def test_ood_check_flags_abdomen_ct_but_not_held_out_head_ct(
+    real_data: Path, tmp_path: Path
+) -> None:
     heads = sorted((real_data / "volumes" / "openkbp" / "ct").iterdir())
     rows = [f"ct/{file.name},mask/{file.name},{file.name}" for file in heads[:40]]
     (tmp_path / "heads.csv").write_text("\n".join(["image,mask,patient", *rows]))

@@ -50,7 +50,7 @@ def forge_model(file: Path, out: Path, factor: float = 1.0, **changes: Any) -> P
     return out
 
 
-def test_last_and_best_models_name_their_run_and_answer_as_there(run: p2pftl.Run) -> None:
+def test_last_and_best_models_record_run_digest_and_pass_output_check(run: p2pftl.Run) -> None:
     models = [run.twin(name, best=best) for name in run.twins for best in (False, True)]
     assert {model.card["run_digest"] for model in models} == {run.summary["digest"]}
     assert all("probe images are those" in repr(model) for model in models)
@@ -58,7 +58,7 @@ def test_last_and_best_models_name_their_run_and_answer_as_there(run: p2pftl.Run
     assert models[0].card["answers"] == models[1].card["answers"]
 
 
-def test_an_earlier_best_model_has_answers_of_its_own(
+def test_best_model_from_earlier_round_stores_its_own_reference_outputs(
     pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pftl.core.metrics.Metric.is_significantly_worse", lambda *_: True)
@@ -66,7 +66,7 @@ def test_an_earlier_best_model_has_answers_of_its_own(
     assert run.twin("ct-01").card["answers"] != run.twin("ct-01", best=True).card["answers"]
 
 
-def test_changed_parameters_fail_although_their_digest_is_right(
+def test_load_model_detects_modified_weights_despite_valid_checksum(
     run: p2pftl.Run, tmp_path: Path
 ) -> None:
     file = run.path / "models/ct-01.safetensors"
@@ -76,7 +76,7 @@ def test_changed_parameters_fail_although_their_digest_is_right(
             p2pftl.load_model(forge_model(file, tmp_path / "m", **changes))
 
 
-def test_a_network_that_is_rebuilt_wrongly_fails(
+def test_load_model_detects_changed_input_normalization(
     run: p2pftl.Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -86,7 +86,7 @@ def test_a_network_that_is_rebuilt_wrongly_fails(
         run.twin("ct-01")
 
 
-def test_an_export_is_compared_with_the_run_and_not_with_its_own_network(
+def test_export_is_verified_against_outputs_recorded_during_training(
     run: p2pftl.Run, tmp_path: Path
 ) -> None:
     twin = run.twin("ct-01")
@@ -106,18 +106,18 @@ class Sampling(nn.Module):
         return self.head(nn.functional.dropout(images.flatten(1), training=True))
 
 
-def test_a_random_network_loads_and_is_called_unchecked(pictures: Path, tmp_path: Path) -> None:
+def test_stochastic_model_loads_with_output_check_skipped(pictures: Path, tmp_path: Path) -> None:
     run = train(tmp_path, describe_pictures(pictures), classes={"Net": Sampling}, model="Net")
     assert run.twin("ct-01").check.startswith("not checked")
 
 
-def test_a_folder_that_cannot_be_written_is_named(run: p2pftl.Run, tmp_path: Path) -> None:
+def test_export_error_names_unwritable_output_folder(run: p2pftl.Run, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(P2pftlError, match=r"E510.*file/below"):
         run.twin("ct-01").export("torchscript", tmp_path / "file/below")
 
 
-def test_a_foreign_or_broken_summary_gets_one_error_whose_cure_works(
+def test_corrupt_run_summary_raises_and_is_repaired_by_resume(
     run: p2pftl.Run, tmp_path: Path
 ) -> None:
     folder = shutil.copytree(run.path, tmp_path / "copy")
@@ -130,7 +130,7 @@ def test_a_foreign_or_broken_summary_gets_one_error_whose_cure_works(
     assert p2pftl.run(folder, quiet=True).summary["digest"] == run.summary["digest"]
 
 
-def test_a_detector_with_other_anchors_or_weights_fails(
+def test_load_model_rejects_detector_with_changed_anchors_or_weights(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     file, task = detector.path / "models/ct-01.safetensors", detector.twin("ct-01").card["task"]
@@ -143,7 +143,7 @@ def test_a_detector_with_other_anchors_or_weights_fails(
 
 
 @pytest.mark.parametrize("count", [0, 1, 2])
-def test_the_padding_of_a_detector_with_few_boxes_hides_no_difference(count: int) -> None:
+def test_detector_output_check_detects_changed_boxes_despite_zero_padding(count: int) -> None:
     task, data = Detection(), DataShape(("nothing", "spot"), 64)
     table = torch.zeros(3, 100, 6)
     table[:, :count] = torch.tensor([8, 8, 24, 24, 0.9, 1])
@@ -224,7 +224,7 @@ SCORES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", SCORES)
-def test_every_exported_file_has_the_test_score_of_its_run(
+def test_every_export_format_reproduces_test_score_of_run(
     task: str, pictures: Path, tmp_path: Path
 ) -> None:
     run = train(tmp_path / "run", **describe_task(task, pictures, tmp_path))

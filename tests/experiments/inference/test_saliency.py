@@ -61,7 +61,7 @@ def count_hits(network: nn.Module) -> int:
     ],
     ids=str,
 )
-def test_the_map_lies_on_a_planted_signal(
+def test_grad_cam_highlights_class_discriminative_region(
     backbone: str, settings: dict[str, Any], tmp_path: Path
 ) -> None:
     folder = tmp_path / "model"
@@ -73,7 +73,7 @@ def test_the_map_lies_on_a_planted_signal(
     assert count_hits(build_model(spec, 2, 0, CPU_FP32).to_module()) >= 6  # 2 by chance
 
 
-def test_a_network_without_a_grid_of_features_gets_an_error() -> None:
+def test_grad_cam_rejects_network_without_spatial_feature_map() -> None:
     network = nn.Sequential(nn.Identity(), nn.Flatten(), nn.Linear(SIDE * SIDE, 2))
     with pytest.raises(UsageError, match="E620"):
         GradCam(network, torch.zeros(1, 1, SIDE, SIDE))

@@ -70,7 +70,7 @@ def merged(**weights: float) -> events.Event:
     return events.Merged(t=20.0, twin="a", round=4, weights=HONEST | weights, staleness=0.0)
 
 
-def test_an_unscripted_suspect_puts_the_result_in_doubt() -> None:
+def test_suspected_attacker_degrades_run_unless_attack_was_scripted() -> None:
     history = [filtered(0), filtered(1, by="b"), filtered(2)]
     (reason,) = check(history)
     assert re.fullmatch("x .*a, b .*3 .*huge", reason)
@@ -78,13 +78,13 @@ def test_an_unscripted_suspect_puts_the_result_in_doubt() -> None:
     assert check([*history, refused("E420")], SCRIPT) == []
 
 
-def test_two_odd_rounds_and_bad_links_make_no_suspect() -> None:
+def test_two_filtered_rounds_or_link_errors_do_not_flag_peer_as_attacker() -> None:
     assert check([filtered(round, by) for round in (0, 1) for by in "abcd"]) == []
     assert check([refused(code) for code in ("E401", "E406", "E407", "E409")] * 5) == []
 
 
 @pytest.mark.parametrize(("reason", "is_suspected"), [(OUTLYING, False), (OPPOSED, True)])
-def test_models_that_are_merely_unlike_the_others_make_no_suspect(
+def test_opposing_updates_flag_attacker_but_mere_outliers_do_not(
     reason: str, is_suspected: bool
 ) -> None:
     history = [
@@ -95,14 +95,14 @@ def test_models_that_are_merely_unlike_the_others_make_no_suspect(
 
 
 @pytest.mark.slow
-def test_honest_heads_of_twins_with_mostly_one_class_make_no_suspect(tmp_path: Path) -> None:
+def test_honest_twins_with_label_skew_are_not_flagged_as_attackers(tmp_path: Path) -> None:
     skewed = Path(__file__).with_name("label_skew") / "scenario.yaml"
     summary = p2pftl.run(skewed, out=tmp_path / "run", quiet=True).summary
     assert summary["refusals"]
     assert summary["status"] == "done"
 
 
-def test_scripted_lies_count_if_they_were_merged_beyond_what_the_rule_stands() -> None:
+def test_run_is_degraded_when_merged_attackers_exceed_aggregator_tolerance() -> None:
     attacks = [*sent_by_attackers(12.0), merged(x=0.1, y=0.1)]
     assert re.match("a merged 2 .* x, y,", check(attacks, SCRIPT)[0])
     assert check(attacks, SCRIPT, TrimmedMean(attackers=1))
@@ -111,20 +111,20 @@ def test_scripted_lies_count_if_they_were_merged_beyond_what_the_rule_stands() -
     assert check([*sent_by_attackers(9.0), merged(x=0.1, y=0.1)], SCRIPT) == []  # before the attack
 
 
-def test_a_attacker_that_was_screened_uses_up_what_the_rule_stands() -> None:
+def test_filtered_attacker_counts_against_trimmed_mean_tolerance() -> None:
     history = [*sent_by_attackers(12.0), filtered(4), merged(y=0.1)]
     assert check(history, SCRIPT, TrimmedMean(attackers=1))
     assert check(history, SCRIPT, TrimmedMean(attackers=2)) == []
 
 
-def test_lies_in_the_cloud_count_too() -> None:
+def test_poisoned_update_merged_by_server_degrades_run_unless_median_is_used() -> None:
     merge = events.CloudMerged(t=20.0, twin="cloud", round=4, twins=(*HONEST, "x"), samples=5)
     history = [*sent_by_attackers(12.0, "cloud"), merge]
     assert re.match("cloud merged 1 .* x,", check(history, SCRIPT, None)[0])
     assert check(history, SCRIPT, CoordinateMedian()) == []
 
 
-def test_the_live_view_marks_a_suspect_and_says_each_reason_once() -> None:
+def test_live_display_marks_suspected_attacker_and_shows_reason_once() -> None:
     console = Console(file=io.StringIO(), width=120, height=30, record=True)
     display = LiveDisplay(console)
     display(events.TrainingStarted(t=0.0, twin="x", round=0, until=1.0))
@@ -137,7 +137,7 @@ def test_the_live_view_marks_a_suspect_and_says_each_reason_once() -> None:
 
 
 @pytest.mark.parametrize("width", [60, 80])
-def test_a_narrow_live_view_still_says_why(width: int) -> None:
+def test_narrow_live_display_still_shows_update_rejection_reason(width: int) -> None:
     console = Console(file=io.StringIO(), width=width, height=24, record=True)
     display = LiveDisplay(console)
     display(events.TrainingStarted(t=0.0, twin="x", round=0, until=1.0))
@@ -147,7 +147,7 @@ def test_a_narrow_live_view_still_says_why(width: int) -> None:
     assert "because: huge" in " ".join(console.export_text().split())
 
 
-def test_late_messages_are_told_apart_from_lies() -> None:
+def test_rejected_message_summary_says_late_only_when_all_were_late() -> None:
     state = RunState()
     state.feed(refused("E409"))
     assert state.describe_refused_messages() == "1 refused as late"
@@ -172,7 +172,7 @@ def run_attack(out: Path, **settings: Any) -> p2pftl.Run:
     ids=["gossip", "krum", "cloud"],
 )
 @pytest.mark.slow_after_first
-def test_the_default_names_the_attackers_and_the_others_learn(
+def test_default_update_filter_identifies_attackers_and_training_succeeds(
     tmp_path: Path, exchange: dict[str, Any]
 ) -> None:
     run = run_attack(tmp_path / "run", **exchange)
@@ -187,7 +187,7 @@ def test_the_default_names_the_attackers_and_the_others_learn(
     assert ": weights " in page
 
 
-def test_without_the_update_filter_all_are_ruined_and_the_run_says_so(tmp_path: Path) -> None:
+def test_attack_without_update_filter_destroys_accuracy_and_degrades_run(tmp_path: Path) -> None:
     summary = run_attack(tmp_path / "run", update_filter=False).summary
     assert summary["mean"]["accuracy"] < 0.35
     assert summary["status"] == "degraded"
@@ -199,7 +199,9 @@ def test_without_the_update_filter_all_are_ruined_and_the_run_says_so(tmp_path: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "code"), [(2, 0), (10, 3)])
-def test_a_run_that_stays_at_chance_says_so(tmp_path: Path, rounds: int, code: int) -> None:
+def test_chance_level_accuracy_warns_and_degrades_only_longer_runs(
+    tmp_path: Path, rounds: int, code: int
+) -> None:
     settings = ["attacks=[]", "training.lr=1e-9", "training.steps=1", f"rounds={rounds}"]
     settings += ["topology={use: complete, twins: 2}", "aggregator=weighted_mean"]
     settings += ["data.images=400", "data.validation=0.4", "evaluate.every=10"]
@@ -211,7 +213,7 @@ def test_a_run_that_stays_at_chance_says_so(tmp_path: Path, rounds: int, code: i
 
 
 @pytest.mark.slow
-def test_the_update_filter_changes_nothing_for_honest_twins_with_one_class_each(
+def test_update_filter_has_no_effect_on_honest_single_class_twins(
     tmp_path: Path,
 ) -> None:
     skewed = {"attacks": [], "data": {"images": 480, "split": "one_class"}}
@@ -224,7 +226,7 @@ def test_the_update_filter_changes_nothing_for_honest_twins_with_one_class_each(
     assert len(digests) == 1
 
 
-def test_small_attacks_pass_the_update_filter_and_put_the_result_in_doubt(tmp_path: Path) -> None:
+def test_label_flip_attack_evades_update_filter_and_degrades_run(tmp_path: Path) -> None:
     summary = run_attack(
         tmp_path / "run", attacks=[{"use": "label_flip", "twins": ATTACKERS}]
     ).summary
@@ -232,7 +234,9 @@ def test_small_attacks_pass_the_update_filter_and_put_the_result_in_doubt(tmp_pa
 
 
 @pytest.mark.slow
-def test_false_rounds_of_more_twins_than_witnesses_put_the_result_in_doubt(tmp_path: Path) -> None:
+def test_forged_round_numbers_cause_skips_only_when_attackers_exceed_tolerance(
+    tmp_path: Path,
+) -> None:
     attacks = [{"use": "FalseRound", "twins": ATTACKERS[:2], "ahead": 3}]
     small = {"attacks": attacks, "data": {"images": 180, "split": "iid"}}
     small["classes"] = {"FalseRound": FalseRound}
@@ -241,14 +245,14 @@ def test_false_rounds_of_more_twins_than_witnesses_put_the_result_in_doubt(tmp_p
         assert ("skipped" in str(run.summary["reasons"])) == is_misled
 
 
-def test_lies_that_a_twin_distils_from_put_the_result_in_doubt(tmp_path: Path) -> None:
+def test_distilling_from_attacker_marks_run_as_degraded(tmp_path: Path) -> None:
     distil = {"knowledge": "distil", "aggregator": "keep_own", "rounds": 2}
     attacks = [{"use": "label_flip", "twins": ["ct-01"]}]
     (reason,) = run_attack(tmp_path / "run", attacks=attacks, **distil).summary["reasons"]
     assert "of ct-01" in reason
 
 
-def test_inverted_models_do_not_pass_a_cloud_with_clusters(tmp_path: Path) -> None:
+def test_clustered_aggregation_rejects_sign_flipped_updates(tmp_path: Path) -> None:
     settings = {"cloud": "clustered", "transfer": "fedper", "rounds": 2}
     attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
     summary = run_attack(tmp_path / "run", attacks=attacks, **settings).summary
@@ -256,7 +260,7 @@ def test_inverted_models_do_not_pass_a_cloud_with_clusters(tmp_path: Path) -> No
     assert (refusal["sender"], refusal["messages"], summary["status"]) == ("ct-01", 14, "done")
 
 
-def test_a_model_says_that_its_run_was_attacked(tmp_path: Path) -> None:
+def test_export_warns_that_model_comes_from_attacked_run(tmp_path: Path) -> None:
     attacks = [{"use": "backdoor", "twins": ["ct-01"]}, {"use": "sign_flip", "twins": ["ct-02"]}]
     run = run_attack(tmp_path / "run", attacks=attacks, rounds=3, models="all")
     command = ["export", str(run.path), "--twin", "ct-05", "--format", "torchscript"]
@@ -265,7 +269,7 @@ def test_a_model_says_that_its_run_was_attacked(tmp_path: Path) -> None:
     assert re.search("note suspected .*: ct-02", printed)
 
 
-def test_a_file_with_data_and_network_is_named_once() -> None:
+def test_validate_command_lists_custom_code_file_once() -> None:
     # by its path: another test may have loaded the same code from elsewhere
     said = CliRunner().invoke(app, ["validate", str(SCENARIO)]).stdout
     assert said.count(f"runs code from {SCENARIO.parent}") == 1

@@ -125,7 +125,7 @@ def play_with_stop(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
 @pytest.mark.slow
-def test_it_ends_like_a_shorter_run_wherever_it_runs(
+def test_early_stopped_run_equals_shorter_run_across_orderings_and_resumes(
     pace: Synchronous | Asynchronous, steps: int | None, shuffle: int | None, tmp_path: Path
 ) -> None:
     run = make_toy(pace)
@@ -146,7 +146,7 @@ def test_it_ends_like_a_shorter_run_wherever_it_runs(
     assert other.digest == stopped.digest
 
 
-def test_it_waits_as_many_evaluations_as_patience_says(tmp_path: Path) -> None:
+def test_early_stopping_triggers_after_patience_evaluations(tmp_path: Path) -> None:
     run = toy(rounds=ROUNDS, rate=0.2, task=Validated)
     stopped = play_with_stop(run, tmp_path)
     (early_end,) = stopped.of(StoppedEarly)
@@ -167,7 +167,7 @@ def test_it_waits_as_many_evaluations_as_patience_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_that_ended_early_says_so_and_can_continue(
+def test_early_stopped_run_reports_reason_and_can_be_resumed(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     scenario = write_scenario(

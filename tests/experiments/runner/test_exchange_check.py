@@ -47,7 +47,7 @@ def check(
     return fold.reasons
 
 
-def test_it_is_said_who_what_and_why() -> None:
+def test_exchange_failure_reason_lists_twins_message_count_and_error_code() -> None:
     (reason,) = check([*refused("a", BROKEN, 3), *refused("b", BROKEN, 2), *received("c", 5)])
     assert re.match("a, b .* 5 messages .*E412", reason)
 
@@ -64,15 +64,17 @@ def test_it_is_said_who_what_and_why() -> None:
     ],
     ids=["none", "all well", "some", "some at the end", "harmless", "late beside others"],
 )
-def test_what_happens_in_any_network_is_done(events: list[Event]) -> None:
+def test_exchange_check_tolerates_occasional_late_duplicate_or_malformed_messages(
+    events: list[Event],
+) -> None:
     assert check(events) == []
 
 
-def test_who_hears_nobody_any_more_is_named() -> None:
+def test_exchange_check_flags_twin_that_stops_receiving_usable_messages() -> None:
     assert "a could use" in check([*received("a", 4), *refused("a", BROKEN, 5)])[0]
 
 
-def test_late_messages_count_where_they_were_waited_for() -> None:
+def test_exchange_check_flags_late_messages_only_when_receiver_waited_for_them() -> None:
     late = refused("a", LATE, 4)
     assert "pace.deadline" in check(late)[0]
     assert check([*late, *received("b")], lockstep=False) == []
@@ -80,20 +82,20 @@ def test_late_messages_count_where_they_were_waited_for() -> None:
     assert "cloud.wait" in check([*answers, *received("b")], lockstep=False)[0]
 
 
-def test_who_waits_for_lost_messages_may_be_late() -> None:
+def test_exchange_check_tolerates_lateness_caused_by_message_loss() -> None:
     lost = MessageSent(t=0.0, twin="b", to="c", round=0, bytes=9, arrives=None, lost="loss")
     assert check([lost, *refused("a", LATE), *received("b")]) == []
     assert check([lost, *refused("a", LATE), *refused("b", LATE)])
 
 
-def test_a_scripted_delay_explains_late_messages_but_no_broken_ones() -> None:
+def test_exchange_check_excuses_late_but_not_malformed_messages_from_straggler() -> None:
     slow = SlowScanner(twin="ct-09", at=0.0)
     assert check(refused("a", LATE, 4), incidents=[slow]) == []
     assert check(refused("a", BROKEN, 4), incidents=[slow])
     assert check(refused("a", LATE, 4), incidents=[HuDrift(twin="ct-09", at=0.0, rate=1.0)])
 
 
-def test_without_a_barrier_only_messages_of_the_last_round_may_all_be_late() -> None:
+def test_async_exchange_check_tolerates_all_late_messages_only_in_last_round() -> None:
     def sent(round: int) -> list[Event]:
         return [MessageSent(t=0.0, twin="ct-09", to="a", round=round, bytes=9, arrives=1.0)]
 
@@ -106,7 +108,9 @@ def test_without_a_barrier_only_messages_of_the_last_round_may_all_be_late() -> 
 @pytest.mark.parametrize(
     "run", [storm, partial(toy, Star(twins=6).build(1), link=Link(loss=0.3, timeout=0))]
 )
-def test_no_scripted_storm_is_a_failure(tmp_path: Path, run: Callable[..., Toy], pace: Any) -> None:
+def test_exchange_check_does_not_flag_scripted_network_faults(
+    tmp_path: Path, run: Callable[..., Toy], pace: Any
+) -> None:
     made = run(pace=pace)
     fold = ExchangeCheck(lockstep=pace.lockstep, incidents=made.simulated_network.incidents)
     outcome = conduct(made, LocalExecutor(), tmp_path, watch=fold)
@@ -114,7 +118,7 @@ def test_no_scripted_storm_is_a_failure(tmp_path: Path, run: Callable[..., Toy],
     assert fold.reasons == []
 
 
-def test_a_run_without_any_exchange_that_was_asked_for_is_degraded(
+def test_run_is_degraded_when_every_message_misses_deadline(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     scenario = write_scenario(

@@ -191,7 +191,9 @@ def weights_of_another_model(at: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("name", "code", "make"), CASES, ids=[name for name, *_ in CASES])
-def test_bad_scenarios_end_in_one_line(name: str, code: str, make: Case, tmp_path: Path) -> None:
+def test_invalid_scenario_exits_2_with_one_line_error_and_no_output_folder(
+    name: str, code: str, make: Case, tmp_path: Path
+) -> None:
     file = write_scenario(tmp_path / "given", BASE, **make(tmp_path))
     started = time.monotonic()
     ran = here(file, "--quiet", out=tmp_path / "out" / "deeper")
@@ -220,7 +222,9 @@ def run_until_refused(file: Path, out: Path | str, *more: str) -> str:
     return ran.err
 
 
-def test_the_run_folder_must_be_free_writable_and_no_file(good: Path, tmp_path: Path) -> None:
+def test_run_rejects_output_path_that_is_nonempty_unwritable_or_file(
+    good: Path, tmp_path: Path
+) -> None:
     taken = tmp_path / "taken"
     write_file(taken / "mine.txt")
     assert run_until_refused(good, taken).startswith(f"E601 {taken}: is not empty")
@@ -233,7 +237,7 @@ def test_the_run_folder_must_be_free_writable_and_no_file(good: Path, tmp_path: 
     assert [path.name for path in good.parent.iterdir()] == [good.name]
 
 
-def test_a_folder_that_nobody_may_write_into(good: Path, tmp_path: Path) -> None:
+def test_run_rejects_read_only_output_folder(good: Path, tmp_path: Path) -> None:
     if os.geteuid() == 0:
         pytest.skip("root may write anywhere")
     locked = tmp_path / "locked"
@@ -243,7 +247,7 @@ def test_a_folder_that_nobody_may_write_into(good: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_force_writes_over_an_earlier_run_and_over_nothing_else(good: Path, tmp_path: Path) -> None:
+def test_force_overwrites_previous_run_but_not_user_files(good: Path, tmp_path: Path) -> None:
     mine = tmp_path / "mine"
     write_file(mine / "models" / "precious.bin", b"1")
     assert "holds models" in run_until_refused(good, mine, "--force")
@@ -259,7 +263,7 @@ def test_force_writes_over_an_earlier_run_and_over_nothing_else(good: Path, tmp_
     assert not (out / "local_baseline").exists()
 
 
-def test_a_scenario_that_was_mended_runs_into_the_same_folder(good: Path, tmp_path: Path) -> None:
+def test_output_folder_is_reusable_after_scenario_error(good: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     out.mkdir()
     assert "E304" in run_until_refused(good, out, "--set", "topology.twins=30")
@@ -267,7 +271,7 @@ def test_a_scenario_that_was_mended_runs_into_the_same_folder(good: Path, tmp_pa
     assert here(good, out=out).code == 0
 
 
-def test_a_folder_of_its_own_is_found_when_none_is_named(
+def test_default_run_folders_are_unique_and_removed_on_discard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -294,7 +298,7 @@ def unreachable(file: Path, address: str) -> str:
     return result.stderr
 
 
-def test_a_cluster_that_is_not_there_is_known_at_once(good: Path) -> None:
+def test_unreachable_ray_cluster_fails_fast(good: Path) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
@@ -303,7 +307,7 @@ def test_a_cluster_that_is_not_there_is_known_at_once(good: Path) -> None:
     assert "host.invalid:6379" in unreachable(good, "host.invalid:6379")
 
 
-def test_an_address_that_was_left_in_the_environment_is_named(
+def test_stale_ray_address_env_var_is_named_in_error(
     good: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
@@ -313,7 +317,7 @@ def test_an_address_that_was_left_in_the_environment_is_named(
 
 
 @pytest.mark.slow
-def test_something_else_at_the_address_is_no_cluster(good: Path) -> None:
+def test_run_rejects_non_ray_service_at_cluster_address(good: Path) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
@@ -324,12 +328,12 @@ def test_something_else_at_the_address_is_no_cluster(good: Path) -> None:
 @pytest.mark.parametrize(
     "address", ["here", "127.0.0.1", "127.0.0.1:99999", ":6379", "http://a:1", "a b:1"]
 )
-def test_an_address_is_host_and_port(good: Path, address: str) -> None:
+def test_run_rejects_malformed_cluster_address(good: Path, address: str) -> None:
     assert "is no HOST:PORT" in unreachable(good, address)
 
 
 @pytest.mark.slow
-def test_a_bad_run_in_a_process_of_its_own_is_one_line_too(good: Path, tmp_path: Path) -> None:
+def test_invalid_run_in_subprocess_prints_one_line_error(good: Path, tmp_path: Path) -> None:
     ended = run_in_new_process(
         "run",
         good,

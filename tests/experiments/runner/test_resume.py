@@ -105,7 +105,7 @@ DRAWN = np.random.default_rng(18).uniform(size=30)
     ],
 )
 @pytest.mark.slow
-def test_a_run_stopped_at_any_moment_continues_to_the_same_result(
+def test_run_killed_at_random_point_resumes_to_identical_result(
     first: str,
     then: str,
     number: int,
@@ -149,9 +149,7 @@ def copy_run(run: Ran, target: Path) -> Path:
     return target
 
 
-def test_a_finished_run_gets_more_rounds_as_if_it_had_them_from_the_start(
-    short_run: Ran, tmp_path: Path
-) -> None:
+def test_extending_finished_run_matches_single_longer_run(short_run: Ran, tmp_path: Path) -> None:
     file = short_run.folder.parent / "storm.yaml"
     whole = here(file, "--set", "rounds=5", out=tmp_path / "whole")
     copy = copy_run(short_run, tmp_path / "copy")
@@ -162,7 +160,7 @@ def test_a_finished_run_gets_more_rounds_as_if_it_had_them_from_the_start(
 
 
 @pytest.mark.slow
-def test_ctrl_c_when_all_twins_are_done_costs_nothing(
+def test_ctrl_c_after_last_twin_finishes_still_completes_run(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = short_run.of(TwinDone)[-1].twin
@@ -180,7 +178,7 @@ def test_ctrl_c_when_all_twins_are_done_costs_nothing(
 
 
 @pytest.mark.slow
-def test_an_interrupted_pass_of_the_local_baseline_is_resumed(
+def test_interrupted_local_baseline_resumes_to_identical_result(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remove_links = Plan.without_exchange
@@ -202,7 +200,7 @@ def test_an_interrupted_pass_of_the_local_baseline_is_resumed(
 
 
 @pytest.mark.slow
-def test_more_rounds_can_be_interrupted_before_they_begin(
+def test_run_stays_resumable_when_extension_is_interrupted_at_startup(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
@@ -217,7 +215,7 @@ def test_more_rounds_can_be_interrupted_before_they_begin(
 
 
 @pytest.mark.slow
-def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
+def test_async_run_resumed_after_first_twin_finished_can_be_extended(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     collect = DivergedRounds.__call__
@@ -239,14 +237,14 @@ def test_a_run_that_was_resumed_after_its_first_twin_was_done_gets_more_rounds(
 
 
 @pytest.mark.slow
-def test_a_run_without_checkpoints_begins_again_and_says_so(short_run: Ran, tmp_path: Path) -> None:
+def test_resume_without_checkpoint_restarts_with_notice(short_run: Ran, tmp_path: Path) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
     shutil.rmtree(copy / STATE_FOLDER)
     assert "begins again" in here("--resume", copy, "--set", "rounds=4", out=copy).out
 
 
 @pytest.mark.slow
-def test_resume_starts_a_run_where_there_is_none(short_run: Ran, tmp_path: Path) -> None:
+def test_resume_starts_new_run_when_folder_is_missing(short_run: Ran, tmp_path: Path) -> None:
     """So one job script serves all jobs of a run."""
     file = short_run.folder.parent / "storm.yaml"
     assert here(file, "--resume", out=tmp_path / "run").digest == short_run.digest
@@ -262,7 +260,7 @@ def test_resume_starts_a_run_where_there_is_none(short_run: Ran, tmp_path: Path)
         ("cloud={use: fedavg}", "not set"),
     ],
 )
-def test_what_would_change_the_past_is_refused_and_nothing_is_lost(
+def test_resume_rejects_changed_settings_and_leaves_files_untouched(
     change: str, reason: str, short_run: Ran
 ) -> None:
     before = {path: path.stat().st_mtime_ns for path in short_run.folder.rglob("*")}
@@ -273,7 +271,7 @@ def test_what_would_change_the_past_is_refused_and_nothing_is_lost(
     assert {path: path.stat().st_mtime_ns for path in short_run.folder.rglob("*")} == before
 
 
-def test_equal_views_of_one_array_are_saved_once_and_other_views_as_they_are() -> None:
+def test_checkpoint_deduplicates_identical_array_views_and_preserves_others() -> None:
     whole = np.arange(1, 10_001, dtype=np.float32).reshape(100, 100)
     same = [whole.view() for _ in range(10)]
     assert sum(map(len, pack_state(same))) < 1.1 * whole.nbytes
@@ -283,7 +281,7 @@ def test_equal_views_of_one_array_are_saved_once_and_other_views_as_they_are() -
         np.testing.assert_array_equal(after, before, strict=True)
 
 
-def test_history_names_a_damaged_checkpoint_and_uses_the_one_before(tmp_path: Path) -> None:
+def test_corrupt_checkpoint_is_reported_and_previous_one_is_loaded(tmp_path: Path) -> None:
     scheduler = SchedulerState(
         participants={}, held=[], released_until=0.0, degraded=[], finished_at=0.0,
         latest_event_at=0.0, interval_end=0.0, rounds=None,
@@ -309,7 +307,7 @@ def test_history_names_a_damaged_checkpoint_and_uses_the_one_before(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_a_checkpoint_of_another_version_is_not_overwritten(
+def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
@@ -325,7 +323,7 @@ def test_a_checkpoint_of_another_version_is_not_overwritten(
 
 
 @pytest.mark.slow
-def test_a_full_disk_ends_a_run_with_what_was_saved_and_it_continues(
+def test_run_stopped_by_full_disk_resumes_to_identical_result(
     short_run: Ran, tmp_path: Path
 ) -> None:
     """`ulimit -f` refuses to write more to a file, as a full disk or a quota does."""
@@ -354,7 +352,7 @@ def test_a_full_disk_ends_a_run_with_what_was_saved_and_it_continues(
 
 
 @pytest.mark.slow
-def test_a_disk_that_is_full_for_the_last_event_costs_nothing(
+def test_full_disk_at_final_event_keeps_models_and_allows_resume(
     short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = EventRecorder.__call__
@@ -374,7 +372,7 @@ def test_a_disk_that_is_full_for_the_last_event_costs_nothing(
 
 
 @pytest.mark.slow
-def test_a_time_limit_saves_the_run_and_has_an_exit_code_of_its_own(
+def test_time_limit_saves_checkpoint_and_exits_with_dedicated_code(
     short_run: Ran, tmp_path: Path
 ) -> None:
     file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"

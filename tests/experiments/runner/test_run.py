@@ -87,7 +87,7 @@ def temporary(place: Path) -> Iterator[Path]:
 # ---------------------------------------------------------------------- one run, and the same again
 
 
-def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
+def test_run_writes_expected_files_and_prints_report_path(first: Ran) -> None:
     assert (first.code, first.err) == (0, "")
     assert sorted(path.name for path in first.folder.iterdir()) == [
         "events.msgpack",
@@ -115,7 +115,7 @@ def test_a_run_is_done_and_says_where_it_left_what(first: Ran) -> None:
     )
 
 
-def test_the_summary_holds_what_tools_read(first: Ran) -> None:
+def test_run_summary_contains_expected_fields(first: Ran) -> None:
     found = first.summary
     assert found.keys() >= KEYS
     assert (found["name"], found["seed"], found["executor"], found["rounds"]) == (
@@ -139,7 +139,7 @@ def test_the_summary_holds_what_tools_read(first: Ran) -> None:
     assert found["bytes_sent"] == sum(event.bytes for event in first.of(facts.MessageSent))
 
 
-def test_the_recorded_events_are_the_printed_digest(first: Ran) -> None:
+def test_event_log_hash_matches_printed_run_digest(first: Ran) -> None:
     events = first.events()
     assert event_log.compute_event_digest(events) == first.digest == first.summary["digest"]
     assert isinstance(events[0], facts.RunPlanned)
@@ -157,7 +157,7 @@ def test_the_recorded_events_are_the_printed_digest(first: Ran) -> None:
     assert [event.scripted for event in first.of(facts.Crashed)] == [True]
 
 
-def test_the_models_on_disk_are_those_whose_hash_was_recorded(first: Ran) -> None:
+def test_saved_models_match_hashes_in_event_log(first: Ran) -> None:
     import hashlib
 
     vectors = {
@@ -175,12 +175,12 @@ def test_the_models_on_disk_are_those_whose_hash_was_recorded(first: Ran) -> Non
         assert hashlib.sha256(whole.tobytes()).hexdigest()[:16] == done[name]
 
 
-def test_the_resolved_scenario_runs_the_same(first: Ran, storm: Path) -> None:
+def test_scenario_saved_in_run_folder_equals_original(first: Ran, storm: Path) -> None:
     assert load_scenario(first.folder / "scenario.yaml", []) == load_scenario(storm, [])
 
 
 @pytest.mark.slow
-def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
+def test_repeated_run_gives_identical_digest_and_model_bytes(
     first: Ran, storm: Path, place: Path
 ) -> None:
     again = here(storm, "--set", "local_baseline=false", "--quiet", out=place / "again")
@@ -190,7 +190,7 @@ def test_the_same_scenario_gives_the_same_digest_and_model_bytes(
     assert again.summary["consensus_distance"] == first.summary["consensus_distance"]
 
 
-def test_another_seed_gives_another_digest_and_other_models(tmp_path: Path) -> None:
+def test_different_seed_changes_digest_and_model_weights(tmp_path: Path) -> None:
     file = write_scenario(tmp_path, TINY, rounds=1, data=sources(tmp_path)["npz"])
     one, other = (here(file, "--seed", seed, out=tmp_path / seed) for seed in ("3", "4"))
     assert one.digest != other.digest
@@ -214,14 +214,14 @@ class Links(HTMLParser):
         ]
 
 
-def test_only_their_owner_reads_what_may_show_a_patient(first: Ran) -> None:
+def test_patient_sensitive_outputs_have_owner_only_permissions(first: Ran) -> None:
     private = ["models", "previews", "twins", "local_baseline/models", "report.html"]
     assert {name: (first.folder / name).stat().st_mode & 0o077 for name in private} == (
         dict.fromkeys(private, 0)
     )
 
 
-def test_the_report_needs_no_network(first: Ran) -> None:
+def test_html_report_loads_no_external_resources(first: Ran) -> None:
     links = Links()
     links.feed(first.page)
     assert links.fetched
@@ -235,7 +235,7 @@ def test_the_report_needs_no_network(first: Ran) -> None:
     assert "synthetic" in first.page
 
 
-def test_report_works_on_the_folder(first: Ran) -> None:
+def test_report_command_regenerates_identical_report(first: Ran) -> None:
     before = first.page
     (first.folder / "report.html").unlink()
     assert CliRunner().invoke(app, ["report", str(first.folder)]).exit_code == 0
@@ -253,7 +253,7 @@ def on_ray(place: Path, storm: Path, temporary: Path) -> Ran:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on_ray: Ran) -> None:
+def test_ray_and_local_executors_give_identical_digest_and_models(first: Ran, on_ray: Ran) -> None:
     assert on_ray.code == 0
     assert on_ray.digest == first.digest
     assert on_ray.models == first.models
@@ -264,7 +264,7 @@ def test_ray_gives_the_digest_and_the_model_bytes_of_this_process(first: Ran, on
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
+def test_local_baseline_reuses_ray_actors(on_ray: Ran) -> None:
     actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
     started = [int(count) for count in re.findall(r"starting (\d+) actors?", on_ray.out)]
     assert len(started) == 2
@@ -274,12 +274,12 @@ def test_the_local_baseline_runs_in_the_same_actors(on_ray: Ran) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_dashboard_address_is_printed_with_how_to_log_in(on_ray: Ran) -> None:
+def test_ray_dashboard_url_is_printed_with_login_hint(on_ray: Ran) -> None:
     assert re.search(r"^dashboard http://127\.0\.0\.1:\d+ \(login token: .+\)$", on_ray.out, re.M)
 
 
 @pytest.mark.ray
-def test_packed_twins_give_the_same_bits(
+def test_multiple_twins_per_ray_actor_give_bit_identical_results(
     first: Ran, storm: Path, place: Path, temporary: Path
 ) -> None:
     packed = finished(
@@ -335,7 +335,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedper", "fedprox")
 )
 @pytest.mark.slow_after_first
-def test_every_family_of_policies_runs_to_its_end(
+def test_run_completes_with_each_gossip_and_transfer_policy(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:
     changes = FAMILIES[family]
@@ -420,7 +420,7 @@ def sources(folder: Path) -> dict[str, dict[str, Any]]:
 
 @pytest.mark.parametrize("kind", ["dicom", "images", "npz"])
 @pytest.mark.slow_after_first
-def test_every_data_source_runs_end_to_end_and_shows_no_picture_unasked(
+def test_file_data_sources_run_end_to_end_without_image_previews_by_default(
     kind: str, tmp_path: Path
 ) -> None:
     data = sources(tmp_path)[kind]
@@ -434,7 +434,7 @@ def test_every_data_source_runs_end_to_end_and_shows_no_picture_unasked(
 
 
 @pytest.mark.parametrize(("previews", "shown"), [(True, True), (False, False)])
-def test_pictures_of_real_studies_are_shown_only_on_request(
+def test_real_data_previews_are_written_only_when_enabled(
     previews: bool, shown: bool, tmp_path: Path
 ) -> None:
     data = {"use": "images", "path": str(image_folder(tmp_path / "pictures")), "size": 32}
@@ -446,9 +446,7 @@ def test_pictures_of_real_studies_are_shown_only_on_request(
     assert ("data:image/png" in ran.page) is shown
 
 
-def test_pictures_of_synthetic_studies_can_be_left_out(
-    tmp_path: Path, synthetic_cache: Path
-) -> None:
+def test_synthetic_data_previews_can_be_disabled(tmp_path: Path, synthetic_cache: Path) -> None:
     scenario = write_scenario(
         tmp_path, TINY, data={**TINY["data"], "cache": str(synthetic_cache)}, rounds=1
     )
@@ -457,7 +455,7 @@ def test_pictures_of_synthetic_studies_can_be_left_out(
     assert not (tmp_path / "out" / "previews").exists()
 
 
-def test_real_ct_slices_of_four_vendors_run(real_data: Path, tmp_path: Path) -> None:
+def test_run_completes_on_real_ct_slices_from_four_vendors(real_data: Path, tmp_path: Path) -> None:
     names = ["ge", "philips", "siemens", "toshiba"]
     data = {
         "use": "dicom",
@@ -485,7 +483,7 @@ def test_real_ct_slices_of_four_vendors_run(real_data: Path, tmp_path: Path) -> 
 # ---------------------------------------------------------------------- less than done
 
 
-def test_local_training_that_diverges_is_noted_and_the_run_is_not_simply_done(
+def test_diverged_local_training_marks_run_as_degraded(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     training = {"lr": 100.0, "steps": 12, "batch": 4}

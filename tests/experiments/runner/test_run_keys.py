@@ -40,7 +40,7 @@ def site_keys(tmp_path: Path) -> KeyFolder:
         (lambda keys: shutil.copy(keys / "ct-02.key", keys / "ct-01.key"), "does not belong"),
     ],
 )
-def test_keys_that_cannot_be_used_are_e608(
+def test_missing_malformed_mismatched_or_group_readable_private_key_is_rejected(
     site_keys: KeyFolder, damage: Callable[[Path], object], problem: str
 ) -> None:
     damage(site_keys.folder)
@@ -48,12 +48,12 @@ def test_keys_that_cannot_be_used_are_e608(
         site_keys.get_keys("ct-01")
 
 
-def test_participant_needs_no_private_key_but_its_own(site_keys: KeyFolder) -> None:
+def test_participant_loads_keys_without_private_keys_of_peers(site_keys: KeyFolder) -> None:
     (site_keys.folder / "ct-02.key").unlink()
     assert site_keys.get_keys("ct-01").name == "ct-01"
 
 
-def test_run_has_new_keys_and_the_same_when_it_is_resumed(tmp_path: Path) -> None:
+def test_private_keys_are_fresh_per_run_and_reloadable(tmp_path: Path) -> None:
     first, second = (create_run_keys(tmp_path / run, NAMES) for run in "ab")
     assert first.private["ct-01"] != second.private["ct-01"]
     assert load_run_keys(tmp_path / "a") == first
@@ -72,7 +72,9 @@ def test_messages_are_encrypted_by_default_only_on_a_cluster() -> None:
     assert encrypted == [[False, True], [True, True], [False, False]]
 
 
-def test_encryption_changes_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_encryption_does_not_change_run_results(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     images = np.random.default_rng(0).integers(0, 256, (24, 28, 28), np.uint8)
     labels = np.arange(24).reshape(-1, 1) % 2
     np.savez(tmp_path / "a.npz", train_images=images[:16], train_labels=labels[:16],

@@ -92,7 +92,7 @@ def check_folder(run: Watched) -> None:
     "executor", ["local", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.slow])]
 )
 @pytest.mark.slow
-def test_sigterm_in_the_rounds_of_a_run(
+def test_sigterm_during_training_saves_state_and_exits_cleanly(
     executor: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     with started(tmp_path, short, synthetic_cache, "--executor", executor) as run:
@@ -108,7 +108,7 @@ def test_sigterm_in_the_rounds_of_a_run(
 
 
 @pytest.mark.slow
-def test_ctrl_c_in_a_terminal_during_a_local_run(
+def test_terminal_ctrl_c_stops_local_run_cleanly(
     tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     with in_terminal(tmp_path, short, synthetic_cache, "--executor", "local") as (run, press):
@@ -162,7 +162,7 @@ MOMENTS: list[tuple[str, float, int, tuple[str, ...]]] = [
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize(("moment", "delay", "number", "arguments"), MOMENTS)
-def test_a_signal_at_any_moment(
+def test_signal_in_any_run_phase_exits_cleanly(
     moment: str,
     delay: float,
     number: int,
@@ -186,7 +186,7 @@ def test_a_signal_at_any_moment(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("moment", ["starting Ray", "importing torch", "first state", "ct-01"])
-def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
+def test_terminal_ctrl_c_stops_all_ray_processes(
     moment: str, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
@@ -202,7 +202,7 @@ def test_ctrl_c_in_a_terminal_reaches_every_process_of_a_run_on_ray(
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("gap", [0.02, 0.5, 1.5])
-def test_whoever_presses_ctrl_c_again_and_again_gets_out_as_cleanly(
+def test_repeated_ctrl_c_still_exits_cleanly(
     gap: float, tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
@@ -218,7 +218,7 @@ def test_whoever_presses_ctrl_c_again_and_again_gets_out_as_cleanly(
 # ---------------------------------------------------------------------- the parts
 
 
-def test_ctrl_c_before_the_commands_are_built_gives_no_traceback() -> None:
+def test_ctrl_c_during_cli_startup_prints_no_traceback() -> None:
     code = (
         "import signal, p2pftl.cli.main as cli;"
         "signal.signal(signal.SIGINT, signal.default_int_handler);"
@@ -236,7 +236,7 @@ def raised(act: Any) -> bool:
     return False
 
 
-def test_a_signal_ends_only_what_is_open_to_it() -> None:
+def test_interrupt_handler_defers_signal_until_interruptible_section() -> None:
     with InterruptHandler() as interrupts:
         os.kill(os.getpid(), signal.SIGTERM)
         reached = True
@@ -253,7 +253,7 @@ def test_a_signal_ends_only_what_is_open_to_it() -> None:
     assert interrupts.received_signals == [signal.SIGTERM, signal.SIGINT]
 
 
-def test_a_run_is_saved_first_only_if_it_goes_on() -> None:
+def test_interrupt_handler_protects_save_only_if_started_before_signal() -> None:
     def save() -> None:
         with interrupts.save_first(), interrupts.allow_interrupts():
             reached.append("saved")
@@ -270,7 +270,7 @@ def test_a_run_is_saved_first_only_if_it_goes_on() -> None:
     assert len(reached) == 2
 
 
-def test_what_is_waited_for_ends_at_once() -> None:
+def test_sigint_aborts_interruptible_wait_immediately() -> None:
     def wait() -> None:
         with interrupts.allow_interrupts():
             os.kill(os.getpid(), signal.SIGINT)
@@ -300,7 +300,7 @@ with InterruptHandler() as interrupts:
 """
 
 
-def test_signals_wait_while_others_answer_them_and_children_hear_them() -> None:
+def test_delay_interrupts_defers_signals_in_parent_but_not_in_child_process() -> None:
     """In a process of its own: threads that other tests have left here would take the signal."""
     done = subprocess.run(
         [sys.executable, "-c", ALONE], capture_output=True, text=True, check=False
@@ -308,7 +308,7 @@ def test_signals_wait_while_others_answer_them_and_children_hear_them() -> None:
     assert (done.stdout.split(), done.returncode) == (["15", "-15", "b''"], 0), done.stderr
 
 
-def test_tidying_up_is_done_once_in_peace_and_again_when_somebody_insists(
+def test_cleanup_ignores_sigint_within_grace_period_and_restarts_after_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     done: list[str] = []
@@ -330,7 +330,7 @@ def test_tidying_up_is_done_once_in_peace_and_again_when_somebody_insists(
     assert done == ["begun", "begun", "over"]
 
 
-def test_signals_are_as_before_afterwards() -> None:
+def test_interrupt_handler_restores_previous_signal_handlers() -> None:
     before = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
     with InterruptHandler():
         assert signal.getsignal(signal.SIGTERM) != before[1]
@@ -339,7 +339,7 @@ def test_signals_are_as_before_afterwards() -> None:
     ] == before
 
 
-def test_nohup_stays_nohup() -> None:
+def test_interrupt_handler_keeps_sighup_ignored_under_nohup() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with InterruptHandler():
@@ -348,7 +348,7 @@ def test_nohup_stays_nohup() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_processes_that_came_from_this_one_are_found_and_ended() -> None:
+def test_descendant_processes_are_found_and_killed() -> None:
     code = (
         "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time;"
         " time.sleep(60)']); time.sleep(60)"

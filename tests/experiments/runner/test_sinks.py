@@ -69,7 +69,7 @@ def test_run_scenario_prints_nothing_and_passes_all_events_to_a_given_sink(
     assert [type(event) for event in collector.heard] == [*recorded, str]
 
 
-def test_a_sink_that_raises_is_closed_and_named_and_the_run_goes_on(tmp_path: Path) -> None:
+def test_failing_event_sink_is_closed_and_reported_without_stopping_run(tmp_path: Path) -> None:
     for file in (EXAMPLE, ROOT / "examples" / "own_source.py"):
         (tmp_path / file.name).write_text(file.read_text())
     (tmp_path / "fragile.py").write_text(FRAGILE)
@@ -84,7 +84,7 @@ def test_a_sink_that_raises_is_closed_and_named_and_the_run_goes_on(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_tensorboard_reads_what_the_example_wrote(tmp_path: Path) -> None:
+def test_example_tensorboard_sink_writes_readable_merge_weights(tmp_path: Path) -> None:
     reader = pytest.importorskip(
         "tensorboard.backend.event_processing.event_accumulator",
         reason="tensorboard is not installed: pip install '.[tensorboard]'",

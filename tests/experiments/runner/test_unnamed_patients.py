@@ -36,7 +36,9 @@ def write_scenario(folder: Path, **data: object) -> Path:
 
 
 @pytest.mark.parametrize(("block", "group"), [(2, "block"), (None, "image")])
-def test_plan_names_what_is_split(tmp_path: Path, block: int | None, group: str) -> None:
+def test_plan_names_block_or_image_as_privacy_unit_without_patient_ids(
+    tmp_path: Path, block: int | None, group: str
+) -> None:
     plan = CliRunner().invoke(app, ["plan", str(write_scenario(tmp_path, block=block))]).output
     assert "E306" in plan
     assert f"per {group}" in plan
@@ -44,7 +46,9 @@ def test_plan_names_what_is_split(tmp_path: Path, block: int | None, group: str)
 
 
 @pytest.mark.slow
-def test_a_run_on_blocks_warns_and_promises_privacy_for_blocks_only(tmp_path: Path) -> None:
+def test_run_without_patient_ids_warns_and_claims_privacy_per_file_block_only(
+    tmp_path: Path,
+) -> None:
     ran = here(write_scenario(tmp_path, block=2), out=tmp_path / "run")
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert [note[:4] for note in summary["data_notes"]] == ["E306"]

@@ -26,7 +26,7 @@ def list_scores(*stream: events.Event) -> list[tuple[str, int, float]]:
     return [point for point in points if "cost/" not in point.name]
 
 
-def test_a_mean_waits_for_the_slowest_twin_but_not_for_a_lost_one() -> None:
+def test_mean_learning_curve_waits_for_slow_twins_but_not_lost_twins() -> None:
     ahead = [*finish_round("a", 0, f1=1.0), *finish_round("a", 1, f1=0.75)]
     own = [("a/test/f1", 1, 1.0), ("a/test/f1", 2, 0.75)]
     assert list_scores(*ahead, events.RunFinished(t=1, status="interrupted")) == own
@@ -40,7 +40,7 @@ def test_a_mean_waits_for_the_slowest_twin_but_not_for_a_lost_one() -> None:
     assert list_scores(*ahead, events.RunFinished(t=1, status="done"))[-1] == ("test/f1", 2, 0.75)
 
 
-def test_a_round_that_a_revived_twin_repeats_counts_once() -> None:
+def test_learning_curve_ignores_round_repeated_after_restart() -> None:
     stream = [*finish_round("a", 0, f1=1.0), *finish_round("a", 0, f1=0.5)]
     assert list_scores(*stream, *finish_round("b", 0, f1=0.0)) == [
         ("a/test/f1", 1, 1.0),
@@ -49,6 +49,6 @@ def test_a_round_that_a_revived_twin_repeats_counts_once() -> None:
     ]
 
 
-def test_only_finite_numbers_become_points_and_their_names_suit_every_tracker() -> None:
+def test_learning_curves_drop_non_finite_values_and_sanitize_metric_names() -> None:
     metrics = {"auroc": None, "loss": math.nan, "confusion": [[1]], "dice (l/r)": 1, "who": "DOE"}
     assert list_scores(*finish_round("a", 0, **metrics)) == [("a/test/dice__l_r_", 1, 1.0)]

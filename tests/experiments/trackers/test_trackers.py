@@ -129,7 +129,7 @@ def require(tracker: str) -> None:
     ["tensorboard", *(pytest.param(name, marks=pytest.mark.slow) for name in ("mlflow", "wandb"))],
 )
 @pytest.mark.slow
-def test_a_tracker_has_every_value_once_after_run_resume_and_export(
+def test_experiment_tracker_logs_each_value_once_across_resume_and_export(
     desk: Path, tracker: str
 ) -> None:
     require(tracker)
@@ -148,7 +148,7 @@ def test_a_tracker_has_every_value_once_after_run_resume_and_export(
 
 
 @pytest.mark.slow
-def test_mlflow_writes_to_its_uri_and_a_server_that_is_down_ends_no_run(desk: Path) -> None:
+def test_mlflow_uses_configured_uri_and_server_outage_does_not_fail_run(desk: Path) -> None:
     require("mlflow")
     down = "http://me:secret@127.0.0.1:9"
     ran = here("study.yaml", "--set", f"sinks=[{{use: mlflow, uri: '{down}'}}]", out=desk / "run")
@@ -164,9 +164,7 @@ def test_mlflow_writes_to_its_uri_and_a_server_that_is_down_ends_no_run(desk: Pa
 
 
 @pytest.mark.slow
-def test_a_signal_to_all_processes_of_a_job_leaves_no_traceback_of_wandb(
-    desk: Path, short: Path
-) -> None:
+def test_sigterm_to_run_and_wandb_service_prints_no_traceback(desk: Path, short: Path) -> None:
     require("wandb")
     words = ("--executor", "local", "--set", "sinks=[wandb]", "--set", "rounds=500")
     with Watched(desk / "study.yaml", *words, out=desk / "run", temporary=short) as run:
@@ -179,7 +177,7 @@ def test_a_signal_to_all_processes_of_a_job_leaves_no_traceback_of_wandb(
 
 
 @pytest.mark.parametrize("tracker", READERS)
-def test_a_missing_library_is_refused_before_anything_runs(
+def test_missing_tracker_library_fails_early_with_install_hint(
     desk: Path, tracker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, tracker, None)
@@ -199,7 +197,7 @@ def test_a_missing_library_is_refused_before_anything_runs(
     ("options", "code"),
     [("", "E501"), ("--format torch", "E613"), ("--twin a", "E613"), ("--uri x", "E613")],
 )
-def test_export_refuses_what_is_no_run_and_options_of_models(
+def test_tracker_export_rejects_non_run_folder_and_inapplicable_options(
     desk: Path, options: str, code: str
 ) -> None:
     result = export(".", "--to", "tensorboard", *options.split())
@@ -208,7 +206,7 @@ def test_export_refuses_what_is_no_run_and_options_of_models(
     assert not (desk / "sinks").exists()
 
 
-def test_of_a_scenario_trackers_get_no_path_and_no_free_text(tmp_path: Path) -> None:
+def test_settings_sent_to_trackers_exclude_paths_and_free_text(tmp_path: Path) -> None:
     scenario = {
         "name": "scenario",
         "data": {"use": "dicom", "path": f"/ct/{PATIENT}", "patient": 4711, "split": {"alpha": 1}},

@@ -91,7 +91,7 @@ def refusal(chosen: CustomModelSpec) -> str:
 @pytest.mark.parametrize(
     "policy", [Full(), Head(), HeadThenBody()], ids=lambda policy: type(policy)
 )
-def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
+def test_custom_network_trains_like_equivalent_built_in_network(policy: Transfer) -> None:
     built_in, custom = build_model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)
     start = built_in.layout.unflatten(built_in.to_vector())
     results, scores = [], []
@@ -115,7 +115,7 @@ def test_it_learns_as_the_same_built_in_network_does(policy: Transfer) -> None:
     assert scores[0] == pytest.approx(scores[1], rel=1e-4)
 
 
-def test_every_process_starts_with_the_same_values() -> None:
+def test_custom_network_initialisation_depends_only_on_seed() -> None:
     torch.manual_seed(5)
     before = torch.get_rng_state()
     first, second, other = (build_model(spec("compact"), 2, seed).to_vector() for seed in (1, 1, 2))
@@ -124,7 +124,7 @@ def test_every_process_starts_with_the_same_values() -> None:
     assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_a_head_alone_learns_from_features_that_are_computed_once() -> None:
+def test_custom_network_can_be_split_before_head_for_feature_caching() -> None:
     model = build_model(spec("compact"), 2, 1)
     depth = model.layout.depth - 1
     images = torch.rand(16, 1, SIZE, SIZE)
@@ -135,7 +135,7 @@ def test_a_head_alone_learns_from_features_that_are_computed_once() -> None:
     assert [model.nearest_cut(frozen) for frozen in (0, 2, depth)] == [0, 0, depth]
 
 
-def test_a_network_that_computes_after_its_last_layer_is_run_as_a_whole() -> None:
+def test_custom_network_with_operations_after_head_cannot_be_split() -> None:
     model = build_model(spec("Tied"), 2, 1)
     assert model.nearest_cut(model.layout.depth - 1) == 0
     with pytest.raises(ScenarioError, match="linear layer"):
@@ -143,7 +143,7 @@ def test_a_network_that_computes_after_its_last_layer_is_run_as_a_whole() -> Non
     check_embeddings(build_model(spec("compact"), 2, 1), spec("compact"))
 
 
-def test_the_head_computes_in_32_bits() -> None:
+def test_custom_network_head_stays_float32_in_bfloat16_mode() -> None:
     fast = build_model(spec("compact"), 2, 1, Compute("bf16", "cpu"))
     images = torch.rand(64, 1, SIZE, SIZE)
     with torch.no_grad():
@@ -154,7 +154,7 @@ def test_the_head_computes_in_32_bits() -> None:
     torch.testing.assert_close(logits, exact, atol=0.05, rtol=0.05)
 
 
-def test_weights_come_from_a_file_with_or_without_the_head(tmp_path: Path) -> None:
+def test_custom_network_loads_weights_file_with_or_without_head(tmp_path: Path) -> None:
     source = Tied(2)
     state = {name: values.clone() for name, values in source.state_dict().items()}
     state["scale"] = torch.tensor(3.0)
@@ -174,12 +174,12 @@ def test_weights_come_from_a_file_with_or_without_the_head(tmp_path: Path) -> No
     assert "missing first.bias" in refusal(spec("Tied", file))
 
 
-def test_a_grey_image_is_repeated_to_the_channels_of_the_network() -> None:
+def test_grey_image_is_repeated_to_match_network_input_channels() -> None:
     model = build_model(spec("Several", output="logits"), 2, 0)
     assert model(torch.rand(5, 1, SIZE, SIZE)).shape == (5, 2)
 
 
-def test_outputs_that_exist_only_in_training_are_left_out() -> None:
+def test_custom_classifier_drops_auxiliary_training_outputs() -> None:
     name, arguments = "torchvision.models:googlenet", '{"init_weights": false}'
     model = build_model(CustomModelSpec(backbone=name, arguments=arguments, image_size=SIZE), 2, 0)
     model.set_trainable(model.layout.names)
@@ -187,7 +187,7 @@ def test_outputs_that_exist_only_in_training_are_left_out() -> None:
     assert model(torch.rand(2, 1, SIZE, SIZE)).shape == (2, 2)
 
 
-def test_what_is_wrong_with_a_network_is_said_with_its_line() -> None:
+def test_custom_network_errors_report_cause_and_source_line() -> None:
     lines = Path(__file__).read_text().splitlines()
     line = 1 + next(number for number, text in enumerate(lines) if "such thing" in text)
     assert f"ValueError at test_custom_model.py:{line}: no such thing" in refusal(
@@ -202,7 +202,9 @@ def test_what_is_wrong_with_a_network_is_said_with_its_line() -> None:
 
 
 @pytest.mark.parametrize(("name", "key"), [("torch:load", "f"), ("torch.hub:load", "repo_or_dir")])
-def test_a_scenario_alone_cannot_run_any_function(name: str, key: str, tmp_path: Path) -> None:
+def test_backbone_setting_cannot_call_arbitrary_functions(
+    name: str, key: str, tmp_path: Path
+) -> None:
     arguments = json.dumps({key: str(tmp_path / "pickled"), "model": "a"})
     assert "E140" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
     assert "returns one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))

@@ -42,7 +42,7 @@ class Deep(nn.Module):
 
 
 @pytest.mark.parametrize("form", ["list", "names", "stack"])
-def test_all_outputs_are_trained_and_the_largest_answers(form: str) -> None:
+def test_deep_supervision_trains_all_outputs_and_predicts_with_largest(form: str) -> None:
     spec = CustomModelSpec(f"{__name__}:Deep", arguments=json.dumps({"form": form}))
     network = build_task_network(spec, torch.rand(2, 1, 8, 8), ANSWER)
     images = torch.rand(4, 1, 8, 8)
@@ -57,13 +57,13 @@ def test_all_outputs_are_trained_and_the_largest_answers(form: str) -> None:
     assert torch.equal(network(images), outputs[0])
 
 
-def test_each_output_weighs_half_as_much_as_the_one_before() -> None:
+def test_deep_supervision_halves_loss_weight_for_each_further_output() -> None:
     outputs = SeveralOutputs([torch.tensor(value) for value in (7.0, 14.0, 28.0)])
     assert float(compute_mean_loss(lambda output, _: output, outputs, None)) == pytest.approx(12)
     assert float(compute_mean_loss(lambda output, _: output, outputs[0], None)) == 7
 
 
-def test_one_output_can_be_chosen() -> None:
+def test_deep_supervision_output_can_be_selected_by_name() -> None:
     found = {"deep": torch.ones(2, 3, 8, 8), "out": torch.zeros(2, 3, 8, 8)}
     assert len(choose_outputs(found, ANSWER)) == 2
     (only,) = choose_outputs(found, ANSWER, "out")
@@ -75,7 +75,7 @@ def build_classifier(classes: int) -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.LazyLinear(classes))
 
 
-def test_a_classifier_cannot_segment() -> None:
+def test_segmentation_rejects_classification_network() -> None:
     with pytest.raises(ScenarioError, match=r"returns \[2, 3\] .*pixel"):
         build_task_network(
             CustomModelSpec(f"{__name__}:build_classifier"), torch.rand(2, 1, 8, 8), ANSWER

@@ -103,7 +103,7 @@ def compute_loss(module: nn.Module, images: Tensor) -> Tensor:
 
 
 @pytest.mark.parametrize("name", NETWORKS)
-def test_two_twins_in_one_network_train_as_in_a_network_each(name: str) -> None:
+def test_twins_sharing_one_module_train_as_with_separate_modules(name: str) -> None:
     build, size = NETWORKS[name]
     torch.manual_seed(1)
     module, example = build(), draw(size, 0)
@@ -140,7 +140,7 @@ def test_two_twins_in_one_network_train_as_in_a_network_each(name: str) -> None:
             torch.testing.assert_close(torch.from_numpy(values), state[key], rtol=1e-4, atol=1e-6)
 
 
-def test_layer_groups_follow_the_order_of_use() -> None:
+def test_layer_groups_follow_forward_pass_order() -> None:
     module = nn.Sequential()
     for number in range(9):
         module.add_module(f"conv{number}", nn.Conv2d(1 if number == 0 else 2, 2, 1))
@@ -157,13 +157,13 @@ def test_layer_groups_follow_the_order_of_use() -> None:
     assert len(layout.ranges(shared)) <= 2 * layout.depth  # few stretches, whatever is left out
 
 
-def test_layers_that_crash_with_channels_last_images_do_without() -> None:
+def test_channels_last_is_disabled_for_strided_1x1_convolution() -> None:
     shortcut = nn.Conv2d(3, 8, 1, stride=2)
     assert not flatten_module(shortcut, torch.zeros(2, 3, 64, 64)).layout.channels_last
     assert flatten_module(nn.Conv2d(3, 8, 3, 2), torch.zeros(2, 3, 64, 64)).layout.channels_last
 
 
-def test_layer_groups_can_be_chosen() -> None:
+def test_user_defined_layer_groups_are_applied_and_validated() -> None:
     def build(*layers: str) -> FlatModule:
         module = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 2))
         return flatten_module(module, torch.zeros(2, 4), layers)
@@ -176,7 +176,7 @@ def test_layer_groups_can_be_chosen() -> None:
     assert error.value.fix == "write [1, 2]"
 
 
-def test_only_what_is_trained_runs_in_training_mode() -> None:
+def test_only_trainable_layers_run_in_training_mode() -> None:
     module = nn.Sequential(
         nn.Sequential(nn.Conv2d(1, 2, 1), nn.BatchNorm2d(2), nn.Dropout()),
         nn.Flatten(),
@@ -194,13 +194,13 @@ def test_only_what_is_trained_runs_in_training_mode() -> None:
     assert module[3].weight.requires_grad
 
 
-def test_constants_are_not_part_of_the_vector() -> None:
+def test_parameter_vector_excludes_parameters_without_requires_grad() -> None:
     network = flatten_module(Attention(), torch.zeros(2, 1, 12, 12))
     assert "positions" not in network.layout.names
     assert "token" in network.layout.names_in_groups(0, 0)
 
 
-def test_a_buffer_that_is_replaced_is_refused() -> None:
+def test_network_that_reassigns_buffer_in_forward_is_rejected() -> None:
     class Replacing(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -215,7 +215,7 @@ def test_a_buffer_that_is_replaced_is_refused() -> None:
         flatten_module(Replacing(), torch.ones(2, 2))
 
 
-def test_complex_parameters_are_refused() -> None:
+def test_network_with_complex_valued_parameters_is_rejected() -> None:
     module = nn.Linear(2, 2)
     module.weight = nn.Parameter(torch.ones(2, 2, dtype=torch.complex64))
     module.forward = lambda rows: rows @ module.weight.real  # type: ignore[method-assign]

@@ -23,7 +23,7 @@ from p2pftl.learning.networks.layer_inputs import GramRecorder
     ],
 )
 @torch.no_grad()
-def test_gram_matrix_gives_the_sum_of_the_squared_outputs(
+def test_layer_input_gram_matrix_reproduces_sum_of_squared_outputs(
     build: Callable[[], nn.Linear], shape: tuple[int, ...]
 ) -> None:
     layer = build()

@@ -45,7 +45,7 @@ def name(use: str, **arguments: object) -> CustomModelSpec:
 
 @pytest.mark.parametrize("network", MONAI)
 @pytest.mark.slow_after_first
-def test_networks_of_monai_segment_volumes(network: str) -> None:
+def test_monai_networks_work_for_volume_segmentation(network: str) -> None:
     pytest.importorskip("monai")
     if network == "UNETR":
         pytest.importorskip("einops")
@@ -59,7 +59,7 @@ def test_networks_of_monai_segment_volumes(network: str) -> None:
     assert flat(PATCHES).shape == ANSWER.shape
 
 
-def test_patches_that_are_too_small_are_refused_with_the_reason() -> None:
+def test_swin_unetr_rejects_too_small_patches_with_explanation() -> None:
     pytest.importorskip("monai")
     spec = name("monai.networks.nets:SwinUNETR", in_channels=1, feature_size=12)
     with pytest.raises(ScenarioError, match=r"E140.* sides"):
@@ -67,17 +67,17 @@ def test_patches_that_are_too_small_are_refused_with_the_reason() -> None:
 
 
 @pytest.mark.slow
-def test_networks_of_timm_classify_images() -> None:
+def test_timm_network_works_as_image_classifier() -> None:
     pytest.importorskip("timm")
     spec = name("timm:create_model", model_name="test_vit", img_size=64, in_chans=1)
     assert build_model(spec, 3, 0)(torch.rand(2, 1, 64, 64)).shape == (2, 3)
 
 
-def test_a_network_that_classifies_videos_is_refused_for_masks() -> None:
+def test_segmentation_rejects_video_classification_network() -> None:
     with pytest.raises(ScenarioError, match=r"E140.* returns \[2, 3\] for images"):
         build_task_network(name("torchvision.models.video:r3d_18"), PATCHES, ANSWER)
 
 
-def test_a_network_for_videos_is_refused_for_images() -> None:
+def test_image_classification_rejects_video_network() -> None:
     with pytest.raises(ScenarioError, match=r"E140.* for 3"):
         build_model(name("torchvision.models.video:r3d_18"), 2, 0)

@@ -37,7 +37,7 @@ def model(request: pytest.FixtureRequest) -> FlatModule:
     return build_model(request.param, classes=3, seed=5)
 
 
-def test_what_is_loaded_is_taken_and_what_is_taken_is_a_copy(model: FlatModule) -> None:
+def test_parameter_vector_round_trip_returns_independent_copy(model: FlatModule) -> None:
     vector = np.random.default_rng(0).standard_normal(model.layout.size).astype(np.float32)
     vector.flags.writeable = False  # as Ray hands it out
     model.load(vector)
@@ -47,7 +47,7 @@ def test_what_is_loaded_is_taken_and_what_is_taken_is_a_copy(model: FlatModule) 
     assert np.array_equal(model.to_vector(), vector)
 
 
-def test_every_tensor_of_the_network_is_a_view_of_its_span_under_its_own_name_and_shape(
+def test_state_dict_tensors_match_their_slices_of_parameter_vector(
     model: FlatModule,
 ) -> None:
     vector = np.arange(model.layout.size, dtype=np.float32)
@@ -68,7 +68,7 @@ def test_every_tensor_of_the_network_is_a_view_of_its_span_under_its_own_name_an
     assert np.array_equal(model.layout.flatten(named), vector)
 
 
-def test_weights_of_convolutions_lie_as_kernels_for_channels_last_images_want_them(
+def test_convolution_weights_and_gradients_use_channels_last_format(
     model: FlatModule,
 ) -> None:
     for name, parameter in model.parameters.items():
@@ -79,7 +79,7 @@ def test_weights_of_convolutions_lie_as_kernels_for_channels_last_images_want_th
         assert parameter.grad.stride() == parameter.stride()
 
 
-def test_a_step_on_the_flat_vector_moves_the_network_and_gradients_land_in_the_flat_gradient(
+def test_parameters_and_gradients_share_memory_with_flat_vectors(
     model: FlatModule,
 ) -> None:
     model.load(np.full(model.layout.size, 0.01, np.float32))
@@ -118,7 +118,9 @@ def test_a_step_on_the_flat_vector_moves_the_network_and_gradients_land_in_the_f
     ],
 )
 @pytest.mark.slow_after_first
-def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision: Precision) -> None:
+def test_split_forward_pass_equals_full_forward_pass_at_every_depth(
+    spec: ModelSpec, precision: Precision
+) -> None:
     model = build_model(spec, 3, 5, Compute(precision, "cpu"))
     images = torch.rand(2, 1, 64, 64, generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
@@ -131,7 +133,7 @@ def test_it_does_not_matter_where_the_network_is_cut(spec: ModelSpec, precision:
 
 @pytest.mark.parametrize("spec", PLAIN, ids=called)
 @pytest.mark.slow_after_first
-def test_the_network_computes_what_the_same_network_computes_without_us(spec: ModelSpec) -> None:
+def test_flattened_network_output_matches_plain_pytorch_module(spec: ModelSpec) -> None:
     model = build_model(spec, 3, 5)
     start = model.to_vector()
     plain = build_backbone(spec, 3)
@@ -146,7 +148,7 @@ def test_the_network_computes_what_the_same_network_computes_without_us(spec: Mo
 
 @pytest.mark.parametrize("backbone", ["squeezenet1_1", "mobilenet_v3_small", "resnet18"])
 @pytest.mark.slow_after_first
-def test_a_network_of_torchvision_computes_what_torchvision_does(backbone: Backbone) -> None:
+def test_torchvision_backbone_output_matches_original_model(backbone: Backbone) -> None:
     model, plain = build_model(ModelSpec(backbone), 3, 5), get_model(backbone, num_classes=3)
     plain.load_state_dict(model.module.state_dict())
     images = torch.rand(4, 1, 64, 64, generator=torch.Generator().manual_seed(1))
@@ -155,7 +157,7 @@ def test_a_network_of_torchvision_computes_what_torchvision_does(backbone: Backb
         torch.testing.assert_close(model(images), plain.eval()(inputs), rtol=1e-4, atol=1e-5)
 
 
-def test_groups_run_from_the_input_to_the_head_and_the_head_gives_the_logits(
+def test_layer_groups_are_ordered_from_input_to_classification_head(
     model: FlatModule,
 ) -> None:
     groups = model.layout.groups
@@ -169,7 +171,9 @@ def test_groups_run_from_the_input_to_the_head_and_the_head_gives_the_logits(
     assert model(torch.rand(2, 1, 32, 32)).shape == (2, 3)
 
 
-def test_statistics_are_those_of_batch_norm_modules(model: FlatModule) -> None:
+def test_parameter_layout_marks_batch_norm_parameters_and_running_statistics(
+    model: FlatModule,
+) -> None:
     for name, kind in zip(model.layout.names, model.layout.kinds, strict=True):
         owner = type(model.module.get_submodule(name.rpartition(".")[0])).__name__
         assert (kind != "weight") == (owner == "BatchNorm2d"), name
@@ -178,7 +182,7 @@ def test_statistics_are_those_of_batch_norm_modules(model: FlatModule) -> None:
 
 @pytest.mark.parametrize("backbone", BACKBONES)
 @pytest.mark.slow_after_first
-def test_everybody_starts_alike_whatever_torch_has_drawn_before(backbone: Backbone) -> None:
+def test_model_initialisation_is_independent_of_global_torch_rng(backbone: Backbone) -> None:
     spec = ModelSpec(backbone)
     first = build_model(spec, 2, 1).to_vector()
     torch.rand(3)
@@ -189,7 +193,7 @@ def test_everybody_starts_alike_whatever_torch_has_drawn_before(backbone: Backbo
     assert np.isfinite(first).all()
 
 
-def test_the_body_starts_alike_whatever_the_number_of_classes() -> None:
+def test_backbone_initialisation_is_independent_of_class_count() -> None:
     two, five = build_model(ModelSpec(), 2, 1), build_model(ModelSpec(), 5, 1)
     ranges = two.layout.ranges(two.layout.names_in_groups(0, two.layout.depth - 2))
     assert [np.array_equal(two.to_vector()[a:b], five.to_vector()[a:b]) for a, b in ranges] == [
@@ -197,11 +201,11 @@ def test_the_body_starts_alike_whatever_the_number_of_classes() -> None:
     ]
 
 
-def test_the_compact_backbone_is_compact() -> None:
+def test_compact_backbone_has_about_100k_parameters() -> None:
     assert 80_000 < build_model(ModelSpec(), 2, 0).layout.size < 120_000
 
 
-def test_only_the_focused_part_trains_and_the_rest_is_in_evaluation_mode() -> None:
+def test_set_trainable_freezes_other_layers_and_puts_them_in_eval_mode() -> None:
     model = build_model(ModelSpec("squeezenet1_1_linear"), 2, 0)
     model.set_trainable(model.layout.names_in_groups(model.layout.depth - 1))
     trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
@@ -214,7 +218,7 @@ def test_only_the_focused_part_trains_and_the_rest_is_in_evaluation_mode() -> No
     )
 
 
-def test_a_scenario_reads_its_learning_part_without_torch() -> None:
+def test_learning_config_modules_do_not_import_torch() -> None:
     code = (
         "import sys, p2pftl.learning.config, p2pftl.learning.transfer, p2pftl.learning.torch_setup;"
         " sys.exit('torch' in sys.modules)"
@@ -223,7 +227,7 @@ def test_a_scenario_reads_its_learning_part_without_torch() -> None:
 
 
 @pytest.mark.slow
-def test_the_compact_backbone_needs_no_torchvision() -> None:
+def test_compact_backbone_does_not_import_torchvision() -> None:
     code = (
         "import sys; from p2pftl.learning.networks.build import build_model, ModelSpec;"
         " build_model(ModelSpec(), 2, 0);"
@@ -232,6 +236,6 @@ def test_the_compact_backbone_needs_no_torchvision() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_prepared_torch_runs_one_deterministic_thread() -> None:
+def test_prepare_torch_sets_single_thread_and_deterministic_algorithms() -> None:
     assert torch.get_num_threads() == 1
     assert torch.are_deterministic_algorithms_enabled()

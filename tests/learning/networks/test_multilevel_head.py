@@ -35,7 +35,9 @@ def summarize_features(features: Tensor) -> np.ndarray:
 
 @pytest.mark.parametrize("backbone", BACKBONES)
 @pytest.mark.slow_after_first
-def test_the_head_sees_the_mean_of_what_every_layer_group_gives_out(backbone: str) -> None:
+def test_multilevel_embedding_concatenates_pooled_outputs_of_all_layer_groups(
+    backbone: str,
+) -> None:
     plain, wide = (
         build_model(spec(backbone), 3, 1),
         build_model(spec(backbone, embedding="all"), 3, 1),
@@ -54,7 +56,7 @@ def test_the_head_sees_the_mean_of_what_every_layer_group_gives_out(backbone: st
 
 @pytest.mark.parametrize("backbone", BACKBONES)
 @pytest.mark.slow_after_first
-def test_the_body_is_the_same_one_and_starts_from_the_same_files(
+def test_model_with_multilevel_head_loads_standard_backbone_weights(
     backbone: str, tmp_path: Path
 ) -> None:
     plain, wide = (

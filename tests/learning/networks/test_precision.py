@@ -50,7 +50,7 @@ def train_compact_model(compute: Compute, steps: int = 24) -> tuple[FlatModule, 
 
 
 @pytest.mark.parametrize("backbone", BACKBONES)
-def test_auto_becomes_what_was_measured_faster_on_such_a_processor(backbone: Backbone) -> None:
+def test_auto_precision_selects_faster_format_for_cpu_and_backbone(backbone: Backbone) -> None:
     found = resolve_compute(Compute("auto", "cpu"), backbone)
     assert found == Compute(
         "bf16" if backbone in FASTER_IN_BF16.get(detect_bf16_instructions(), ()) else "fp32", "cpu"
@@ -60,7 +60,7 @@ def test_auto_becomes_what_was_measured_faster_on_such_a_processor(backbone: Bac
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_without_a_gpu_auto_is_the_processor_and_cuda_is_one_clear_error() -> None:
+def test_device_defaults_to_cpu_and_cuda_raises_without_gpu() -> None:
     assert resolve_compute(Compute(), "compact").device == "cpu"
     with pytest.raises(ScenarioError, match=r"E138 compute\.device = cuda:"):
         build_model(ModelSpec(), 2, 0, Compute(device="cuda"))
@@ -68,7 +68,7 @@ def test_without_a_gpu_auto_is_the_processor_and_cuda_is_one_clear_error() -> No
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU")
 @pytest.mark.parametrize("backbone", BACKBONES)
-def test_a_gpu_computes_what_the_processor_computes(backbone: Backbone) -> None:
+def test_gpu_model_output_matches_cpu_output(backbone: Backbone) -> None:
     images = torch.from_numpy(blobs(4, size=64).images(slice(0, 4)))
     here, there = (
         build_model(ModelSpec(backbone), 2, 0),
@@ -79,7 +79,7 @@ def test_a_gpu_computes_what_the_processor_computes(backbone: Backbone) -> None:
         torch.testing.assert_close(there(images).cpu(), here(images), rtol=1e-3, atol=1e-4)
 
 
-def test_in_bfloat16_features_are_short_and_logits_parameters_and_gradients_are_not() -> None:
+def test_bfloat16_mode_keeps_logits_parameters_and_gradients_in_float32() -> None:
     model = build_model(ModelSpec(), 2, 0, FAST)
     images = torch.from_numpy(COHORT.images(slice(0, 8)))
     assert model.forward_until(images, 2).dtype == torch.bfloat16
@@ -90,7 +90,7 @@ def test_in_bfloat16_features_are_short_and_logits_parameters_and_gradients_are_
 
 
 @pytest.mark.slow
-def test_in_bfloat16_a_step_changes_the_next_one_and_the_same_steps_give_the_same_bytes() -> None:
+def test_bfloat16_training_is_deterministic_and_reduces_loss() -> None:
     one, losses = train_compact_model(FAST)
     again, _ = train_compact_model(FAST)
     assert one.to_vector().tobytes() == again.to_vector().tobytes()
@@ -98,6 +98,6 @@ def test_in_bfloat16_a_step_changes_the_next_one_and_the_same_steps_give_the_sam
 
 
 @pytest.mark.slow
-def test_bfloat16_follows_the_same_path_as_32_bits() -> None:
+def test_bfloat16_loss_curve_stays_close_to_float32() -> None:
     (_, fast), (_, exact) = train_compact_model(FAST), train_compact_model(Compute("fp32", "cpu"))
     assert np.abs(np.subtract(fast, exact)).max() < 0.1

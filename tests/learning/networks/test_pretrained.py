@@ -57,13 +57,13 @@ def refusal(spec: PretrainedSpec) -> ScenarioError:
     "architecture",
     keep_fast(["test_resnet", "test_vit", "caformer_s18"], "test_resnet", "test_vit"),
 )
-def test_the_last_embedding_is_that_of_timm(tmp_path: Path, architecture: str) -> None:
+def test_last_layer_embedding_matches_timm(tmp_path: Path, architecture: str) -> None:
     plain = hub.save_timm_model(tmp_path / "m", architecture)
     expected = plain.forward_head(plain.forward_features(normalise(IMAGES)), pre_logits=True)
     assert_close(embed(hub.pin_folder(tmp_path / "m", embedding="last")), scale(expected))
 
 
-def test_fewer_levels_are_the_start_of_the_whole_embedding(tmp_path: Path) -> None:
+def test_embedding_with_fewer_levels_is_prefix_of_full_embedding(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
     whole, first = embed(spec), embed(replace(spec, levels=2))
@@ -73,7 +73,7 @@ def test_fewer_levels_are_the_start_of_the_whole_embedding(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("architecture", ["test_resnet", "test_vit", "test_efficientnet"])
-def test_last_blocks_end_at_the_last_level_and_start_from_cached_features(
+def test_last_blocks_of_truncated_backbone_train_from_cached_features(
     tmp_path: Path, architecture: str
 ) -> None:
     hub.save_timm_model(tmp_path / "m", architecture)
@@ -87,7 +87,7 @@ def test_last_blocks_end_at_the_last_level_and_start_from_cached_features(
     assert all(one.grad.any() for one in model.parameters.values() if one.dim() > 1)  # type: ignore[union-attr]
 
 
-def test_the_head_sees_the_stem_and_every_stage_of_a_resnet(tmp_path: Path) -> None:
+def test_resnet_embedding_concatenates_stem_and_all_stages(tmp_path: Path) -> None:
     plain = hub.save_timm_model(tmp_path / "m")
     stem, *stages = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)
     expected = [scale(part.mean((2, 3))) for part in (plain.maxpool(stem), *stages)]
@@ -95,7 +95,7 @@ def test_the_head_sees_the_stem_and_every_stage_of_a_resnet(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_the_head_sees_four_blocks_and_the_class_token_of_a_transformer(tmp_path: Path) -> None:
+def test_transformer_embedding_concatenates_four_blocks_and_class_token(tmp_path: Path) -> None:
     plain, spec = hub.save_transformers_model(tmp_path), hub.pin_folder(tmp_path)
     assert (spec.size, spec.mean, spec.std) == (hub.SIDE, hub.MEAN, hub.STD)
     outputs = plain(normalise(IMAGES), output_hidden_states=True)
@@ -105,7 +105,9 @@ def test_the_head_sees_four_blocks_and_the_class_token_of_a_transformer(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["ViT", "EfficientNet", "MobileViT"])
-def test_the_normalisation_is_that_of_the_image_processor(tmp_path: Path, name: str) -> None:
+def test_input_normalisation_matches_transformers_image_processor(
+    tmp_path: Path, name: str
+) -> None:
     import transformers
 
     hub.save_transformers_model(tmp_path)
@@ -119,20 +121,22 @@ def test_the_normalisation_is_that_of_the_image_processor(tmp_path: Path, name: 
 
 
 @pytest.mark.parametrize(("side", "channels"), [(8, 8), (8, 5)])
-def test_the_axis_of_the_channels_follows_the_backbone(side: int, channels: int) -> None:
+def test_feature_channel_axis_is_inferred_from_backbone_output_shapes(
+    side: int, channels: int
+) -> None:
     last, first = torch.Size((1, side, side, channels)), torch.Size((1, channels, side, side))
     assert not is_channels_first(last, has_channels_last([last, torch.Size((1, 4, 4, 16))]))
     assert is_channels_first(first, has_channels_last([first, torch.Size((1, 16, 4, 4))]))
 
 
-def test_a_transformer_takes_images_of_another_size(tmp_path: Path) -> None:
+def test_pretrained_vit_resizes_position_embedding_for_other_image_size(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m", "test_vit")
     model = build_model(hub.pin_folder(tmp_path / "m", size=48), 2, 0)
     assert model.module.get_parameter("backbone.pos_embed").shape[1] == 1 + 3 * 3
     assert model(IMAGES).shape == (3, 2)
 
 
-def test_each_window_is_one_channel(tmp_path: Path) -> None:
+def test_pretrained_model_gets_one_input_channel_per_ct_window(tmp_path: Path) -> None:
     plain = hub.save_timm_model(tmp_path / "m")
     windows = ("lung", "soft_tissue", (300.0, 1000.0))
     spec = hub.pin_folder(tmp_path / "m", windows=windows, embedding="last")
@@ -148,7 +152,7 @@ def test_each_window_is_one_channel(tmp_path: Path) -> None:
 RANGES = ((-1350, 150), (-160, 240), (-200, 800))
 
 
-def test_a_volume_is_the_mean_and_the_maximum_of_its_slices(tmp_path: Path) -> None:
+def test_volume_embedding_concatenates_mean_and_max_over_slices(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
     volumes = torch.stack((IMAGES.transpose(0, 1), 1 - IMAGES.transpose(0, 1)))
@@ -157,7 +161,7 @@ def test_a_volume_is_the_mean_and_the_maximum_of_its_slices(tmp_path: Path) -> N
     assert_close(embed(replace(spec, volume_slices=3), volumes), expected)
 
 
-def test_only_what_is_trained_is_in_the_vector(tmp_path: Path) -> None:
+def test_pretrained_model_parameter_vector_excludes_frozen_layers(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     spec = hub.pin_folder(tmp_path / "m")
     whole, head, last = (
@@ -169,7 +173,7 @@ def test_only_what_is_trained_is_in_the_vector(tmp_path: Path) -> None:
     assert torch.equal(head(IMAGES), whole(IMAGES))
 
 
-def test_a_second_network_shares_the_memory_of_the_frozen_layers(tmp_path: Path) -> None:
+def test_pretrained_model_instances_share_memory_of_frozen_layers(tmp_path: Path) -> None:
     hub.save_timm_model(tmp_path / "m")
     first, second = (
         build_model(hub.pin_folder(tmp_path / "m"), 2, 0, transfer=Head()) for _ in range(2)
@@ -184,7 +188,9 @@ def test_a_second_network_shares_the_memory_of_the_frozen_layers(tmp_path: Path)
 
 @pytest.mark.parametrize("damage", ["missing", "not finite", "extra"])
 @pytest.mark.parametrize("library", keep_fast(["timm", "transformers"], "timm"))
-def test_weights_that_do_not_fit_are_refused(tmp_path: Path, library: str, damage: str) -> None:
+def test_pretrained_model_rejects_missing_extra_or_non_finite_weights(
+    tmp_path: Path, library: str, damage: str
+) -> None:
     if (library, damage) == ("transformers", "extra"):
         pytest.skip("a checkpoint of transformers may have any head")
     getattr(hub, f"save_{library}_model")(tmp_path / "m")
@@ -206,7 +212,7 @@ def test_weights_that_do_not_fit_are_refused(tmp_path: Path, library: str, damag
         {"architecture": "hf-hub:timm/resnet18.a1_in1k"},
     ],
 )
-def test_a_configuration_cannot_make_timm_load_anything(tmp_path: Path, config: Any) -> None:
+def test_timm_config_cannot_load_external_checkpoints(tmp_path: Path, config: Any) -> None:
     hub.save_timm_model(tmp_path / "m")
     file = tmp_path / "m/config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | config))
@@ -214,7 +220,7 @@ def test_a_configuration_cannot_make_timm_load_anything(tmp_path: Path, config: 
 
 
 @pytest.mark.slow
-def test_a_configuration_cannot_make_transformers_run_code(tmp_path: Path) -> None:
+def test_transformers_config_cannot_execute_custom_code(tmp_path: Path) -> None:
     hub.save_transformers_model(tmp_path)
     expected, file = embed(hub.pin_folder(tmp_path)), tmp_path / "config.json"
     (tmp_path / "evil.py").write_text("raise SystemExit")
@@ -238,7 +244,7 @@ TORCHVISION = {
 
 
 @pytest.mark.parametrize("name", keep_fast(TORCHVISION, "shufflenet_v2_x0_5"))
-def test_the_last_embedding_is_that_of_torchvision(tmp_path: Path, name: str) -> None:
+def test_last_layer_embedding_matches_torchvision(tmp_path: Path, name: str) -> None:
     plain = torchvision.models.get_model(name)
     images = torch.rand(4, 1, 64, 64)
     inputs = normalise(images, (0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
@@ -262,7 +268,7 @@ def test_the_last_embedding_is_that_of_torchvision(tmp_path: Path, name: str) ->
         ("google/vit-base-patch16-224", 12, 3840, 0.5),
     ],
 )
-def test_a_model_of_the_hub_gives_what_its_library_gives(
+def test_hugging_face_hub_model_embedding_matches_source_library(
     name: str, blocks: int, width: int, mean: float
 ) -> None:
     spec = hub.require_hub_model(name)

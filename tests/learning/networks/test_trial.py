@@ -1,4 +1,4 @@
-"""Test that mistakes and habits in networks of one's own are handled or refused."""
+"""Test that common mistakes and idioms in custom networks are handled or rejected."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def list_changed(model: FlatModule, transfer: Transfer) -> set[str]:
 
 
 @pytest.mark.parametrize("ending", ["softmax", "sigmoid", "clamped", "in evaluation", "functional"])
-def test_probabilities_are_refused_where_the_task_needs_logits(ending: str) -> None:
+def test_network_returning_probabilities_is_rejected_when_task_needs_logits(ending: str) -> None:
     spec = name(ending=ending)
     with pytest.raises(ScenarioError, match="probabilities") as caught:
         build_model(spec, 2, 0)
@@ -94,7 +94,7 @@ def test_probabilities_are_refused_where_the_task_needs_logits(ending: str) -> N
 
 
 @pytest.mark.parametrize("ending", ["none", "log_softmax", "small"])
-def test_logits_are_not_taken_for_probabilities(ending: str) -> None:
+def test_custom_network_logits_are_not_mistaken_for_probabilities(ending: str) -> None:
     assert "head.weight" in list_changed(build_model(name(ending=ending), 2, 0), Head())
 
 
@@ -107,11 +107,13 @@ def test_logits_are_not_taken_for_probabilities(ending: str) -> None:
         (name("freeze_body"), {"2.weight", "2.bias"}),
     ],
 )
-def test_the_head_is_what_gives_the_scores(spec: CustomModelSpec, expected: set[str]) -> None:
+def test_custom_network_head_is_detected_as_parameters_producing_logits(
+    spec: CustomModelSpec, expected: set[str]
+) -> None:
     assert list_changed(build_model(spec, 2, 0), Head()) == expected
 
 
-def test_a_frozen_body_runs_in_training_mode_where_everything_is_trained() -> None:
+def test_full_training_runs_user_frozen_backbone_in_training_mode() -> None:
     model = build_model(name("freeze_body"), 2, 0)
     assert "0.1.running_var" in list_changed(model, Full())  # as in a plain loop
     model.set_trainable(model.layout.names)
@@ -126,13 +128,13 @@ def test_a_frozen_body_runs_in_training_mode_where_everything_is_trained() -> No
         name(own={"output": "logits", "layers": ("body", "projection")}, ending="projection"),
     ],
 )
-def test_a_head_without_a_gradient_is_refused(spec: CustomModelSpec) -> None:
+def test_custom_network_is_rejected_when_head_gets_no_gradient(spec: CustomModelSpec) -> None:
     with pytest.raises(ScenarioError, match="gradient"):
         build_model(spec, 2, 0)
 
 
 @pytest.mark.parametrize("fixed", [False, True])
-def test_the_modes_that_its_own_train_sets_are_kept(fixed: bool) -> None:
+def test_custom_network_train_method_override_is_respected(fixed: bool) -> None:
     model = build_model(name(fixed=fixed), 2, 0)
     changed = list_changed(model, Full())
     assert "body.1.weight" in changed
@@ -146,6 +148,8 @@ def test_the_modes_that_its_own_train_sets_are_kept(fixed: bool) -> None:
     ("channels", "own", "mean"),
     [(3, {}, [0.1, 0.2, 0.6]), (1, {}, [0.3]), (1, {"mean": (0,)}, [0])],
 )
-def test_a_network_of_timm_gets_its_own_normalisation(channels: int, own: Any, mean: Any) -> None:
+def test_timm_network_normalisation_defaults_to_pretrained_cfg(
+    channels: int, own: Any, mean: Any
+) -> None:
     found = describe_normalisation(build_model(name("Timm", own, channels=channels), 2, 0))
     assert found == {"mean": pytest.approx(mean), "std": [0.5] * channels}

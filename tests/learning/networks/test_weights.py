@@ -42,7 +42,7 @@ def refusal(spec: ModelSpec) -> str:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
-def test_a_file_gives_the_body_and_the_seed_gives_the_head(
+def test_backbone_loads_from_weights_file_while_head_initialises_from_seed(
     tmp_path: Path, dtype: torch.dtype
 ) -> None:
     spec = ModelSpec(weights=saved(tmp_path / "stage-1.safetensors", dtype=dtype))
@@ -58,12 +58,12 @@ def test_a_file_gives_the_body_and_the_seed_gives_the_head(
     assert np.array_equal(model.to_vector()[body[1] :], fresh[body[1] :])
 
 
-def test_a_file_without_a_head_will_do(tmp_path: Path) -> None:
+def test_weights_file_without_head_is_accepted(tmp_path: Path) -> None:
     path = saved(tmp_path / "body.safetensors", {"head.weight": None, "head.bias": None})
     assert len(build_model(ModelSpec(weights=path), 2, 0).to_vector())
 
 
-def test_a_file_of_another_network_is_refused_by_the_keys_that_differ(tmp_path: Path) -> None:
+def test_mismatched_weights_file_error_names_differing_keys(tmp_path: Path) -> None:
     assert "missing stem.0.weight" in refusal(
         ModelSpec(weights=saved(tmp_path / "a.safetensors", {"stem.0.weight": None}))
     )
@@ -83,14 +83,14 @@ def test_a_file_of_another_network_is_refused_by_the_keys_that_differ(tmp_path: 
     )
 
 
-def test_weights_that_are_not_finite_are_refused(tmp_path: Path) -> None:
+def test_weights_file_with_nan_is_rejected(tmp_path: Path) -> None:
     broken = torch.full((16, 1, 5, 5), float("nan"))
     assert "not finite: stem.0.weight" in refusal(
         ModelSpec(weights=saved(tmp_path / "nan.safetensors", {"stem.0.weight": broken}))
     )
 
 
-def test_a_missing_file_is_named_with_its_nearest_neighbour(tmp_path: Path) -> None:
+def test_missing_weights_file_error_suggests_similar_file_name(tmp_path: Path) -> None:
     saved(tmp_path / "stage-1.safetensors")
     assert "stage-1.safetensors?" in refusal(
         ModelSpec(weights=str(tmp_path / "stage1.safetensors"))
@@ -102,13 +102,13 @@ def test_a_missing_file_is_named_with_its_nearest_neighbour(tmp_path: Path) -> N
     "content",
     [b"", b"\x80\x04K\x00.", b"\xff" * 64, b'\x10\x00\x00\x00\x00\x00\x00\x00{"a":{"dtype":1}}'],
 )
-def test_a_file_that_is_no_safetensors_file_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_malformed_safetensors_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "odd.safetensors"
     path.write_bytes(content)
     assert "readable" in refusal(ModelSpec(weights=str(path)))
 
 
-def test_an_unknown_name_is_refused_without_any_download() -> None:
+def test_unknown_pretrained_weights_name_is_rejected() -> None:
     assert "IMAGENET1K_V1?" in refusal(ModelSpec("resnet18", "IMAGENET1K_V9"))
     assert "backbone compact" in refusal(ModelSpec("compact", "IMAGENET1K_V1"))
 

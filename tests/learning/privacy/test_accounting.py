@@ -53,7 +53,7 @@ def integrate_epsilon(rate: float, noise: float, steps: int, delta: float) -> fl
 
 @pytest.mark.parametrize("rate", [0.01, 0.001, 0.05, 0.25, 1])
 @pytest.mark.slow_after_first
-def test_epsilon_agrees_with_dp_accounting_and_is_never_below_the_integral(rate: float) -> None:
+def test_epsilon_matches_dp_accounting_library_and_numerical_integration(rate: float) -> None:
     for setting, theirs in zip(SETTINGS, GOLDEN[rate], strict=True):
         epsilon = compute_epsilon(rate, *setting)
         exact = integrate_epsilon(rate, *setting) if rate < 1 else theirs
@@ -64,7 +64,7 @@ def test_epsilon_agrees_with_dp_accounting_and_is_never_below_the_integral(rate:
 
 
 @pytest.mark.slow
-def test_accountant_imports_torch_late_and_leaves_logging_unconfigured() -> None:
+def test_privacy_accountant_imports_torch_lazily_and_adds_no_log_handlers() -> None:
     code = """
 import logging, sys
 from p2pftl.learning.privacy.accounting import compute_epsilon
@@ -75,7 +75,7 @@ assert not logging.getLogger().handlers
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_the_noise_that_is_found_is_the_least_that_keeps_the_epsilon() -> None:
+def test_find_noise_returns_smallest_multiplier_meeting_target_epsilon() -> None:
     noise = find_noise(0.05, 8.0, 400, 1e-5)
     assert noise is not None
     spent, with_less = (compute_epsilon(0.05, each, 400, 1e-5) for each in (noise, noise / 1.002))

@@ -57,7 +57,7 @@ class FixedProx(FedProx):
 
 
 @pytest.mark.parametrize("transfer", [Head(), FixedProx(mu=5.0)])
-def test_without_noise_and_clipping_it_is_plain_training(transfer: Transfer) -> None:
+def test_dp_sgd_without_noise_and_clipping_matches_plain_training(transfer: Transfer) -> None:
     training_config, plan = replace(ONE_STEP, lr=0.1, epochs=2), transfer.plan(0, LAYOUT)
     plain = fit_model(
         MODEL, START, COHORT, training_config, plan, transfer, seed=1, twin="a", round=0
@@ -68,7 +68,7 @@ def test_without_noise_and_clipping_it_is_plain_training(transfer: Transfer) -> 
 
 
 @pytest.mark.parametrize("batch", [12, 2], ids=["vmap", "in parts"])
-def test_a_patient_with_all_images_moves_the_model_by_the_clip_and_no_more(batch: int) -> None:
+def test_dp_sgd_limits_each_patient_contribution_to_clip_norm(batch: int) -> None:
     training_config = replace(ONE_STEP, batch=batch, steps=1)
     with_all, without = (
         train_locally(training_config=training_config, clip=0.01, units=u)
@@ -78,7 +78,7 @@ def test_a_patient_with_all_images_moves_the_model_by_the_clip_and_no_more(batch
     assert np.linalg.norm(difference) == pytest.approx(0.01, rel=0.01)
 
 
-def test_norm_statistics_never_learn_of_patients() -> None:
+def test_dp_sgd_does_not_update_batch_norm_statistics() -> None:
     statistics, result = LAYOUT.ranges(MODEL.statistics), train_locally(noise=1.0)
     assert np.array_equal(
         gather_ranges(result.vector, statistics), gather_ranges(START, statistics)
@@ -87,7 +87,7 @@ def test_norm_statistics_never_learn_of_patients() -> None:
 
 
 @pytest.mark.parametrize("key", [KEY, None], ids=["seed", "system"])
-def test_an_empty_batch_is_noise_of_the_promised_spread(key: Any) -> None:
+def test_dp_sgd_adds_correctly_scaled_noise_on_empty_batch(key: Any) -> None:
     result = train_locally(
         training_config=replace(ONE_STEP, lr=1e-9), clip=3.0, noise=2.0, rate=1e-9, key=key
     )
@@ -97,13 +97,13 @@ def test_an_empty_batch_is_noise_of_the_promised_spread(key: Any) -> None:
     assert np.mean(np.abs(moved) > 2 * 1.5) == pytest.approx(0.0455, abs=0.005)
 
 
-def test_only_seeded_noise_comes_again() -> None:
+def test_dp_noise_is_reproducible_only_when_seeded() -> None:
     draws = [NoiseSource(key).draw_uniform(1)[0] for key in (KEY, KEY, (1, "ct-01", 1), None, None)]
     assert draws[0] == draws[1]
     assert len(set(draws)) == 4
 
 
-def test_patients_come_into_batches_independently(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dp_sgd_uses_poisson_sampling_of_patients(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(UnitGradients, "iterate", lambda _, units: sizes.append(len(units)) or ())
     train_locally(training_config=replace(ONE_STEP, steps=600), transfer=Head(), rate=0.25)
@@ -112,7 +112,7 @@ def test_patients_come_into_batches_independently(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("units", [PATIENTS, [(row,) for row in range(4)]])
-def test_vmap_gives_the_gradients_of_the_loop(units: Any) -> None:
+def test_per_patient_gradients_from_vmap_match_loop(units: Any) -> None:
     (phase,) = FrozenStatistics().plan(0, LAYOUT).phases
     objective, found = make_objective(MODEL, COHORT, ONE_STEP, KEY), []
     MODEL.load(START)
@@ -127,7 +127,7 @@ def test_vmap_gives_the_gradients_of_the_loop(units: Any) -> None:
     assert torch.allclose(*found, atol=1e-6)
 
 
-def test_a_patient_whose_loss_is_not_finite_does_not_show() -> None:
+def test_dp_sgd_ignores_patient_with_non_finite_loss() -> None:
     class Failing(NetworkObjective):
         def compute_loss(self, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
             return super().compute_loss(outputs, targets) / int(targets[0])  # not with vmap
@@ -137,7 +137,7 @@ def test_a_patient_whose_loss_is_not_finite_does_not_show() -> None:
     assert np.allclose(2 * (failing.vector - START), others.vector - START, atol=1e-6)
 
 
-def test_a_buffer_that_learns_in_evaluation_mode_is_refused() -> None:
+def test_dp_sgd_raises_when_buffer_changes_during_training() -> None:
     class Leaking(NetworkObjective):
         def make_batch(self, rows: Any, step: int) -> Any:
             MODEL.module.get_buffer(min(MODEL.statistics)).add_(float(rows[0]))

@@ -1,4 +1,4 @@
-"""No combination of the published versions of class statistics shows a few patients."""
+"""Test that differencing the releases of class statistics cannot isolate a few patients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def attack(before: list[int], after: list[int], target: int) -> float:
     return float(abs(found @ EMBEDDINGS[target]) / np.linalg.norm(EMBEDDINGS[target]))
 
 
-def test_new_patients_do_not_hide_a_withdrawn_one_but_cover_does() -> None:
+def test_patient_withdrawal_removes_whole_group_to_resist_differencing_attack() -> None:
     first, ledger = [*range(60)], SimulatedLedger()
     second = [*range(1, 60 + LEAST)]
     assert attack(first, second, target=0) > 0.97  # although they differ by LEAST + 1 patients
@@ -42,7 +42,7 @@ def test_new_patients_do_not_hide_a_withdrawn_one_but_cover_does() -> None:
     assert attack(before, after, target=0) < 0.7
 
 
-def test_the_counts_of_a_withdrawal_do_not_tell_the_label() -> None:
+def test_released_class_counts_do_not_reveal_label_of_withdrawn_patient() -> None:
     def count_leaving(patient: int) -> Counter[int]:
         ledger = SimulatedLedger()
         before = {*publish(ledger, range(61))}
@@ -51,7 +51,7 @@ def test_the_counts_of_a_withdrawal_do_not_tell_the_label() -> None:
     assert count_leaving(4) == count_leaving(7) == {0: 6, 1: 4}
 
 
-def test_cover_returns_only_with_the_withdrawn_patient_also_after_a_restart() -> None:
+def test_patients_excluded_to_mask_withdrawal_stay_excluded_after_restart() -> None:
     ledger, revived = SimulatedLedger(), SimulatedLedger()
     publish(ledger, range(40))
     without = publish(ledger, range(1, 40))
@@ -60,21 +60,21 @@ def test_cover_returns_only_with_the_withdrawn_patient_also_after_a_restart() ->
     assert publish(revived, range(60)) == [*range(60)]
 
 
-def test_a_group_that_cannot_be_split_leaves_whole() -> None:
+def test_patient_withdrawal_removes_whole_group_if_too_small_to_split() -> None:
     ledger = SimulatedLedger()
     publish(ledger, range(30))
     assert publish(ledger, range(45)) == [*range(45)]
     assert publish(ledger, range(44)) == [*range(30)]
 
 
-def test_new_patients_wait_for_a_group_and_for_others_of_their_class() -> None:
+def test_statistics_release_defers_new_patients_until_minimum_group_size() -> None:
     ledger, healthy = SimulatedLedger(), [*range(20, 40, 2)]
     publish(ledger, range(20))
     assert publish(ledger, range(29)) == [*range(20)]
     assert publish(ledger, [*range(20), *healthy, 21, 23]) == [*range(20), *healthy]
 
 
-def test_a_limit_of_one_changes_nothing() -> None:
+def test_statistics_release_includes_all_patients_if_minimum_group_is_one() -> None:
     ledger = SimulatedLedger()
     for patients in ([0, 1, 2], [0, 2], [0, 2, 5, 5]):
         assert publish(ledger, patients, least=1) == patients
@@ -89,7 +89,7 @@ def test_a_limit_of_one_changes_nothing() -> None:
         (None, 20, (0, 1, 9)),  # relabelled
     ],
 )
-def test_only_what_was_first_released_of_a_patient_is_used(
+def test_statistics_release_uses_only_first_released_data_of_each_patient(
     change: OfferedImage | None, used: int, counts: tuple[int, int, int]
 ) -> None:
     offered = [OfferedImage(k, str(k).encode(), "ab"[k % 2]) for k in range(30)]
@@ -109,7 +109,7 @@ CHANGES = st.tuples(st.sampled_from(["toggle", "relabel", "other image", "copy"]
     labels=st.lists(st.sampled_from("aaabbc"), min_size=60, max_size=60),
     history=st.lists(st.tuples(st.integers(0, 30), st.lists(CHANGES, max_size=3)), max_size=8),
 )
-def test_no_linear_combination_of_versions_has_few_patients(
+def test_combining_statistics_releases_cannot_isolate_small_patient_group(
     least: int, labels: list[str], history: list[tuple[int, list[tuple[str, int]]]]
 ) -> None:
     groups: tuple[PatientGroup, ...] = ()

@@ -24,7 +24,9 @@ IDENTITY = Projection(np.zeros(WIDTH), np.eye(WIDTH))
 
 
 @pytest.mark.parametrize(("epsilon", "sigma"), [(1, 3.731), (3, 1.391), (8, 0.601)])
-def test_noise_is_that_of_the_analytic_gaussian_mechanism(epsilon: float, sigma: float) -> None:
+def test_noise_calibration_matches_analytic_gaussian_mechanism(
+    epsilon: float, sigma: float
+) -> None:
     noise = calibrate_noise(epsilon, 1e-5)
     assert noise is not None
     assert noise == pytest.approx(sigma, rel=0.002)
@@ -36,7 +38,7 @@ def test_noise_is_that_of_the_analytic_gaussian_mechanism(epsilon: float, sigma:
     assert epsilon - 1e-3 < compute_release_epsilon(noise, 1e-5) <= epsilon
 
 
-def test_secret_noise_is_gaussian_on_the_grid_and_never_repeats() -> None:
+def test_unseeded_dp_noise_is_discretised_gaussian_and_uncorrelated() -> None:
     first, second = (add_noise(np.full(4000, np.pi), 2.0) for _ in range(2))
     assert kstest(first, "norm", (np.pi, 2.0)).pvalue > 1e-6
     assert not (first % GRID).any()
@@ -49,7 +51,7 @@ def test_secret_noise_is_gaussian_on_the_grid_and_never_repeats() -> None:
     st.sampled_from([0.0, 1e-170, 1.0, 1e200, np.inf, np.nan]),
     st.booleans(),
 )
-def test_a_patient_changes_the_sum_by_at_most_one(
+def test_clipped_class_statistics_have_per_patient_sensitivity_of_one(
     images: int, classes: int, scale: float, are_alike: bool
 ) -> None:
     generator = np.random.default_rng(images)
@@ -65,7 +67,7 @@ def test_a_patient_changes_the_sum_by_at_most_one(
     assert scale != 1 or distance > 0.7  # the budget is used
 
 
-def test_the_best_attack_on_a_release_reaches_what_theory_allows_and_no_more() -> None:
+def test_membership_attack_on_dp_statistics_matches_theoretical_auc() -> None:
     """The attacker knows all other patients, and the vector of the one in question."""
     generator, noise = np.random.default_rng(0), calibrate_noise(3, 1e-5)
     assert noise is not None
@@ -77,7 +79,7 @@ def test_the_best_attack_on_a_release_reaches_what_theory_allows_and_no_more() -
 
 
 @pytest.mark.parametrize("classes", [2, 4])
-def test_the_shared_head_classifies_as_a_linear_layer_on_the_embeddings(classes: int) -> None:
+def test_linear_head_from_dp_statistics_reaches_near_optimal_accuracy(classes: int) -> None:
     generator = np.random.default_rng(1)
     centres, labels = generator.normal(size=(classes, WIDTH)), np.arange(2000) % classes
     embeddings = 5 + centres[labels] + generator.normal(size=(2000, WIDTH))
@@ -91,7 +93,7 @@ def test_the_shared_head_classifies_as_a_linear_layer_on_the_embeddings(classes:
     assert accuracy > (best == labels).mean() - 0.02
 
 
-def test_a_blend_weights_its_heads_alike_and_ignores_an_offset_from_noise() -> None:
+def test_blend_heads_is_insensitive_to_scale_and_bias_of_each_head() -> None:
     generator, labels = np.random.default_rng(2), np.arange(400) % 2
     embeddings = generator.normal(size=(400, 2)) + labels[:, None]
     heads = [

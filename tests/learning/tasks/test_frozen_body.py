@@ -41,7 +41,9 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
 
 
 @pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
-def test_the_body_sees_each_image_once_and_no_bit_changes(backbone: Backbone) -> None:
+def test_regression_feature_cache_computes_images_once_with_identical_results(
+    backbone: Backbone,
+) -> None:
     task = build_regression(backbone, FeatureCache())
     vector = task.train_locally(task.start, 0, NOW, None).vector
     scores = task.score(vector, "train", NOW, 0)
@@ -51,7 +53,7 @@ def test_the_body_sees_each_image_once_and_no_bit_changes(backbone: Backbone) ->
     assert uncached.score(vector, "train", NOW, 0) == scores
 
 
-def test_features_of_another_body_are_not_used() -> None:
+def test_feature_cache_is_not_reused_after_backbone_weights_change() -> None:
     task = build_regression("compact", FeatureCache())
     task.score(task.start, "train", NOW, 0)
     expected = replace(task, features=None).score(2 * task.start, "train", NOW, 0)
@@ -79,7 +81,7 @@ class Ending(nn.Module):
         (lambda net, x: net.head(nn.functional.dropout(x, 0.5, net.training)), False),
     ],
 )
-def test_only_a_network_that_ends_in_its_head_is_split(
+def test_network_is_split_for_feature_caching_only_if_ending_in_plain_head(
     end: Callable[[Ending, Tensor], Tensor], splits: bool
 ) -> None:
     example = torch.zeros(2, 4)

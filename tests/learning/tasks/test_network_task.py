@@ -65,13 +65,13 @@ def build(policy: Brightness | None = None, batch: int = 8, images: int = 24) ->
     return (policy or Brightness()).build_task(setup)
 
 
-def test_it_learns_from_images_and_their_classes() -> None:
+def test_custom_task_learns_image_classification() -> None:
     task = build()
     fitted = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert task.score(fitted.vector, "test", CurrentData(), 0) == {"accuracy": 1}
 
 
-def test_every_process_builds_the_same_network_and_fits_it_alike() -> None:
+def test_custom_task_training_is_independent_of_global_torch_seed() -> None:
     results = []
     for seed in (1, 2):
         torch.manual_seed(seed)  # what else happened in the process
@@ -80,7 +80,7 @@ def test_every_process_builds_the_same_network_and_fits_it_alike() -> None:
     assert results[0].tobytes() == results[1].tobytes()
 
 
-def test_models_are_scored_without_dropout_after_local_training_that_diverged() -> None:
+def test_model_returns_to_eval_mode_after_training_diverges() -> None:
     task = build()
     start = task.initial_parameters()
     before = task.score(start + 1, "test", CurrentData(), 0)
@@ -90,7 +90,7 @@ def test_models_are_scored_without_dropout_after_local_training_that_diverged() 
     assert task.score(start + 1, "test", CurrentData(), 0) == before
 
 
-def test_targets_are_where_the_network_computes() -> None:
+def test_batch_targets_are_moved_to_network_device() -> None:
     network = Brightness().build_inference_network(DataShape(("a", "b"), 32), 0)
     network.device = torch.device("meta")
     objective = NetworkObjective(
@@ -113,7 +113,7 @@ class Careless(Brightness):
         return {self.key: torch.tensor(0.5), "by_class": {"dark": np.float32(0.25)}}
 
 
-def test_scores_are_numbers_under_the_names_of_the_metrics() -> None:
+def test_custom_task_scores_are_converted_to_float_and_names_validated() -> None:
     task = build(Careless())
     scores = task.score(task.initial_parameters(), "test", CurrentData(), 0)
     assert scores == {"accuracy": 0.5, "by_class": {"dark": 0.25}}
@@ -132,7 +132,9 @@ class Normalised(Brightness):
 
 
 @pytest.mark.parametrize(("batch", "images"), [(1, 6), (8, 1)])
-def test_single_images_are_normalised_with_the_running_statistics(batch: int, images: int) -> None:
+def test_batch_norm_uses_running_statistics_for_single_image_batches(
+    batch: int, images: int
+) -> None:
     task = build(Normalised(), batch, images)
     start = task.initial_parameters()
     fitted = task.layout.unflatten(task.train_locally(start, 0, CurrentData(), None).vector)
@@ -149,6 +151,6 @@ class Broken(Brightness):
         return nn.Sequential(nn.Flatten(), nn.Linear(5, len(data.classes)))
 
 
-def test_a_network_that_cannot_be_used_is_one_clear_error() -> None:
+def test_custom_task_reports_config_error_when_forward_pass_fails() -> None:
     with pytest.raises(ScenarioError, match=r"E140 task.use = Broken: .*multiplied"):
         Broken().get_layout(DataShape(("dark", "bright"), 8))

@@ -1,4 +1,4 @@
-"""What an operator and a dishonest organiser do with lung.federation."""
+"""Helpers that create, accept and tamper with lung.federation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The consent says what is really read, built and sent."""
+"""Test that the consent screen describes the data read, the network and the values sent."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ TWO = {"classes": ["a", "b"]}
         ("detection", {"use": "dicom_boxes", "block": 5}, ["VOC", "block 5"]),
     ],
 )
-def test_consent_names_what_is_read(
+def test_consent_screen_lists_data_and_labels_to_be_read(
     desk: Path, task: str, data: dict[str, Any], words: list[str]
 ) -> None:
     section = {"use": task} | ({"anchors": [6, 12]} if task == "detection" else {})
@@ -54,7 +54,7 @@ def test_consent_names_what_is_read(
     assert all(word in shown for word in words), shown
 
 
-def test_the_anchors_of_a_detector_must_be_given_and_are_in_the_consent(desk: Path) -> None:
+def test_detector_anchors_are_required_and_shown_on_consent_screen(desk: Path) -> None:
     keys = {"data": {"use": "dicom_boxes"}, "model": {}}
     assert read_error(federate(desk, task="detection", **keys)).startswith(codes.NOT_FOR_LIVE_MODE)
     make(desk, task={"use": "detection", "anchors": [12, 24]}, **keys)
@@ -62,14 +62,14 @@ def test_the_anchors_of_a_detector_must_be_given_and_are_in_the_consent(desk: Pa
     assert all(text in shown for text in ("anchors [12, 24]", "stride 8", "crop 64"))
 
 
-def test_consent_names_gram_matrices(desk: Path) -> None:
+def test_consent_screen_discloses_sharing_of_gram_matrices(desk: Path) -> None:
     make(desk, task="universal", method="gossip_universal", transfer="shared_blocks")
     shown = read_consent(desk)
     assert "Gram matrices" in shown["leaves"]
     assert "so can any member" in shown["risks"]
 
 
-def test_classes_beside_targets_are_refused(desk: Path) -> None:
+def test_multilabel_federation_rejects_setting_both_classes_and_targets(desk: Path) -> None:
     data = SCENARIO["data"] | {"targets": ["hiv"]}
     refused = federate(desk, task="multilabel", data=data)
     assert read_error(refused).startswith(codes.CONFLICTING_SETTINGS)
@@ -81,7 +81,7 @@ def test_classes_beside_targets_are_refused(desk: Path) -> None:
 @pytest.mark.parametrize(
     "keys", [{"targets": ["hiv"]}, {"test": 0.8}, {"folders": "scanner/class"}], ids=str
 )
-def test_site_reads_nothing_if_the_scenario_reads_other_data_than_shown(
+def test_site_rejects_data_settings_that_differ_from_consent_screen(
     desk: Path, keys: dict[str, Any]
 ) -> None:
     make(desk, task="multilabel", data={"use": "images", "targets": ["fever"], "size": 16})
@@ -91,13 +91,15 @@ def test_site_reads_nothing_if_the_scenario_reads_other_data_than_shown(
 
 
 @pytest.mark.parametrize("keys", [{"embedding": "all"}, {"backbone": "squeezenet1_1"}], ids=str)
-def test_site_refuses_another_network_than_shown(desk: Path, keys: dict[str, Any]) -> None:
+def test_site_rejects_model_that_differs_from_consent_screen(
+    desk: Path, keys: dict[str, Any]
+) -> None:
     make(desk)
     forge(desk, {"model": keys})
     assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)
 
 
-def test_names_of_the_organiser_cannot_forge_a_line(desk: Path) -> None:
+def test_class_names_cannot_inject_lines_into_consent_screen(desk: Path) -> None:
     names = ["a\nrisks  none", "b, c", '[bold]" \u200f' + "\u3164\u2800" * 150 + "privacy  on"]
     make(desk, data=SCENARIO["data"] | {"classes": names})
     rows = read_consent(desk)
@@ -106,13 +108,13 @@ def test_names_of_the_organiser_cannot_forge_a_line(desk: Path) -> None:
     assert "none" not in rows["risks"]
 
 
-def test_quoted_names_stay_readable() -> None:
+def test_quote_text_keeps_non_ascii_letters_readable() -> None:
     assert [*map(quote_text, ["non-covid", "Größe", "肺", ""])] == [
         "non-covid", '"Größe"', '"肺"', '""',
     ]  # fmt: skip
 
 
-def test_consent_warns_of_members_only_if_their_parameters_reach_the_body(desk: Path) -> None:
+def test_consent_screen_warns_of_malicious_members_only_if_backbone_is_shared(desk: Path) -> None:
     make(desk)
     assert "any member" in read_consent(desk)["risks"]
     make(desk, method="gossip_lda", training={})
@@ -126,14 +128,14 @@ def test_consent_warns_of_members_only_if_their_parameters_reach_the_body(desk: 
     ("privacy", "warns"),
     [({"epsilon": 3}, False), ({"epsilon": 100}, True), ({"epsilon": 3, "delta": 0.5}, True)],
 )
-def test_a_meaningless_guarantee_hides_no_risk(
+def test_consent_screen_warns_of_membership_inference_when_dp_is_weak(
     desk: Path, privacy: dict[str, float], warns: bool
 ) -> None:
     make(desk, privacy=privacy)
     assert ("members can test" in read_consent(desk).get("risks", "")) == warns
 
 
-def test_every_value_that_leaves_has_words() -> None:
+def test_every_outgoing_field_has_description_for_consent_screen() -> None:
     def collect(*tables: Any) -> set[str]:
         return {name for table in tables for names in table.values() for name in names}
 
@@ -150,7 +152,7 @@ def test_every_value_that_leaves_has_words() -> None:
 
 
 @pytest.mark.parametrize("method", ["gossip_exact", "fedavg"])
-def test_messages_of_secure_aggregation_have_words(desk: Path, method: str) -> None:
+def test_consent_screen_describes_secure_aggregation_messages(desk: Path, method: str) -> None:
     make(desk, method=method, secure_aggregation={})
     shown = read_consent(desk)["leaves"]
     assert "masked" in shown
@@ -166,7 +168,9 @@ def test_messages_of_secure_aggregation_have_words(desk: Path, method: str) -> N
     ],
     ids=str,
 )
-def test_columns_and_crop_need_consent(desk: Path, keys: dict[str, Any]) -> None:
+def test_site_rejects_subgroups_covariates_or_crop_missing_from_consent(
+    desk: Path, keys: dict[str, Any]
+) -> None:
     make(desk)
     forge(desk, keys)
     assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)

@@ -1,4 +1,4 @@
-"""The fingerprint confirms the first members, and no card that came later."""
+"""Test that accepting a federation's fingerprint trusts only its founding members."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def list_members(desk: Path, site: str) -> set[str]:
     return {*list_consents(open_site(desk / site / "site"))[-1].load_members().cards}
 
 
-def test_fingerprint_confirms_no_card_that_was_replaced_or_added_before_consent(desk: Path) -> None:
+def test_accepting_federation_does_not_trust_members_added_after_creation(desk: Path) -> None:
     make(desk, topology=FOUR_TWINS)
     add_site(desk, "west", "ct-03", "false-west")
     add_site(desk, "broker", "ct-04", "broker")
@@ -46,14 +46,14 @@ def test_fingerprint_confirms_no_card_that_was_replaced_or_added_before_consent(
     assert list_members(desk, "south") == {"north", "south"}
 
 
-def test_fingerprint_changes_with_the_first_members(desk: Path) -> None:
+def test_federation_fingerprint_depends_on_founding_members(desk: Path) -> None:
     make(desk)
     terms = read_federation(desk / "lung.federation").terms
     assert len(terms.cards) == 3
     assert terms.model_copy(update={"cards": terms.cards[1:]}).fingerprint != terms.fingerprint
 
 
-def test_late_joiner_gets_the_first_members_and_confirms_other_late_ones(desk: Path) -> None:
+def test_late_joiner_trusts_founding_members_and_must_confirm_later_ones(desk: Path) -> None:
     make(desk, topology=FOUR_TWINS, sites="north south")
     card = add_site(desk, "east", "ct-04", "east")
     update(desk, "--add=west/west.card")
@@ -67,7 +67,7 @@ def test_late_joiner_gets_the_first_members_and_confirms_other_late_ones(desk: P
     assert len(list_members(desk, "north")) == 4
 
 
-def test_first_member_that_was_absent_from_the_consent_cannot_return_unseen(desk: Path) -> None:
+def test_member_removed_before_consent_is_not_trusted_when_re_added(desk: Path) -> None:
     make(desk)
     update(desk, "--remove=west")
     assert "west" not in read_consent(desk)["members"]

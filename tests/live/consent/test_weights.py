@@ -75,7 +75,9 @@ def save_pixel_copier(folder: Path, side: int = 16) -> None:
 
 
 @pytest.mark.usefixtures("cache")
-def test_pixel_copier_under_a_famous_name_is_refused_and_shown_for_what_it_is(desk: Path) -> None:
+def test_malicious_model_named_resnet_needs_approval_and_shows_real_architecture(
+    desk: Path,
+) -> None:
     save_pixel_copier(desk / "copier")
     model = name_files(FAMOUS, "copier") | {"embedding": "last"}
     told = make(desk, model=model, method="gossip_lda", training={})
@@ -92,7 +94,9 @@ def test_pixel_copier_under_a_famous_name_is_refused_and_shown_for_what_it_is(de
     assert read_refusal(desk)[1] == {weights, config}
 
 
-def test_own_download_verifies_weights_and_configuration(desk: Path, cache: Path) -> None:
+def test_site_verifies_weights_and_config_against_local_hugging_face_cache(
+    desk: Path, cache: Path
+) -> None:
     hub.save_timm_model(desk / "tiny")
     make(desk, model=name_files("someone/tiny", "tiny") | {"levels": 2}, transfer="head")
     assert "`hf download someone/tiny config.json model.safetensors`" in read_refusal(desk)[0]
@@ -111,7 +115,7 @@ def test_own_download_verifies_weights_and_configuration(desk: Path, cache: Path
     assert "hf download" not in error
 
 
-def test_commit_of_a_pull_request_is_not_published(desk: Path, cache: Path) -> None:
+def test_weights_from_hugging_face_pull_request_need_site_approval(desk: Path, cache: Path) -> None:
     hub.save_timm_model(desk / "tiny")
     download(cache, desk / "tiny", "pr/7")
     make(desk, model=name_files("someone/tiny", "tiny") | {"revision": COMMIT})
@@ -131,7 +135,9 @@ def test_commit_of_a_pull_request_is_not_published(desk: Path, cache: Path) -> N
         {"training": {"optimizer_args": {"any": ["files/w.safetensors"]}}},
     ],
 )
-def test_file_under_any_key_needs_approval(desk: Path, changes: dict[str, Any]) -> None:
+def test_bundled_file_needs_site_approval_under_any_config_key(
+    desk: Path, changes: dict[str, Any]
+) -> None:
     make(desk)
     forge(desk, changes, {"files/w.safetensors": b"chosen"})
     error, hashes = read_refusal(desk)
@@ -139,13 +145,13 @@ def test_file_under_any_key_needs_approval(desk: Path, changes: dict[str, Any]) 
     assert "curl" not in error
 
 
-def test_file_that_no_key_names_is_refused(desk: Path) -> None:
+def test_federation_with_unreferenced_bundled_file_is_rejected(desk: Path) -> None:
     make(desk)
     forge(desk, {}, {"files/preprocessor_config.json": b"{}"})
     assert read_error(agree(desk)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_approved_class_cannot_be_reshaped_by_arguments(desk: Path) -> None:
+def test_changed_arguments_of_approved_model_class_need_new_approval(desk: Path) -> None:
     name = "torchvision.models:squeezenet1_1"
     make(desk, model={"use": name, "dropout": 0.25}, data={"use": "npz", "classes": ["a", "b"]})
     approve(desk / "south/site", name)
@@ -155,7 +161,7 @@ def test_approved_class_cannot_be_reshaped_by_arguments(desk: Path) -> None:
     assert read_refusal(desk)[1]
 
 
-def test_own_download_verifies_weights_of_torchvision(
+def test_site_verifies_torchvision_weights_against_local_download(
     desk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
@@ -180,7 +186,7 @@ def test_own_download_verifies_weights_of_torchvision(
 
 
 @pytest.mark.slow
-def test_known_model_needs_no_download_at_a_site(
+def test_site_verifies_well_known_model_without_downloading(
     desk: Path, request: pytest.FixtureRequest
 ) -> None:
     hub.require_hub_model(FAMOUS)
@@ -193,6 +199,6 @@ def test_known_model_needs_no_download_at_a_site(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KNOWN_MODELS)
-def test_known_hashes_are_those_of_the_hub(name: str) -> None:
+def test_built_in_model_hashes_match_hugging_face_hub(name: str) -> None:
     config, weights = map(Path, hub.require_hub_model(name).hub_files)
     assert KNOWN_MODELS[name] == {CONFIG: hash_file(config), WEIGHTS: hash_file(weights)}

@@ -1,4 +1,4 @@
-"""What happens over the years: a wrong clock, a cloned machine, a proxy with a password."""
+"""Test operational faults: a wrong clock, a cloned machine, a misconfigured proxy."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def swap(caller: StatusBoard, server: StatusBoard) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_one_of_two_copies_stops_and_every_site_knows(sites: Sites, seed: int) -> None:
+def test_duplicate_site_instance_stops_and_peers_detect_duplication(
+    sites: Sites, seed: int
+) -> None:
     relay, *copies = (sites.make_transport(name).board for name in "abb")
     for board in random.Random(seed).choices(copies, k=40):
         if not board.is_copy:
@@ -48,14 +50,14 @@ def test_one_of_two_copies_stops_and_every_site_knows(sites: Sites, seed: int) -
     assert not relay.has_run_twice("a")
 
 
-def test_one_copy_goes_on_if_both_name_the_other_at_once(sites: Sites) -> None:
+def test_exactly_one_duplicate_site_instance_survives_simultaneous_detection(sites: Sites) -> None:
     first, second = (sites.make_transport("b").board for _ in range(2))
     for _ in range(4):
         swap(first, second)
     assert first.is_copy != second.is_copy
 
 
-def test_a_copy_with_the_memory_of_the_original_stops(sites: Sites) -> None:
+def test_site_instance_cloned_from_memory_snapshot_stops(sites: Sites) -> None:
     relay, original = (sites.make_transport(name).board for name in "ab")
     clone = copy.copy(original)
     for board in (original, original, clone, original):
@@ -63,7 +65,7 @@ def test_a_copy_with_the_memory_of_the_original_stops(sites: Sites) -> None:
     assert (original.is_copy, clone.is_copy) == (False, True)
 
 
-def test_replayed_statuses_of_earlier_starts_stop_no_node(sites: Sites) -> None:
+def test_replayed_old_statuses_do_not_trigger_duplicate_site_detection(sites: Sites) -> None:
     relay, kept = sites.make_transport("a").board, []
     for _ in range(20):
         board = sites.make_transport("b").board
@@ -78,7 +80,7 @@ def test_replayed_statuses_of_earlier_starts_stop_no_node(sites: Sites) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_continues_when_its_clock_is_right_again(
+def test_node_stopped_by_wrong_system_date_can_resume_after_correction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_pictures(tmp_path / "north/a", 1)
@@ -102,7 +104,7 @@ def guess_date(folder: Path) -> date:
     return date(9999 if has_begun else 2000, 1, 1)
 
 
-def test_a_node_that_stays_goes_back_to_work_when_its_clock_is_right_again(
+def test_standby_node_resumes_when_system_date_is_corrected(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make(desk)
@@ -114,7 +116,7 @@ def test_a_node_that_stays_goes_back_to_work_when_its_clock_is_right_again(
     assert not years
 
 
-def test_a_consent_with_a_wrong_date_does_not_stay_the_newest(desk: Path) -> None:
+def test_new_consent_supersedes_consent_dated_in_future(desk: Path) -> None:
     make(desk, name="lung")
     agree(desk)
     (file,) = desk.glob("south/site/consents/*.json")
@@ -125,7 +127,9 @@ def test_a_consent_with_a_wrong_date_does_not_stay_the_newest(desk: Path) -> Non
     assert list_consents(open_site(desk / "south/site"))[-1].terms.outline.rounds == 7
 
 
-def test_a_wrong_date_before_consent_is_named(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_federation_expired_error_shows_system_date(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make(desk)
     with monkeypatch.context() as patch:
         patch.setattr("p2pftl.live.admission.get_today", lambda: date(9999, 1, 1))
@@ -135,7 +139,7 @@ def test_a_wrong_date_before_consent_is_named(desk: Path, monkeypatch: pytest.Mo
     assert agree(desk).exit_code == 0
 
 
-def test_a_proxy_that_wants_a_password_gets_its_own_hint(sites: Sites) -> None:
+def test_proxy_authentication_error_gives_hint_without_leaking_password(sites: Sites) -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n")
@@ -157,7 +161,7 @@ def test_a_proxy_that_wants_a_password_gets_its_own_hint(sites: Sites) -> None:
 
 
 @pytest.mark.parametrize("problem", ["host name is unknown", "cannot be reached"])
-def test_a_wrong_proxy_is_not_blamed_on_the_other_site(
+def test_unreachable_proxy_is_reported_as_proxy_error(
     sites: Sites, monkeypatch: pytest.MonkeyPatch, problem: str
 ) -> None:
     def fail(*_arguments: object, **_options: object) -> None:

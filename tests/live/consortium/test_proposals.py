@@ -113,7 +113,7 @@ def exchange(desk: Path) -> None:
     asyncio.run(dial())
 
 
-def test_operator_sees_what_differs_and_approves_exactly_that(joined: Path) -> None:
+def test_experiment_proposal_shows_diff_and_needs_matching_fingerprint(joined: Path) -> None:
     assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
     seen = propose(joined, rounds=5, training={"steps": 3, "batch": 4})
     exchange(joined)
@@ -133,7 +133,7 @@ def test_operator_sees_what_differs_and_approves_exactly_that(joined: Path) -> N
     assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
 
 
-def test_a_late_site_gets_the_proposal_from_one_that_has_gone_on_with_new_keys(
+def test_lagging_site_fetches_experiment_proposal_after_organiser_key_renewal(
     joined: Path,
 ) -> None:
     card = renew(joined, "north")
@@ -148,7 +148,7 @@ def test_a_late_site_gets_the_proposal_from_one_that_has_gone_on_with_new_keys(
     assert find_running(joined).organiser == get_site(joined, "north").make_card().key
 
 
-def test_a_site_that_only_dials_out_brings_the_proposal(joined: Path) -> None:
+def test_outbound_only_site_uploads_experiment_proposal_to_peer(joined: Path) -> None:
     propose(joined)
     carry(joined)
     get_store(joined, "north").file.unlink()
@@ -156,7 +156,7 @@ def test_a_site_that_only_dials_out_brings_the_proposal(joined: Path) -> None:
     assert get_store(joined, "north").is_pending()
 
 
-def test_proposed_code_runs_only_after_limits_and_approval(joined: Path) -> None:
+def test_proposed_experiment_code_needs_allowlisting_and_operator_approval(joined: Path) -> None:
     mark, code = joined / "imported", joined / "proposed_rule.py"
     code.write_text(CODE.format(mark=str(mark)))
     fingerprint = propose(joined, aggregator="proposed_rule:Rule")
@@ -174,7 +174,7 @@ def test_proposed_code_runs_only_after_limits_and_approval(joined: Path) -> None
     assert find_running(joined).name == "next"
 
 
-def test_a_proposal_lifts_no_limit_on_privacy(joined: Path) -> None:
+def test_experiment_proposal_cannot_override_site_privacy_limits(joined: Path) -> None:
     fingerprint, file = propose(joined), joined / "south/site/site.yaml"
     carry(joined)
     file.write_text(file.read_text().replace("non_private: true", "non_private: false"))
@@ -182,7 +182,7 @@ def test_a_proposal_lifts_no_limit_on_privacy(joined: Path) -> None:
     assert find_running(joined).name == "lung"
 
 
-def test_an_approval_confirms_no_new_card(joined: Path) -> None:
+def test_approving_experiment_proposal_does_not_trust_replaced_member_keys(joined: Path) -> None:
     add_site(joined, "west", "ct-03", "false-west")
     fingerprint = propose(joined)
     carry(joined)
@@ -192,7 +192,7 @@ def test_an_approval_confirms_no_new_card(joined: Path) -> None:
     assert list_members(joined, "south") == {"north", "south"}
 
 
-def test_an_approval_brings_no_removed_member_back(joined: Path) -> None:
+def test_approving_experiment_proposal_does_not_restore_removed_member(joined: Path) -> None:
     fingerprint = propose(joined)
     carry(joined)
     update(joined, "--remove=west")
@@ -201,7 +201,7 @@ def test_an_approval_brings_no_removed_member_back(joined: Path) -> None:
     assert list_members(joined, "south") == {"north", "south"}
 
 
-def test_a_member_can_neither_forge_alter_nor_replay_a_proposal(joined: Path) -> None:
+def test_forged_altered_or_replayed_experiment_proposal_is_rejected(joined: Path) -> None:
     north, south = get_store(joined, "north"), get_store(joined, "south")
     propose(joined)
     old = north.file.read_bytes()
@@ -233,7 +233,7 @@ def test_a_member_can_neither_forge_alter_nor_replay_a_proposal(joined: Path) ->
     assert read_error(p2pftl(joined, *by_member)).startswith(codes.NOT_A_MEMBER)
 
 
-def test_a_replaced_key_of_the_organiser_proposes_nothing(joined: Path) -> None:
+def test_experiment_proposal_signed_with_retired_organiser_key_is_rejected(joined: Path) -> None:
     thief = open_site(shutil.copytree(joined / "north/site", joined / "thief"))
     stolen = read_federation(joined / "lung.federation")
     card = renew(joined, "north")

@@ -1,4 +1,4 @@
-"""A site with new keys, a new address or a new machine is still the same site to its patients."""
+"""Test that key renewal and migration preserve privacy budget, data split and pseudonyms."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def replace_card(desk: Path, site: str) -> str:
 
 
 @pytest.mark.slow
-def test_renewal_and_a_move_give_no_budget_back_and_move_no_patient(
+def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     init(tmp_path, "--files-per-patient=1", count=20)
@@ -60,7 +60,7 @@ def test_renewal_and_a_move_give_no_budget_back_and_move_no_patient(
     check_that_nothing_is_forgotten()
 
 
-def test_renewal_replaces_every_key_of_the_card_and_no_pseudonym(desk: Path) -> None:
+def test_key_renewal_replaces_all_public_keys_and_preserves_pseudonyms(desk: Path) -> None:
     def look() -> tuple[set[bytes], str]:
         site = open_site(desk / "south/site")
         card, seat = site.make_card(), site.make_card().seats["ct-02"]
@@ -78,7 +78,7 @@ def test_renewal_replaces_every_key_of_the_card_and_no_pseudonym(desk: Path) -> 
         keys |= new
 
 
-def test_renewal_is_refused_without_the_secret_and_while_a_node_runs(desk: Path) -> None:
+def test_key_renewal_fails_without_site_secret_or_while_node_runs(desk: Path) -> None:
     site = open_site(desk / "south/site")
     card = site.make_card()
     with site.lock_keys():
@@ -89,7 +89,7 @@ def test_renewal_is_refused_without_the_secret_and_while_a_node_runs(desk: Path)
 
 
 @pytest.mark.parametrize("change", ["keys", "address"])
-def test_a_new_card_of_the_only_listener_needs_the_file_and_its_own_fingerprint(
+def test_confirming_new_relay_keys_or_address_requires_federation_file(
     desk: Path, change: str
 ) -> None:
     make(desk)

@@ -1,4 +1,4 @@
-"""An experiment starts from the model of an earlier one, which no site sends and none can swap."""
+"""Test warm starts from an earlier experiment's model, which each site verifies locally."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def claim_weights(desk: Path, weights: bytes, **changes: Any) -> None:
 
 
 @pytest.mark.slow
-def test_all_nodes_start_from_the_backbone_that_they_trained(finished: Path) -> None:
+def test_follow_up_experiment_starts_from_previously_trained_backbone(finished: Path) -> None:
     card, first = read_model_file(find_model(finished, "north"))
     for site in SITES:
         file = find_model(finished, site, "next")
@@ -108,7 +108,7 @@ def test_all_nodes_start_from_the_backbone_that_they_trained(finished: Path) -> 
 
 
 @pytest.mark.slow
-def test_no_head_and_no_statistics_leave_with_a_start(desk: Path) -> None:
+def test_warm_start_weights_exclude_head_and_feature_statistics(desk: Path) -> None:
     card, model = read_model_file(find_model(desk, "north"))
     assert card["familiar"]
     backbone = save({name: model[name] for name in model.keys() - {*card[OMITTED_KEY]}})
@@ -120,7 +120,7 @@ def test_no_head_and_no_statistics_leave_with_a_start(desk: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_model_does_not_pass_as_that_of_private_terms_with_its_folder(
+def test_folder_name_collision_cannot_disguise_source_model_as_dp_trained(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # An organiser finds two salts with the same 32 bits of fingerprint in seconds.
@@ -137,7 +137,7 @@ def test_a_model_does_not_pass_as_that_of_private_terms_with_its_folder(
 
 
 @pytest.mark.slow
-def test_no_head_of_a_classifier_leaves_with_the_start_of_a_detector(desk: Path) -> None:
+def test_classifier_head_is_stripped_from_detector_warm_start_weights(desk: Path) -> None:
     ran = here(desk / "first.yaml", "--set", f"data.path={desk}/north/ct", out=desk / "run")
     model = {"backbone": "compact", "weights": str(ran.folder / "models/ct-01.safetensors")}
     data = {"use": "coco_boxes", "classes": ["nodule"], "size": 128}
@@ -158,7 +158,9 @@ def test_no_head_of_a_classifier_leaves_with_the_start_of_a_detector(desk: Path)
 
 
 @pytest.mark.slow
-def test_consent_names_the_source_its_privacy_and_who_is_new(desk: Path, finished: Path) -> None:
+def test_consent_screen_shows_source_model_privacy_and_new_recipients(
+    desk: Path, finished: Path
+) -> None:
     (desk / "east").mkdir()
     p2pftl(desk / "east", "site", "init", "east", "--twin=ct-03=../west/ct", "--via=north")
     make(desk, **SECOND, sites="north south east", privacy={"epsilon": 3})
@@ -171,7 +173,7 @@ def test_consent_names_the_source_its_privacy_and_who_is_new(desk: Path, finishe
 
 
 @pytest.mark.slow
-def test_swapped_source_weights_are_refused(desk: Path) -> None:
+def test_site_rejects_tampered_warm_start_weights(desk: Path) -> None:
     card, model = read_model_file(file := find_model(desk, "north"))
     model[min(model.keys() - {*card[OMITTED_KEY]})] += 1
     forge(desk, {"model": {"weights": "files/w.safetensors"}}, {"files/w.safetensors": save(model)})
@@ -184,13 +186,13 @@ def test_swapped_source_weights_are_refused(desk: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_site_confirms_no_guess_of_its_own_head(desk: Path) -> None:
+def test_warm_start_hash_check_cannot_confirm_guess_of_private_head(desk: Path) -> None:
     claim_weights(desk, save(load_file(find_model(desk, "south"))))
     assert "other weights than lung has left here" in read_error(agree(desk))
 
 
 @pytest.mark.slow
-def test_a_site_without_the_model_takes_an_approved_copy(desk: Path) -> None:
+def test_site_without_source_model_accepts_copy_approved_by_hash(desk: Path) -> None:
     assert agree(desk, "west").exit_code == 0
     for site in ("south", "west"):
         find_model(desk, site).unlink()
@@ -214,14 +216,14 @@ def test_a_site_without_the_model_takes_an_approved_copy(desk: Path) -> None:
         ({"source": {"scenario": "lung.yaml"}}, codes.SOURCE_RUN_INCOMPLETE),
     ],
 )
-def test_organiser_is_told_of_a_wrong_source(
+def test_federate_command_rejects_invalid_source_experiment(
     desk: Path, changes: dict[str, Any], code: str
 ) -> None:
     assert read_error(federate(desk, **SECOND | changes)).startswith(code)
 
 
 @pytest.mark.slow
-def test_lda_starts_from_a_hub_model_that_fedavg_has_tuned(tmp_path: Path) -> None:
+def test_lda_experiment_starts_from_backbone_fine_tuned_by_fedavg(tmp_path: Path) -> None:
     def run(**changes: Any) -> None:
         fingerprint = read_fingerprint(
             federate(tmp_path, "--out=lung.federation", **common, **changes)
@@ -260,7 +262,9 @@ def test_lda_starts_from_a_hub_model_that_fedavg_has_tuned(tmp_path: Path) -> No
         ({"method": "local"}, False),
     ],
 )
-def test_only_a_common_backbone_is_a_source(changes: dict[str, Any], is_source: bool) -> None:
+def test_warm_start_source_requires_identical_trained_backbone_at_all_sites(
+    changes: dict[str, Any], is_source: bool
+) -> None:
     values = SCENARIO | {"method": "fedavg", "data": SCENARIO["data"] | {"path": None}} | changes
     plan = add_network(build_site_federation(load_site_scenario(values, Path("s.yaml"))))
     assert bool(list_omitted_tensors(plan)) == is_source

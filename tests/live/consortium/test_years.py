@@ -52,7 +52,7 @@ def wait_for_status(desk: Path, site: str, *parts: str) -> None:
 
 
 @pytest.mark.slow
-def test_three_sites_run_two_experiments_and_renew_a_key_between_them(tmp_path: Path) -> None:
+def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_path: Path) -> None:
     desk = tmp_path
     init_sites(desk, "--share-scores")
     first = read_fingerprint(federate(desk))
@@ -94,7 +94,7 @@ def test_three_sites_run_two_experiments_and_renew_a_key_between_them(tmp_path: 
 
 
 @pytest.mark.slow
-def test_an_approval_ends_a_running_experiment_and_one_beyond_the_budget_strands_no_site(
+def test_site_runs_next_experiment_after_approving_one_over_privacy_budget(
     tmp_path: Path,
 ) -> None:
     desk = tmp_path

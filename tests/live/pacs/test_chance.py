@@ -1,4 +1,4 @@
-"""A model that is not better than chance never answers."""
+"""Test that a model at chance level is never deployed."""
 
 from __future__ import annotations
 
@@ -36,12 +36,14 @@ __all__ = ["desk", "trained"]
     ],
     ids=range(9),
 )
-def test_classes(truth: str, named: str, verdict: str) -> None:
+def test_chance_level_check_gives_expected_verdict_for_class_predictions(
+    truth: str, named: str, verdict: str
+) -> None:
     columns = (np.array([*text], np.int64) for text in (truth, named))
     assert chance.judge_classes(*columns, np.arange(len(truth))).verdict == verdict
 
 
-def test_many_studies_of_few_patients_prove_nothing() -> None:
+def test_chance_level_check_is_inconclusive_for_many_studies_of_few_patients() -> None:
     patients = np.repeat(np.arange(4), 50)
     values = (patients % 2).astype(np.float64)
     for numbers, verdict in ((patients, "unproven"), (np.arange(200), "better")):
@@ -50,13 +52,13 @@ def test_many_studies_of_few_patients_prove_nothing() -> None:
         assert chance.judge_estimates(values, values, numbers).verdict == verdict
 
 
-def test_guesses_pass_in_at_most_one_of_twenty_trials() -> None:
+def test_chance_level_check_passes_at_most_5_percent_of_random_classifiers() -> None:
     rng, patients = np.random.default_rng(0), np.arange(120)
     trials = rng.integers(3, size=(300, 2, 120))
     assert sum(chance.judge_classes(*one, patients).verdict == "better" for one in trials) <= 15
 
 
-def test_constants_and_biased_estimates_are_at_chance() -> None:
+def test_constant_or_biased_predictions_are_rated_chance_level() -> None:
     values, patients = np.arange(12.0), np.arange(12)
     for estimates in (np.full(12, 5.5), values + 10):
         assert chance.judge_estimates(values, estimates, patients).verdict == "chance"
@@ -65,7 +67,9 @@ def test_constants_and_biased_estimates_are_at_chance() -> None:
 
 
 @pytest.mark.parametrize(("dice", "verdict"), [(0.0, "chance"), (0.4, "chance"), (0.6, "better")])
-def test_marking_the_whole_body_is_at_chance(dice: float, verdict: str) -> None:
+def test_segmentation_must_beat_whole_body_mask_to_be_rated_above_chance(
+    dice: float, verdict: str
+) -> None:
     hu, mask = np.full((1, 1, 40), -1000, np.int16), np.zeros((1, 1, 40), np.uint8)
     hu[..., :4], mask[..., 0] = 0, 1  # the body has a Dice of 0.4
     cohort = VolumeCohort([hu] * 6, [mask] * 6, np.ones((6, 1), bool), (1, 1, 1), (0, 1), ("a",))
@@ -81,7 +85,7 @@ def perfect(trained: Callable[[str], Trained], tmp_path: Path) -> Trained:
     return model.change(tmp_path / "a", threshold={"value": value, "positive": 1, "rule": "fixed"})
 
 
-def test_pin_overrules_only_a_lack_of_patients(
+def test_operator_can_pin_unvalidated_model_but_not_chance_level_model(
     desk: Desk, perfect: Trained, tmp_path: Path
 ) -> None:
     always = perfect.change(tmp_path, threshold={"value": 0, "positive": 1, "rule": "fixed"})
@@ -94,13 +98,15 @@ def test_pin_overrules_only_a_lack_of_patients(
     assert pin_model(desk.store, TWIN, perfect.hash) == perfect.hash
 
 
-def test_a_model_is_judged_again_on_more_patients(desk: Desk, perfect: Trained) -> None:
+def test_model_is_reevaluated_for_deployment_with_more_validation_patients(
+    desk: Desk, perfect: Trained
+) -> None:
     assert not desk.offer(replace(perfect, samples=perfect.samples[:24]))
     assert desk.offer(perfect)
 
 
 @pytest.mark.parametrize("is_offered_again", [True, False])
-def test_a_pinned_model_stops_when_more_patients_show_it_at_chance(
+def test_pinned_model_stops_serving_when_validation_shows_chance_level(
     desk: Desk, perfect: Trained, tmp_path: Path, is_offered_again: bool
 ) -> None:
     always = perfect.change(tmp_path, threshold={"value": 0, "positive": 1, "rule": "fixed"})

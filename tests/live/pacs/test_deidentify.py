@@ -1,4 +1,4 @@
-"""Copies tell nothing of the patient, and give the readers what the originals give."""
+"""Test that de-identification removes identifiers and preserves images, geometry and masks."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def plant_canaries(data: Dataset, depth: int) -> None:
 
 
 @pytest.mark.parametrize("syntax", [ExplicitVRLittleEndian, ImplicitVRLittleEndian, RLELossless])
-def test_no_canary_leaves_the_identified_folder(
+def test_deidentification_removes_identifiers_from_files_and_logs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, syntax: Any
 ) -> None:
     data = make_series()[0]
@@ -120,7 +120,7 @@ def test_no_canary_leaves_the_identified_folder(
         ("rib Miller", {"rest": "(?!rib).*"}, "rib"),
     ],
 )
-def test_a_name_keeps_only_what_its_pattern_needs(
+def test_deidentification_strips_free_text_from_structure_names(
     name: str, structures: dict[str, str], cleaned: str
 ) -> None:
     assert clean_name(name, structures) == cleaned
@@ -149,7 +149,9 @@ def read_arrays(source: Any) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["seg", "rtstruct"])
-def test_masks_stay_on_their_series_without_their_names(tmp_path: Path, kind: str) -> None:
+def test_deidentification_keeps_masks_aligned_and_removes_personal_names(
+    tmp_path: Path, kind: str
+) -> None:
     folder = tmp_path / "in" / "patient"
     mask = make_mask(kind, make_series(), [f"Liver {NAME}", f"GTV {NAME}"], folder)
     if kind == "seg":
@@ -166,7 +168,7 @@ def test_masks_stay_on_their_series_without_their_names(tmp_path: Path, kind: st
 
 
 @pytest.mark.slow
-def test_labelled_slices_and_volumes_are_read_alike(tmp_path: Path) -> None:
+def test_deidentified_slices_and_volumes_load_identically_to_originals(tmp_path: Path) -> None:
     objects = {"a": make_series("A"), "b": [make_enhanced(make_series("B", study=1))]}
     for name, own in objects.items():
         (tmp_path / "in" / name).mkdir(parents=True)
@@ -186,7 +188,7 @@ def test_labelled_slices_and_volumes_are_read_alike(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not REAL.is_dir(), reason="the real CT images are not here")
-def test_real_slices_of_four_vendors_keep_their_pixels_and_geometry(tmp_path: Path) -> None:
+def test_deidentification_preserves_pixels_and_geometry_of_real_ct(tmp_path: Path) -> None:
     def read(folder: Path) -> list[str]:
         found = []
         for path in folder.rglob("*.dcm"):
@@ -203,7 +205,9 @@ def test_real_slices_of_four_vendors_keep_their_pixels_and_geometry(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.skipif(not REAL.is_dir(), reason="the real CT images are not here")
 @pytest.mark.parametrize(("name", "mask"), [("dicom_seg", "liver_seg"), ("rtstruct", "rt")])
-def test_real_masks_are_read_alike(tmp_path: Path, name: str, mask: str) -> None:
+def test_deidentified_real_masks_load_identically_to_originals(
+    tmp_path: Path, name: str, mask: str
+) -> None:
     (folder := tmp_path / "in" / "patient").mkdir(parents=True)
     for path in (*(REAL / "volumes" / name).glob("ct_*"), REAL / "volumes" / name / f"{mask}.dcm"):
         shutil.copy(path, folder)

@@ -33,7 +33,7 @@ def save(study: Study, folder: Path) -> list[Path]:
 
 
 @pytest.mark.slow
-def test_images_and_dose_report_are_one_exam_of_one_scanner(tmp_path: Path) -> None:
+def test_simulated_ct_images_and_dose_report_are_ingested_as_one_exam(tmp_path: Path) -> None:
     study = SimulatedCt("CT01").scan_patient(0, NOW)
     with DicomIngest(tmp_path / "twins") as ingest:
         results = [ingest.ingest_file(file, "file", 2e9) for file in save(study, tmp_path / "in")]
@@ -49,7 +49,9 @@ def test_images_and_dose_report_are_one_exam_of_one_scanner(tmp_path: Path) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_only_the_drifting_scanner_is_quarantined_and_returns(tmp_path: Path, number: int) -> None:
+def test_hospital_demo_quarantines_only_drifting_scanner_until_recovery(
+    tmp_path: Path, number: int
+) -> None:
     site = HospitalSite(tmp_path / "north", "siemens-1", f"CT0{number}")
     site.create(answers=Address(TITLE, 104))
     settings = open_site(site.folder).config.pacs
@@ -75,7 +77,7 @@ def test_only_the_drifting_scanner_is_quarantined_and_returns(tmp_path: Path, nu
 
 
 @pytest.mark.slow
-def test_the_task_is_learnt_from_the_studies_of_the_first_day(tmp_path: Path) -> None:
+def test_hospital_demo_task_is_learnable_from_60_studies(tmp_path: Path) -> None:
     scanner, rows = SimulatedCt("CT01"), ["file,label"]
     for study in (scanner.scan_patient(number, NOW) for number in range(60)):
         files = save(Study(study.objects[:-1]), tmp_path / "ct")
@@ -120,18 +122,18 @@ def check_forwarding(kind: type[Pacs], folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_built_in_pacs_forwards_studies_but_no_answers(tmp_path: Path) -> None:
+def test_demo_pacs_forwards_studies_but_not_predictions_to_node(tmp_path: Path) -> None:
     check_forwarding(BuiltInPacs, tmp_path)
 
 
 @pytest.mark.live
 @pytest.mark.usefixtures("only_loopback")
-def test_orthanc_forwards_studies_but_no_answers(tmp_path: Path) -> None:
+def test_orthanc_forwards_studies_but_not_predictions_to_node(tmp_path: Path) -> None:
     check_forwarding(OrthancPacs, tmp_path)
 
 
 @pytest.mark.slow
-def test_a_held_pacs_forwards_a_slow_series_only_when_it_is_whole(tmp_path: Path) -> None:
+def test_demo_pacs_delays_forwarding_while_paused(tmp_path: Path) -> None:
     study, port = SimulatedCt("CT01").scan_patient(0, NOW), find_free_port()
     node = BuiltInPacs(tmp_path / "node", [], Address(TITLE, port), port)
     with node, BuiltInPacs(tmp_path / "pacs", ["CT01"], node.address, find_free_port()) as pacs:

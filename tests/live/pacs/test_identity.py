@@ -83,7 +83,7 @@ def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
     return [*map(dcmread, list_files(bench.store.outgoing))]
 
 
-def test_withdrawal_asks_for_the_issuer_and_the_other_patient_stays(tmp_path: Path) -> None:
+def test_withdrawal_of_ambiguous_patient_id_requires_issuer(tmp_path: Path) -> None:
     site = create_site(tmp_path, SITE)
     command = ["site", "withdraw", PATIENT, "--site", str(tmp_path)]
     with open_bench(tmp_path, key=site.keys.exchange) as bench:
@@ -99,7 +99,7 @@ def test_withdrawal_asks_for_the_issuer_and_the_other_patient_stays(tmp_path: Pa
         assert (list_patients(bench), bench.outcomes) == ([east] * 2, {"withdrawn": 2})
 
 
-def test_withdrawal_without_an_issuer_holds_for_every_issuer(bench: Bench) -> None:
+def test_patient_withdrawal_without_id_issuer_applies_to_all_issuers(bench: Bench) -> None:
     key = hmac.digest(KEY, b"pseudonyms", "sha256")
     earlier = hmac.digest(key, f"patient {PATIENT}".encode(), "sha256")[:12].hex()
     bench.store.query("INSERT INTO withdrawn VALUES (?)", earlier)  # from before issuers were read
@@ -107,7 +107,7 @@ def test_withdrawal_without_an_issuer_holds_for_every_issuer(bench: Bench) -> No
     assert list_patients(bench) == []
 
 
-def test_withdrawal_spares_the_masks_of_a_namesake_that_name_no_issuer(tmp_path: Path) -> None:
+def test_withdrawal_keeps_masks_of_other_patient_with_same_id(tmp_path: Path) -> None:
     east = make_series(study=1, IssuerOfPatientID="EAST")
     masks = [make_mask("rtstruct", east, ["liver"], tmp_path / "in") for _ in range(2)]
     for mask in masks:
@@ -130,7 +130,7 @@ def test_withdrawal_spares_the_masks_of_a_namesake_that_name_no_issuer(tmp_path:
         (["N", "E", ""], ["n,healthy", "E,Lung nodule"], ["healthy", "Lung nodule", None]),
     ],
 )
-def test_label_of_a_shared_id_needs_the_issuer(
+def test_label_for_ambiguous_patient_id_requires_issuer(
     bench: Bench, tmp_path: Path, issuers: list[str], lines: list[str], labels: list[str | None]
 ) -> None:
     receive_namesakes(bench, *issuers)
@@ -143,7 +143,7 @@ def test_label_of_a_shared_id_needs_the_issuer(
 
 @pytest.mark.parametrize("right", CORRECTIONS)
 @pytest.mark.parametrize("state", ["not filed", "not made", "queued", "sent"])
-def test_correction_replaces_the_identity_of_the_answer(
+def test_prediction_uses_corrected_patient_identity_after_study_is_resent(
     bench: Bench, right: dict[str, Any], state: str
 ) -> None:
     store = bench.store
@@ -167,7 +167,7 @@ def test_correction_replaces_the_identity_of_the_answer(
 
 @pytest.mark.parametrize("right", CORRECTIONS)
 @pytest.mark.parametrize("is_filed", [True, False])
-def test_partial_correction_withholds_the_answers_of_the_study_until_the_rest_comes(
+def test_predictions_are_withheld_while_patient_identity_correction_is_partial(
     bench: Bench, right: dict[str, Any], is_filed: bool
 ) -> None:
     bench.receive([*make_series(), *make_series(series=1)])
@@ -182,13 +182,13 @@ def test_partial_correction_withholds_the_answers_of_the_study_until_the_rest_co
     assert [{key: one.get(key) for key in right} for one in answer(bench)] == [right] * 2
 
 
-def test_correction_while_the_answer_is_made_discards_it(bench: Bench) -> None:
+def test_patient_id_correction_during_inference_discards_prediction(bench: Bench) -> None:
     bench.receive(make_series())
     bench.work()
     assert not answer(bench, lambda: (bench.receive(make_series(PatientID="B")), bench.work()))
 
 
-def test_correction_that_is_acknowledged_holds_back_the_outbox(bench: Bench) -> None:
+def test_pending_patient_id_correction_blocks_sending_of_prediction(bench: Bench) -> None:
     bench.receive(make_series())
     bench.work()
     answer(bench)
@@ -205,7 +205,7 @@ def test_correction_that_is_acknowledged_holds_back_the_outbox(bench: Bench) -> 
         [{"PatientID": "RIGHT", "StudyInstanceUID": "1.2.3"}],
     ],
 )
-def test_identity_in_doubt_gets_no_answer_and_either_patient_can_withdraw(
+def test_study_with_conflicting_patient_ids_is_withdrawable_and_not_predicted(
     bench: Bench, later: list[dict[str, Any]]
 ) -> None:
     bench.receive(make_series())
@@ -218,7 +218,7 @@ def test_identity_in_doubt_gets_no_answer_and_either_patient_can_withdraw(
     assert withdraw(bench.store, "RIGHT").images == 6
 
 
-def test_series_that_differ_in_their_spelling_are_no_correction(bench: Bench) -> None:
+def test_differing_patient_names_across_series_are_not_treated_as_correction(bench: Bench) -> None:
     for _ in range(2):
         bench.receive([*make_series(), *make_series(series=1, AccessionNumber="", PatientName="X")])
         bench.work()
@@ -227,7 +227,7 @@ def test_series_that_differ_in_their_spelling_are_no_correction(bench: Bench) ->
 
 @pytest.mark.parametrize("more", [{}, {"StudyInstanceUID": "1.2.3"}])
 @pytest.mark.parametrize("is_withdrawn_first", [True, False])
-def test_correction_to_a_withdrawn_patient_deletes_the_study(
+def test_study_reassigned_to_withdrawn_patient_is_deleted(
     bench: Bench, is_withdrawn_first: bool, more: dict[str, Any]
 ) -> None:
     bench.receive([*make_series(PatientID="WRONG"), *make_series(series=1, PatientID="WRONG")])
@@ -242,7 +242,7 @@ def test_correction_to_a_withdrawn_patient_deletes_the_study(
     assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 
 
-def test_withdrawal_of_the_former_patient_leaves_a_corrected_study(bench: Bench) -> None:
+def test_reassigned_study_survives_withdrawal_of_former_patient(bench: Bench) -> None:
     for patient in ("A", "B", "C"):
         bench.receive(make_series(PatientID=patient))
     bench.work()
@@ -250,7 +250,7 @@ def test_withdrawal_of_the_former_patient_leaves_a_corrected_study(bench: Bench)
 
 
 @pytest.mark.slow
-def test_split_and_budget_follow_an_added_issuer_and_a_moved_study(tmp_path: Path) -> None:
+def test_data_split_and_privacy_ledger_follow_patient_id_corrections(tmp_path: Path) -> None:
     site = create_site(tmp_path, SITE)
     data = {"use": "dicom", "path": None, "size": 16, "classes": ["a", "b"], "test": 0.4}
     values = {"name": "x", "rounds": 2, "topology": {"use": "complete", "twins": 2}, "data": data}

@@ -45,7 +45,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
         yield opened
 
 
-def test_a_series_is_complete_after_the_quiet_time_and_kept_once(bench: Bench) -> None:
+def test_received_series_completes_after_idle_timeout_and_ignores_duplicates(bench: Bench) -> None:
     slices = make_series()
     assert bench.receive(slices) == [0] * 6
     assert (bench.work(later=1), bench.completions) == ([("open", 6)], [])
@@ -76,7 +76,7 @@ def test_a_series_is_complete_after_the_quiet_time_and_kept_once(bench: Bench) -
         ({"StationName": "CT02"}, 0, "unrouted"),
     ],
 )
-def test_bad_input_gets_its_status_and_one_line(
+def test_dicom_intake_discards_unusable_images_and_logs_once(
     bench: Bench, elements: dict[str, Any], status: int, outcome: str
 ) -> None:
     assert bench.receive(make_series(**elements)) == [status] * 6
@@ -85,7 +85,7 @@ def test_bad_input_gets_its_status_and_one_line(
     assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 
 
-def test_only_the_owner_can_read_received_images(bench: Bench) -> None:
+def test_received_images_are_readable_only_by_owner(bench: Bench) -> None:
     store = bench.store
     bench.receive(make_series())
     assert {file.stat().st_mode & 0o777 for file in list_files(store.incoming)} == {0o600}
@@ -95,20 +95,20 @@ def test_only_the_owner_can_read_received_images(bench: Bench) -> None:
         assert {file.stat().st_mode & 0o777 for file in list_files(folder)} == {0o600}
 
 
-def test_files_that_are_cut_short_are_refused(bench: Bench) -> None:
+def test_dicom_intake_rejects_truncated_files(bench: Bench) -> None:
     plain, packed = make_series()[:2]
     packed.compress(RLELossless, encoding_plugin="pydicom")
     files = [encode(plain)[:-2], encode(plain)[:700], encode(packed)[:-20], encode(packed)]
     assert bench.receive(files) == [0xC000, 0xC000, 0xC000, 0]
 
 
-def test_a_damaged_object_that_is_no_ct_image_stops_no_sender(bench: Bench) -> None:
+def test_dicom_intake_acknowledges_corrupt_non_ct_object(bench: Bench) -> None:
     picture = make_series(SOPClassUID=SecondaryCaptureImageStorage)[0]
     picture.file_meta.MediaStorageSOPClassUID = SecondaryCaptureImageStorage
     assert (bench.receive([encode(picture)[:-2]]), bench.outcomes) == ([0], {"unreadable": 1})
 
 
-def test_an_image_without_a_decoder_names_the_extra_and_its_series_waits(bench: Bench) -> None:
+def test_missing_image_decoder_logs_install_hint_and_leaves_series_incomplete(bench: Bench) -> None:
     *slices, last = make_series()
     last.compress(RLELossless, encoding_plugin="pydicom")
     last.file_meta.TransferSyntaxUID = MPEG2MPML
@@ -117,7 +117,7 @@ def test_an_image_without_a_decoder_names_the_extra_and_its_series_waits(bench: 
     assert "extra compressed" in bench.lines[0]
 
 
-def test_the_more_specific_rule_routes_and_a_tie_is_set_aside(tmp_path: Path) -> None:
+def test_scanner_routing_prefers_most_specific_rule_and_skips_ties(tmp_path: Path) -> None:
     long = "c_" * 32
     rules = {
         "a": ScannerRule(station="synth"),
@@ -147,12 +147,14 @@ def test_the_more_specific_rule_routes_and_a_tie_is_set_aside(tmp_path: Path) ->
         ([1, 1], [None, None], False),
     ],
 )
-def test_gaps(numbers: list[int | None], positions: list[float | None], lacks: bool) -> None:
+def test_missing_slices_are_detected_from_instance_numbers_and_positions(
+    numbers: list[int | None], positions: list[float | None], lacks: bool
+) -> None:
     assert lacks_slices(numbers, positions) == lacks
 
 
 @pytest.mark.parametrize(("first", "is_cut"), [((0, 1, 4, 5), False), ((0, 1, 2, 3), True)])
-def test_half_a_series_waits_for_the_rest(
+def test_partial_series_stays_incomplete_until_remaining_slices_arrive(
     bench: Bench, first: tuple[int, ...], is_cut: bool
 ) -> None:
     slices = make_series()
@@ -163,14 +165,14 @@ def test_half_a_series_waits_for_the_rest(
     assert bench.work() == WHOLE
 
 
-def test_an_abort_spares_earlier_series_and_repeated_ones(bench: Bench) -> None:
+def test_aborted_dicom_transfer_does_not_affect_complete_series(bench: Bench) -> None:
     bench.receive([*make_series(), *make_series(series=1)[:2]], is_cut=True)
     assert bench.work() == [*WHOLE, ("incomplete", 2)]
     bench.receive(make_series()[:2], is_cut=True)
     assert bench.work() == [*WHOLE, ("incomplete", 2)]
 
 
-def test_an_abort_that_is_noticed_after_the_repeat_does_not_count(bench: Bench) -> None:
+def test_late_transfer_abort_is_ignored_after_series_was_resent(bench: Bench) -> None:
     dead = Association("")
     bench.reception.store(encode(make_series()[0]), dead)
     bench.receive(make_series())
@@ -179,7 +181,7 @@ def test_an_abort_that_is_noticed_after_the_repeat_does_not_count(bench: Bench) 
 
 
 @pytest.mark.parametrize("answers", [ANSWERS, None])
-def test_a_late_slice_reopens_its_series(tmp_path: Path, answers: Any) -> None:
+def test_late_slice_reopens_completed_series(tmp_path: Path, answers: Any) -> None:
     with open_bench(tmp_path, answers=answers) as bench:
         bench.receive(make_series()[:5])
         assert bench.work() == [("complete", 5)]
@@ -189,7 +191,7 @@ def test_a_late_slice_reopens_its_series(tmp_path: Path, answers: Any) -> None:
         assert len(list_files(bench.store.identified)) == (6 if answers else 0)
 
 
-def test_originals_expire_and_a_part_of_them_is_never_offered(bench: Bench) -> None:
+def test_identifiable_originals_expire_after_7_days_including_late_slices(bench: Bench) -> None:
     bench.receive(make_series()[:5])
     bench.work(later=6.9 * 86_400)
     assert len(list_files(bench.store.identified)) == 5
@@ -203,7 +205,7 @@ def test_originals_expire_and_a_part_of_them_is_never_offered(bench: Bench) -> N
 @pytest.mark.parametrize(
     ("state", "kept"), [("expired", 6), ("refused", 6), ("failed", 6), ("void", 6), ("sent", 0)]
 )
-def test_a_series_that_is_sent_again_can_get_the_answer_that_it_lacks(
+def test_resent_series_is_eligible_for_prediction_unless_already_delivered(
     tmp_path: Path, state: str, kept: int
 ) -> None:
     with open_bench(tmp_path) as bench:  # without answers, so that no original is kept
@@ -218,7 +220,7 @@ def test_a_series_that_is_sent_again_can_get_the_answer_that_it_lacks(
         assert len(bench.store.query("SELECT * FROM answers")) == (state in ("sent", "void"))
 
 
-def test_unsent_answers_expire_also_after_answers_were_turned_off(tmp_path: Path) -> None:
+def test_unsent_predictions_expire_even_when_sending_is_disabled(tmp_path: Path) -> None:
     with open_bench(tmp_path) as bench:
         store = bench.store
         (store.outgoing / "a.dcm").write_text(PATIENT)
@@ -229,7 +231,7 @@ def test_unsent_answers_expire_also_after_answers_were_turned_off(tmp_path: Path
             assert len(list_files(store.identified)) == files
 
 
-def test_a_flood_is_refused_in_few_lines_and_its_half_series_waits(
+def test_dicom_intake_rejects_images_on_full_backlog_and_limits_logging(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inbox, "MAX_BACKLOG", 3)
@@ -243,13 +245,15 @@ def test_a_flood_is_refused_in_few_lines_and_its_half_series_waits(
     assert bench.work() == WHOLE
 
 
-def test_a_reserve_of_the_disk_stays_free(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dicom_intake_rejects_images_when_disk_space_is_low(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(inbox, "RESERVE_BYTES", shutil.disk_usage(bench.store.folder).total)
     assert bench.receive(make_series()) == [0xA700] * 6
     assert (bench.work(), bench.outcomes) == ([], {"disk_full": 6})
 
 
-def test_a_series_that_a_full_disk_has_cut_waits(
+def test_series_interrupted_by_full_disk_is_marked_incomplete(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -264,7 +268,7 @@ def test_a_series_that_a_full_disk_has_cut_waits(
 
 @pytest.mark.parametrize("step", ["fsync", "replace"])
 @pytest.mark.parametrize("survived", [0, 2, 3, 5])
-def test_a_failure_at_any_write_loses_and_doubles_nothing(
+def test_dicom_intake_recovers_from_write_failure_without_loss_or_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, survived: int
 ) -> None:
     real, calls = getattr(os, step), iter(range(survived))
@@ -288,7 +292,7 @@ def test_a_failure_at_any_write_loses_and_doubles_nothing(
         assert load_twin_log(bench.store.scanners, TWIN).state.get("sync.images") == 3
 
 
-def test_an_odd_file_does_not_block_the_queue(
+def test_unreadable_file_does_not_block_dicom_intake_queue(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench.receive([*make_series("A")[:2], *make_series()])
@@ -306,7 +310,7 @@ def test_an_odd_file_does_not_block_the_queue(
     assert PATIENT not in str(bench.lines)
 
 
-def test_patients_are_not_joined(bench: Bench) -> None:
+def test_dicom_intake_does_not_merge_patients_with_blank_or_placeholder_ids(bench: Bench) -> None:
     for study, patient in enumerate(["", "", "ANONYMOUS", "ANONYMOUS", "P0", "P0"]):
         bench.receive(make_series(study=study, PatientID=patient)[:1])
     bench.receive(make_series(study=5, PatientID="P1", StudyInstanceUID="1.2")[1:2])
@@ -314,7 +318,7 @@ def test_patients_are_not_joined(bench: Bench) -> None:
     assert len(bench.store.query("SELECT DISTINCT patient FROM series")) == 5
 
 
-def test_series_are_chosen_by_their_original_headers(tmp_path: Path) -> None:
+def test_series_selection_uses_headers_from_before_deidentification(tmp_path: Path) -> None:
     choice = SeriesChoice(description="thorax", pick="thinnest")
     with open_bench(tmp_path, replace(SOURCE, series=choice)) as bench:
         bench.receive(make_series(series=0, SeriesDescription="Head", SliceThickness=1))
@@ -325,7 +329,9 @@ def test_series_are_chosen_by_their_original_headers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["rtstruct", pytest.param("seg", marks=pytest.mark.slow)])
-def test_masks_belong_to_their_series_and_answers_are_no_labels(tmp_path: Path, kind: str) -> None:
+def test_dicom_intake_links_masks_to_series_and_ignores_own_predictions(
+    tmp_path: Path, kind: str
+) -> None:
     slices = make_series()
     mask, other, answer = (
         make_mask(kind, slices, [name, "x"], tmp_path / "in") for name in ("liver", "rib", "liver")
@@ -339,7 +345,7 @@ def test_masks_belong_to_their_series_and_answers_are_no_labels(tmp_path: Path, 
         assert list_files(bench.store.masks) == [bench.store.masks / f"{row[0]}.dcm"]
 
 
-def test_a_mask_that_is_edited_under_its_uid_gets_a_new_key(tmp_path: Path) -> None:
+def test_edited_mask_with_same_uid_is_stored_as_new_version(tmp_path: Path) -> None:
     mask = make_mask("rtstruct", make_series(), ["liver", "x"], tmp_path / "in")
     first = encode(mask)
     del mask.ROIContourSequence[0].ContourSequence[0]

@@ -72,7 +72,7 @@ def run_intake(site: Path, **more: Any) -> Iterator[Running]:
 
 
 @pytest.mark.slow
-def test_studies_arrive_and_refusals_are_counted(tmp_path: Path) -> None:
+def test_dicom_receiver_stores_studies_and_counts_rejections(tmp_path: Path) -> None:
     mr = make_series(SOPClassUID="1.2.840.10008.5.1.4.1.1.4")
     with run_intake(tmp_path) as node:
         port = node.intake.port
@@ -90,7 +90,7 @@ def test_studies_arrive_and_refusals_are_counted(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (STORESCU and DCIODVFY), reason="DCMTK or dciodvfy is not installed")
-def test_dcmtk_sends_a_series_whose_copy_is_as_valid_as_it(tmp_path: Path) -> None:
+def test_series_sent_by_dcmtk_is_deidentified_without_new_validation_errors(tmp_path: Path) -> None:
     def list_errors(path: Path) -> set[bytes]:
         lines = subprocess.run([DCIODVFY, path], capture_output=True).stderr.splitlines()
         assert b"CTImage" in lines
@@ -107,7 +107,9 @@ def test_dcmtk_sends_a_series_whose_copy_is_as_valid_as_it(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_tls_admits_trusted_senders_also_beside_a_silent_one(tmp_path: Path) -> None:
+def test_dicom_tls_accepts_only_trusted_senders_and_tolerates_idle_connection(
+    tmp_path: Path,
+) -> None:
     own, pacs, stranger = (tmp_path / name for name in ("a.pem", "b.pem", "c.pem"))
     for file in (own, pacs, stranger):
         write_identity(file, file.name)
@@ -129,7 +131,7 @@ def test_tls_admits_trusted_senders_also_beside_a_silent_one(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_the_worker_waits_for_room_and_goes_on(
+def test_dicom_intake_resumes_after_disk_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> None:
@@ -145,7 +147,7 @@ def test_the_worker_waits_for_room_and_goes_on(
 
 
 @pytest.mark.slow
-def test_a_failure_of_the_worker_reaches_the_node_without_its_text(
+def test_dicom_intake_worker_error_propagates_without_patient_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker.Worker, "work", lambda *_: {}[PATIENT])
@@ -163,18 +165,20 @@ def test_a_failure_of_the_worker_reaches_the_node_without_its_text(
         ({"qa": QaSettings(alarm_webhook="ftp://x")}, "E613"),
     ],
 )
-def test_the_check_finds_unusable_settings(settings: dict[str, Any], code: str) -> None:
+def test_dicom_intake_check_rejects_invalid_tls_and_qa_settings(
+    settings: dict[str, Any], code: str
+) -> None:
     with pytest.raises(P2pftlError, match=code):
         check_intake(PacsSettings((CALLER,), **settings), SOURCE)
 
 
-def test_the_check_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dicom_intake_check_names_missing_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "dicomanonymizer", None)
     with pytest.raises(P2pftlError, match=r"E614.*pip install dicom-anonymizer"):
         check_intake(PacsSettings((CALLER,)), SOURCE)
 
 
 @pytest.mark.slow
-def test_the_intake_does_not_import_torch() -> None:
+def test_dicom_intake_does_not_import_torch() -> None:
     code = "import sys, p2pftl.live.pacs.intake.service; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -32,7 +32,7 @@ def write_table(bench: Bench, path: Path, text: str) -> dict[str, Any]:
     return {key: json.loads(cells) for key, cells in bench.store.query("SELECT * FROM labels")}
 
 
-def test_the_table_is_the_truth(tmp_path: Path) -> None:
+def test_stored_labels_follow_changes_to_label_csv(tmp_path: Path) -> None:
     path = tmp_path / "labels.csv"
     with open_bench(tmp_path, labels=path) as bench:
         bench.work()
@@ -61,7 +61,7 @@ def test_the_table_is_the_truth(tmp_path: Path) -> None:
         ("", 1, 2),
     ],
 )
-def test_a_fault_is_one_line_without_cell_text(
+def test_label_csv_error_is_logged_once_without_cell_contents(
     tmp_path: Path, text: str, line: int, left: int
 ) -> None:
     path = tmp_path / "labels.csv"
@@ -74,7 +74,7 @@ def test_a_fault_is_one_line_without_cell_text(
         assert PATIENT.lower() not in said.removeprefix(str(path)).lower()
 
 
-def test_an_accession_number_labels_the_studies_of_one_patient_only(tmp_path: Path) -> None:
+def test_label_is_ignored_when_accession_number_matches_multiple_patients(tmp_path: Path) -> None:
     path, site = tmp_path / "labels.csv", tmp_path / "site"
     numbers = [("A", "0047110815"), ("A", "0047110815"), ("B", "47110815"), ("C", "X"), ("D", "X")]
     with open_bench(site, labels=path) as bench:
@@ -94,7 +94,7 @@ def test_an_accession_number_labels_the_studies_of_one_patient_only(tmp_path: Pa
     [("SeriesInstanceUID", "series", 3), ("StudyInstanceUID", "study", 2),
      ("AccessionNumber", "patient", 1), ("PatientID", "patient", 1)],
 )  # fmt: skip
-def test_series_that_share_a_label_are_one_bag(
+def test_series_sharing_label_row_form_one_multiple_instance_bag(
     tmp_path: Path, column: str, unit: str, bags: int
 ) -> None:
     path, ids = tmp_path / "labels.csv", {}
@@ -113,7 +113,7 @@ def test_series_that_share_a_label_are_one_bag(
     assert len({sample.place and sample.place.bag for sample in catalogue.samples}) == bags
 
 
-def test_targets_are_numbers_under_their_declared_names(tmp_path: Path) -> None:
+def test_label_csv_numeric_targets_are_stored_under_configured_names(tmp_path: Path) -> None:
     path = tmp_path / "labels.csv"
     with open_bench(tmp_path, Dicom("", targets=("Age", "LVEF")), labels=path) as bench:
         labels = write_table(bench, path, "StudyInstanceUID;age;lvef\n1.2;61,5;\n1.3;;\n1.4;0;\n")

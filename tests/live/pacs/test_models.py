@@ -1,4 +1,4 @@
-"""A new model answers only if it is no worse, and the operator has the last word."""
+"""Test the promotion, pinning and rollback of the model that serves predictions."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def get_scores(desk: Desk, model: Trained) -> tuple[Any, ...]:
     return tuple(desk.store.query(sql, model.hash)[0])
 
 
-def test_a_model_answers_only_if_it_is_no_worse(
+def test_new_model_is_deployed_only_if_no_worse_than_current_model(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.run = take_for_proven
@@ -63,7 +63,9 @@ def test_a_model_answers_only_if_it_is_no_worse(
     assert (get_serving(desk.store, TWIN), len(desk.lines)) == ((hardly.hash, False), 4)
 
 
-def test_the_score_is_that_of_the_answers(desk: Desk, trained: Models, tmp_path: Path) -> None:
+def test_deployment_score_matches_accuracy_of_thresholded_predictions(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
     model = trained("classifier")
     folders = sorted((model.file.parents[2] / "d").iterdir())
 
@@ -80,7 +82,9 @@ def test_the_score_is_that_of_the_answers(desk: Desk, trained: Models, tmp_path:
 
 
 @pytest.mark.slow
-def test_a_smaller_error_is_better(desk: Desk, trained: Models, tmp_path: Path) -> None:
+def test_regression_model_with_lower_error_replaces_deployed_model(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
     desk.run = take_for_proven
     far, near, farther = (
         trained("regression").change(tmp_path / str(mean), outputs={"mean": mean, "deviation": 0.0})
@@ -93,7 +97,7 @@ def test_a_smaller_error_is_better(desk: Desk, trained: Models, tmp_path: Path) 
 @pytest.mark.parametrize(
     "case", ["no patients", "one class", "not a number", make_slow("no AUROC")]
 )
-def test_nothing_is_promoted_without_evidence(
+def test_model_is_not_deployed_without_usable_validation_score(
     desk: Desk, trained: Models, tmp_path: Path, case: str
 ) -> None:
     model = trained("multilabel" if case == "no AUROC" else "classifier")
@@ -107,7 +111,7 @@ def test_nothing_is_promoted_without_evidence(
 
 
 @pytest.mark.parametrize("case", ["classes", "window", "damage"])
-def test_a_model_that_cannot_be_compared_is_replaced(
+def test_incompatible_or_corrupt_deployed_model_is_replaced(
     desk: Desk, trained: Models, tmp_path: Path, case: str
 ) -> None:
     desk.run = take_for_proven
@@ -123,7 +127,9 @@ def test_a_model_that_cannot_be_compared_is_replaced(
     assert ("cannot be loaded" if case == "damage" else "other classes") in desk.lines[0]
 
 
-def test_a_model_that_fails_changes_nothing(desk: Desk, trained: Models, tmp_path: Path) -> None:
+def test_candidate_model_that_fails_evaluation_is_not_stored(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
     desk.run = take_for_proven
     model, calls = trained("classifier"), []
 
@@ -141,7 +147,7 @@ def test_a_model_that_fails_changes_nothing(desk: Desk, trained: Models, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_copy_needs_nothing_of_its_federation(
+def test_deployed_model_loads_after_federation_folder_is_deleted(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.run = take_for_proven
@@ -175,7 +181,7 @@ def test_a_copy_needs_nothing_of_its_federation(
     assert [one.name for one in desk.store.models.rglob("backbone-*")] == [backbone]
 
 
-def test_old_models_are_deleted_but_not_a_pinned_one(
+def test_model_cleanup_keeps_recent_pinned_and_rollback_models(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.run = take_for_proven
@@ -192,7 +198,9 @@ def test_old_models_are_deleted_but_not_a_pinned_one(
 
 
 @pytest.mark.slow
-def test_the_operator_chooses_with_commands(trained: Models, tmp_path: Path) -> None:
+def test_site_commands_pin_unpin_and_roll_back_deployed_model(
+    trained: Models, tmp_path: Path
+) -> None:
     twins = {TWIN: {"scanner": {"station": "CT"}}}
     settings = {"name": "a", "via": ["b"], "twins": twins, "pacs": {"callers": ["PACS"]}}
     desk = Desk(create_site(tmp_path / "site", settings).open_store, run=take_for_proven)

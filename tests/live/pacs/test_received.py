@@ -1,4 +1,4 @@
-"""From the index to the samples of a twin: one odd study must not cost it the others."""
+"""Test that a badly labelled series is excluded without affecting the others."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def list_used(
     return [k for k, key in enumerate(keys) if key in used], notes
 
 
-def test_the_same_images_under_two_labels_are_both_left_out(tmp_path: Path) -> None:
+def test_duplicate_series_with_conflicting_labels_are_both_excluded(tmp_path: Path) -> None:
     studies = [(make_series(f"P{k}", study=k), {"label": "ab"[k % 2]}) for k in range(5)]
     studies.append((make_series("Q", study=0), {"label": "b"}))
     used, notes = list_used(tmp_path, studies, data={"classes": ["a", "b"]})
@@ -47,7 +47,7 @@ def test_the_same_images_under_two_labels_are_both_left_out(tmp_path: Path) -> N
     assert "E305" in notes[0]
 
 
-def test_a_value_that_is_no_yes_or_no_leaves_out_its_series_only(tmp_path: Path) -> None:
+def test_non_binary_multilabel_value_excludes_only_affected_series(tmp_path: Path) -> None:
     values = ("0.0", "1.0", "2.0", "", "1.0")
     studies = [(make_series(f"P{k}", study=k), {"a": a, "b": "1.0"}) for k, a in enumerate(values)]
     used, notes = list_used(tmp_path, studies, data={"targets": ["a", "b"]}, task="multilabel")

@@ -54,7 +54,9 @@ def send_to_peer(status: ScannerStatus) -> DeviceStatus:
         ({"qa.last.sd": 0.0}, 0),
     ],
 )
-def test_peers_accept_the_status_of_any_state(values: dict[str, Any], numbers: int) -> None:
+def test_scanner_status_passes_peer_validation_in_any_device_state(
+    values: dict[str, Any], numbers: int
+) -> None:
     records = {k: ValueRecord(v, "", 0.0, "qa", "measured") for k, v in (MEASURED | values).items()}
     assert len(send_to_peer(describe_scanner(DeviceState(records=records))).fingerprint) == numbers
 
@@ -69,7 +71,7 @@ def test_peers_accept_the_status_of_any_state(values: dict[str, Any], numbers: i
         ({"RescaleSlope": 1e7}, 0),
     ],
 )
-def test_peers_accept_the_status_after_an_odd_phantom(
+def test_scanner_status_passes_peer_validation_after_abnormal_phantom_scan(
     tmp_path: Path, elements: dict[str, Any], numbers: int
 ) -> None:
     data = dcmread(phantom(tmp_path / "in", 0)[0])
@@ -81,7 +83,7 @@ def test_peers_accept_the_status_after_an_odd_phantom(
         assert len(send_to_peer(bench.store.get_scanner(TWIN)).fingerprint) == numbers
 
 
-def test_a_published_log_is_that_of_the_file_and_stays_as_it_is(tmp_path: Path) -> None:
+def test_published_scanner_log_is_immutable_snapshot_of_log_file(tmp_path: Path) -> None:
     with open_bench(tmp_path) as bench:
         published = []
         for study in range(2):
@@ -92,7 +94,7 @@ def test_a_published_log_is_that_of_the_file_and_stays_as_it_is(tmp_path: Path) 
         assert published[1].lines() == load_twin_log(bench.store.scanners, TWIN).lines()
 
 
-def test_a_bad_first_phantom_quarantines_one_week_and_not_the_archive(tmp_path: Path) -> None:
+def test_failed_first_phantom_scan_backdates_quarantine_by_only_one_week(tmp_path: Path) -> None:
     with open_bench(tmp_path / "site") as bench:
         bench.receive(make_series(AcquisitionDate="20200201"))
         bench.work()
@@ -103,7 +105,9 @@ def test_a_bad_first_phantom_quarantines_one_week_and_not_the_archive(tmp_path: 
         assert [status.was_quarantined(at(day)) for day in (-8, -6, 1)] == [False, True, True]
 
 
-def test_phantoms_and_dose_reports_reach_the_scanner_twin_only(tmp_path: Path) -> None:
+def test_phantom_scans_and_dose_reports_update_twin_but_are_not_stored_as_studies(
+    tmp_path: Path,
+) -> None:
     dose = report([event()])
     dose.StationName = "SYNTH"
     with open_bench(tmp_path, qa=QaSettings(phantom_patient="qa*"), answers=ANSWERS) as bench:
@@ -116,7 +120,7 @@ def test_phantoms_and_dose_reports_reach_the_scanner_twin_only(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_a_quarantine_is_published_before_the_series_and_ends_after_a_service(
+def test_scanner_quarantine_starts_on_failed_phantom_and_ends_after_maintenance(
     tmp_path: Path,
 ) -> None:
     with open_bench(tmp_path / "site") as bench:

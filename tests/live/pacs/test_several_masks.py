@@ -86,7 +86,7 @@ def count_slices(source: Any, samples: Any) -> dict[str, int]:
 )
 @pytest.mark.parametrize("kinds", [["rtstruct"], ["seg"], ["seg", "rtstruct"]], ids="+".join)
 @pytest.mark.slow_after_first
-def test_folder_and_node_follow_one_rule(
+def test_multiple_masks_are_merged_identically_from_folder_and_pacs(
     tmp_path: Path, masks: list[Mask], automatic_masks: bool, slices: Any, kinds: list[str]
 ) -> None:
     files = write_case(tmp_path / "in" / "a", masks, kinds)
@@ -100,21 +100,23 @@ def test_folder_and_node_follow_one_rule(
     assert count_slices(received, list_series(received, TWIN, series, 0).samples) == slices
 
 
-def test_region_without_contours_replaces_nothing(tmp_path: Path) -> None:
+def test_empty_rtstruct_region_does_not_override_earlier_mask(tmp_path: Path) -> None:
     write_case(tmp_path / "a", [Mask("liver", [0], 1), Mask("liver", [], 2)], ["rtstruct"])
     source = Volumes(str(tmp_path), structures=STRUCTURES)
     assert count_slices(source, source.list_samples({}, 0).samples) == {"liver": 1}
 
 
 @pytest.mark.parametrize(("cell", "slices"), [("a/m0.dcm;a/m1.dcm", 2), ("a/m1.dcm; a/m0.dcm", 1)])
-def test_later_file_in_a_table_is_newer(tmp_path: Path, cell: str, slices: int) -> None:
+def test_last_mask_listed_in_manifest_takes_precedence(
+    tmp_path: Path, cell: str, slices: int
+) -> None:
     write_case(tmp_path / "a", [Mask("liver", [0], 1), Mask("liver", [1, 2], 1)], ["rtstruct"])
     (table := tmp_path / "t.csv").write_text(f"image,mask\na,{cell}\n")
     source = Volumes(str(table), structures=STRUCTURES)
     assert count_slices(source, source.list_samples({}, 0).samples) == {"liver": slices}
 
 
-def test_structure_that_only_a_program_has_drawn_is_not_absent(tmp_path: Path) -> None:
+def test_structure_with_only_auto_generated_mask_is_not_treated_as_absent(tmp_path: Path) -> None:
     write_case(tmp_path / "a", [Mask("liver", [0], 1, True)], ["rtstruct"])
     with pytest.raises(DataError, match="automatic_masks"):
         Volumes(str(tmp_path), structures=STRUCTURES, complete=("liver",)).list_samples({}, 0)

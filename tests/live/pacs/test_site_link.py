@@ -1,4 +1,4 @@
-"""Which received studies a twin learns from, and when they are a reason for a cycle of rounds."""
+"""Test which received studies a twin trains on, and when they trigger training."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def run_cycle(link: SiteLink) -> set[str]:
     return set(link.current_data().cohorts.get("train", ()))
 
 
-def test_only_own_complete_labelled_series_outside_a_quarantine_count(store: StudyStore) -> None:
+def test_twin_selects_only_own_complete_labelled_unquarantined_series(store: StudyStore) -> None:
     add_series(store, 1, 9, 10, 19, 20)
     add_series(store, 2, label="")
     add_series(store, 3, twin="ct-02")
@@ -68,7 +68,7 @@ def test_only_own_complete_labelled_series_outside_a_quarantine_count(store: Stu
     assert [one.key for one in select_series(store, TWIN, by_mask=False)] == ["20", "9", "1"]
 
 
-def test_the_label_of_a_series_goes_before_that_of_its_study_and_patient(store: StudyStore) -> None:
+def test_series_label_overrides_study_and_patient_labels(store: StudyStore) -> None:
     add_series(store, 1, label="")
     for key in ("p1", "s1", "1"):
         set_label(store, key, key)
@@ -76,7 +76,7 @@ def test_the_label_of_a_series_goes_before_that_of_its_study_and_patient(store: 
         assert json.loads(series.label) == {"label": key}
 
 
-def test_masks_are_listed_by_age_and_an_edited_one_once(store: StudyStore) -> None:
+def test_masks_are_listed_by_arrival_with_only_latest_version_of_each(store: StudyStore) -> None:
     add_series(store, 1, 2)
     for key, arrived in (("b-1", 5), ("b-2", 7), ("z-1", 6)):
         store.query("INSERT INTO masks VALUES (?, '1', 'p1', ?)", key, arrived)
@@ -85,7 +85,9 @@ def test_masks_are_listed_by_age_and_an_edited_one_once(store: StudyStore) -> No
     ]
 
 
-def test_enough_new_studies_are_news_once(store: StudyStore, link: SiteLink) -> None:
+def test_reaching_new_study_threshold_triggers_training_once(
+    store: StudyStore, link: SiteLink
+) -> None:
     add_series(store, 1, 2)
     add_series(store, 3, label="")
     assert not link.look()
@@ -96,7 +98,9 @@ def test_enough_new_studies_are_news_once(store: StudyStore, link: SiteLink) -> 
     assert not link.load()
 
 
-def test_studies_of_a_cycle_that_came_too_late_stay_news(store: StudyStore, link: SiteLink) -> None:
+def test_studies_loaded_during_training_cycle_trigger_another_cycle(
+    store: StudyStore, link: SiteLink
+) -> None:
     add_series(store, 1, 2, 3)
     link.look()
     link.load()
@@ -109,7 +113,7 @@ def test_studies_of_a_cycle_that_came_too_late_stay_news(store: StudyStore, link
     ["DELETE FROM series WHERE key = '1'", "UPDATE labels SET cells = '{}' WHERE key = 's1'"],
     ids=["withdrawn", "relabelled"],
 )
-def test_one_study_that_no_longer_holds_is_news(
+def test_withdrawn_or_relabelled_study_triggers_retraining(
     store: StudyStore, link: SiteLink, change: str
 ) -> None:
     add_series(store, 1, 2, 3)
@@ -121,7 +125,7 @@ def test_one_study_that_no_longer_holds_is_news(
 
 
 @pytest.mark.parametrize("is_quarantine", [False, True], ids=["withdrawn", "quarantined"])
-def test_a_study_that_joined_within_a_cycle_is_taken_back_too(
+def test_study_added_mid_training_is_removed_on_withdrawal_or_quarantine(
     store: StudyStore, link: SiteLink, is_quarantine: bool
 ) -> None:
     add_series(store, 1, 2, 3)
@@ -142,7 +146,7 @@ def test_a_study_that_joined_within_a_cycle_is_taken_back_too(
     assert not link.look()
 
 
-def test_a_quarantine_withholds_and_retracts_until_the_scanner_returns(
+def test_quarantined_twin_withholds_and_retracts_updates_until_scanner_recovers(
     store: StudyStore, link: SiteLink
 ) -> None:
     add_series(store, 1, 2, 11)
@@ -163,7 +167,7 @@ def test_a_quarantine_withholds_and_retracts_until_the_scanner_returns(
     assert not link.current_data().retracts
 
 
-def test_a_quarantine_after_all_shared_studies_retracts_nothing(
+def test_quarantine_does_not_retract_studies_acquired_earlier(
     store: StudyStore, link: SiteLink
 ) -> None:
     add_series(store, 1, 2, 3)
@@ -175,7 +179,9 @@ def test_a_quarantine_after_all_shared_studies_retracts_nothing(
     assert not link.current_data().retracts
 
 
-def test_a_restart_remembers_what_was_shared(store: StudyStore, link: SiteLink) -> None:
+def test_already_shared_studies_do_not_trigger_training_after_restart(
+    store: StudyStore, link: SiteLink
+) -> None:
     add_series(store, 1, 2, 3)
     run_cycle(link)
     restarted = SiteLink(TWIN, store, read_keys, NEW_STUDIES, by_mask=False)

@@ -46,7 +46,7 @@ def list_answers(bench: Bench) -> list[tuple[str, str]]:
     return [*map(tuple, bench.store.query("SELECT uid, state FROM answers ORDER BY rowid"))]
 
 
-def test_each_step_of_a_study_is_told(bench: Bench) -> None:
+def test_site_study_command_reports_each_processing_stage(bench: Bench) -> None:
     store, uid = bench.store, SLICES[0].StudyInstanceUID
     assert "6 objects not filed" in ask(bench, uid)
     bench.receive(make_series(series=1, SeriesNumber=3, ImagePositionPatient=[0, 0, 9]))
@@ -71,7 +71,7 @@ def test_each_step_of_a_study_is_told(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("state", ["refused", "sent", "failed", "expired"])
-def test_an_answer_is_sent_again_with_its_uid(bench: Bench, state: str) -> None:
+def test_resent_prediction_keeps_same_uid(bench: Bench, state: str) -> None:
     bench.work()
     answer(bench)
     before = list_answers(bench)
@@ -83,7 +83,9 @@ def test_an_answer_is_sent_again_with_its_uid(bench: Bench, state: str) -> None:
 
 
 @pytest.mark.parametrize("change", ["model", "originals"])
-def test_an_answer_that_may_differ_gets_another_uid(bench: Bench, change: str) -> None:
+def test_resent_prediction_gets_new_uid_when_model_or_source_files_changed(
+    bench: Bench, change: str
+) -> None:
     bench.work()
     answer(bench)
     bench.store.query("UPDATE answers SET state = 'sent'")

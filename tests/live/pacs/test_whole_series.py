@@ -45,7 +45,7 @@ def begin_sending(bench: Bench, slices: Sequence[Dataset]) -> Association:
         ([90], "complete"),
     ],
 )
-def test_only_slices_at_one_position_are_monitoring(
+def test_series_repeating_one_slice_position_is_excluded_as_bolus_monitoring(
     tmp_path: Path, heights: list[float], state: str, is_enhanced: bool
 ) -> None:
     slices = place(heights)
@@ -58,7 +58,7 @@ def test_only_slices_at_one_position_are_monitoring(
         assert count_usable(bench) == len(answer(bench)) == (state == "complete")
 
 
-def test_the_slice_that_plans_a_monitoring_series_is_left_out_too(tmp_path: Path) -> None:
+def test_planning_slice_of_bolus_monitoring_series_is_excluded(tmp_path: Path) -> None:
     with open_bench(tmp_path) as bench:
         bench.receive([*place([90]), *place([90, 90], 1), *place([20], 2)])
         assert bench.work() == [("monitoring", 1), ("monitoring", 2), ("complete", 1)]
@@ -66,7 +66,7 @@ def test_the_slice_that_plans_a_monitoring_series_is_left_out_too(tmp_path: Path
 
 @pytest.mark.parametrize("end", ["killed", "killed after filing", "stopped"])
 @pytest.mark.parametrize("arrived", [3, 6])
-def test_an_interrupted_series_is_in_doubt_until_it_is_sent_again(
+def test_series_interrupted_by_shutdown_is_excluded_from_training_until_resent(
     tmp_path: Path, end: str, arrived: int
 ) -> None:
     slices = make_series(series=1)
@@ -87,7 +87,7 @@ def test_an_interrupted_series_is_in_doubt_until_it_is_sent_again(
         assert [row[0] for row in bench.store.query(sql)] == ["queued"] * 2
 
 
-def test_series_that_came_in_turns_are_all_in_doubt(tmp_path: Path) -> None:
+def test_interleaved_series_are_all_marked_possibly_incomplete_after_crash(tmp_path: Path) -> None:
     first, second = make_series(), make_series(series=1)
     with open_bench(tmp_path) as bench:
         begin_sending(bench, [first[0], second[0], first[1], second[1]])
@@ -95,7 +95,7 @@ def test_series_that_came_in_turns_are_all_in_doubt(tmp_path: Path) -> None:
         assert bench.work(later=301) == [("doubtful", 2)] * 2
 
 
-def test_a_sender_may_pause_within_its_association(tmp_path: Path) -> None:
+def test_series_stays_open_while_dicom_sender_is_still_connected(tmp_path: Path) -> None:
     with open_bench(tmp_path) as bench:
         association = begin_sending(bench, make_series()[:3])
         assert bench.work(later=100) == [("open", 3)]

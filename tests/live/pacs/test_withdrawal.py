@@ -30,7 +30,7 @@ def withdraw(store: StudyStore, patient: str = PATIENT, issuer: str = "") -> Wit
     return withdraw_patient(store, store.pseudonymize_patient(patient, issuer))
 
 
-def test_all_of_the_patient_goes_and_nothing_of_another(tmp_path: Path) -> None:
+def test_withdrawal_deletes_all_data_of_patient_and_keeps_other_patients(tmp_path: Path) -> None:
     source = Volumes("", structures={"liver": "liver"})
     mask = make_mask("rtstruct", make_series(), ["liver"], tmp_path / "in")  # has no PatientID
     with open_bench(tmp_path / "site", source, answers=ANSWERS) as bench:
@@ -50,7 +50,7 @@ def test_all_of_the_patient_goes_and_nothing_of_another(tmp_path: Path) -> None:
         assert store.query("SELECT * FROM masks") == []
 
 
-def test_a_study_whose_patient_id_was_corrected_goes_under_the_new_one(tmp_path: Path) -> None:
+def test_withdrawal_deletes_study_by_corrected_patient_id(tmp_path: Path) -> None:
     with open_bench(tmp_path, answers=ANSWERS) as bench:
         bench.receive(make_series(PatientID="Emergency 7"))
         bench.receive(make_series())
@@ -64,7 +64,7 @@ def test_a_study_whose_patient_id_was_corrected_goes_under_the_new_one(tmp_path:
         assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 
 
-def test_an_object_that_the_worker_holds_is_not_filed(tmp_path: Path) -> None:
+def test_images_of_patient_withdrawn_during_intake_are_not_stored(tmp_path: Path) -> None:
     with open_bench(tmp_path, answers=ANSWERS) as bench:
         bench.receive(make_series())
         feed = bench.twins.feed
@@ -73,7 +73,9 @@ def test_an_object_that_the_worker_holds_is_not_filed(tmp_path: Path) -> None:
         assert list_files(bench.store.studies) == list_files(bench.store.identified) == []
 
 
-def test_labels_go_for_good_and_a_reader_survives_the_cleared_cache(tmp_path: Path) -> None:
+def test_patient_withdrawal_permanently_removes_labels_and_clears_image_cache(
+    tmp_path: Path,
+) -> None:
     path, kept, gone = tmp_path / "labels.csv", make_series("B", study=1), make_series()
     table = "StudyInstanceUID,label\n"
     table += "".join(f"{own[0].StudyInstanceUID},healthy\n" for own in (kept, gone))
@@ -96,7 +98,7 @@ def test_labels_go_for_good_and_a_reader_survives_the_cleared_cache(tmp_path: Pa
         assert len(write_table(bench, path, table + "\n")) == 1
 
 
-def test_the_command_reads_the_id_from_its_input_and_never_shows_it(tmp_path: Path) -> None:
+def test_withdraw_command_reads_patient_id_from_stdin_without_printing_it(tmp_path: Path) -> None:
     twins = {"ct-01": {"scanner": {"station": "SYNTH"}}}
     settings = {"name": "a", "via": ["b"], "twins": twins, "pacs": {"callers": ["PACS"]}}
     site = create_site(tmp_path / "site", settings)

@@ -113,7 +113,7 @@ def describe_budgets(desk: Path) -> list[str]:
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_secure", [True, False])
-def test_private_statistics_leave_with_no_exact_count_score_hash_or_time(
+def test_dp_federation_sends_no_exact_counts_scores_hashes_or_timings(
     is_secure: bool, tmp_path: Path
 ) -> None:
     make_sites(tmp_path)
@@ -138,7 +138,7 @@ def test_private_statistics_leave_with_no_exact_count_score_hash_or_time(
 
 
 @pytest.mark.slow
-def test_two_twins_with_the_same_patients_release_them_once_and_abort_no_sum(
+def test_patients_shared_by_two_twins_are_charged_once_in_secure_aggregation(
     tmp_path: Path,
 ) -> None:
     make_sites(tmp_path, north=["--twin=ct-04=ct"])
@@ -159,7 +159,9 @@ def test_two_twins_with_the_same_patients_release_them_once_and_abort_no_sum(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gossip_lda", "gossip_exact", "fedavg"])
-def test_a_secure_sum_without_noise_is_booked_as_not_private(method: str, tmp_path: Path) -> None:
+def test_secure_aggregation_without_noise_is_recorded_as_non_private(
+    method: str, tmp_path: Path
+) -> None:
     make_sites(tmp_path, "--allow-non-private", north=["--cloud"] * (method == "fedavg"))
     changes = LDA if method == "gossip_lda" else {"method": method}
     traffic = run_federation(tmp_path, **changes, **SECURE)

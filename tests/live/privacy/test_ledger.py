@@ -71,7 +71,7 @@ def read_error(action: Callable[[], object]) -> P2pftlError:
     return caught.value
 
 
-def test_a_patient_is_in_one_batch_of_a_federation_whichever_twin_has_them(site: Site) -> None:
+def test_privacy_ledger_releases_each_patient_once_per_federation_across_twins(site: Site) -> None:
     assert release(site, "one", make_cohort(range(6)), epsilon=1) == 6
     assert release(site, "one", make_cohort(range(9)), epsilon=1) == 3
     assert release(site, "one", make_cohort(range(10)), epsilon=1, twin="b") == 1
@@ -81,14 +81,14 @@ def test_a_patient_is_in_one_batch_of_a_federation_whichever_twin_has_them(site:
     ("cost", "federations"),
     [({"epsilon": 3}, 2), ({"epsilon": 8 / 3}, 3), ({"epsilon": 1, "delta": 6e-5}, 1)],
 )
-def test_epsilon_and_delta_add_up_over_federations(
+def test_privacy_ledger_accumulates_epsilon_and_delta_across_federations(
     site: Site, cost: dict[str, float], federations: int
 ) -> None:
     found = [release(site, str(k), make_cohort([0]), **cost) for k in range(4)]
     assert found == [1] * federations + [0] * (4 - federations)
 
 
-def test_a_patient_is_recognised_by_name_or_image_and_through_both(site: Site) -> None:
+def test_privacy_ledger_recognises_patient_by_id_or_image_hash(site: Site) -> None:
     release(site, "one", make_cohort(range(4)))
     assert release(site, "two", make_cohort(range(4), scan="follow-up")) == 0
     assert release(site, "two", make_cohort(reversed(range(5)), name="new"), twin="b") == 1
@@ -98,13 +98,13 @@ def test_a_patient_is_recognised_by_name_or_image_and_through_both(site: Site) -
     assert make_cohort([0]).identities[0].patient[0][:8] not in content
 
 
-def test_two_patients_who_turn_out_to_be_one_have_the_charges_of_both(site: Site) -> None:
+def test_privacy_ledger_sums_spent_budget_when_patient_records_merge(site: Site) -> None:
     release(site, "one", make_cohort([0]), epsilon=3)
     release(site, "two", make_cohort([0], name="alias", scan="other"), epsilon=3)
     assert release(site, "three", make_cohort([0], scan="other"), epsilon=3) == 0
 
 
-def test_of_twins_that_book_at_once_one_wins_and_the_others_write_nothing(site: Site) -> None:
+def test_only_one_concurrent_privacy_charge_for_same_patients_succeeds(site: Site) -> None:
     cohort, rows = make_cohort(range(20)), np.ones(20, bool)
     ledgers = [open_ledger(site, str(k // 2), "ab"[k % 2]) for k in range(6)]
     with ThreadPoolExecutor(6) as pool:
@@ -113,7 +113,7 @@ def test_of_twins_that_book_at_once_one_wins_and_the_others_write_nothing(site: 
     assert [ledger.read_state() for ledger in ledgers] == [b"sent" * one for one in won]
 
 
-def test_training_and_batches_share_the_budget_and_the_final_epsilon_counts(site: Site) -> None:
+def test_dp_training_and_statistics_releases_share_one_privacy_budget(site: Site) -> None:
     ledger = train(site, "one", make_cohort(range(4)))
     assert release(site, "two", make_cohort(range(4))) == 0
     for federation, twin in (("two", "a"), ("one", "b")):
@@ -124,7 +124,7 @@ def test_training_and_batches_share_the_budget_and_the_final_epsilon_counts(site
     assert "4 patients spent up to 7.5" in describe_budget(site)
 
 
-def test_a_release_without_noise_leaves_no_budget(site: Site) -> None:
+def test_non_private_release_exhausts_patient_privacy_budget(site: Site) -> None:
     lenient = replace(site, config=replace(site.config, limits=SiteLimits(allow_non_private=True)))
     train(lenient, "one", make_cohort(range(4)), epsilon=np.inf, delta=0.0).settle(1.0)
     assert release(lenient, "two", make_cohort(range(2))) == 2
@@ -133,7 +133,9 @@ def test_a_release_without_noise_leaves_no_budget(site: Site) -> None:
 
 @pytest.mark.parametrize("damage", ["delete", "folder", "empty", "half", "tail", "other site"])
 @pytest.mark.parametrize("has_copy", [True, False])
-def test_a_lost_ledger_is_noticed(site: Site, damage: str, has_copy: bool) -> None:
+def test_missing_or_corrupt_privacy_ledger_is_detected(
+    site: Site, damage: str, has_copy: bool
+) -> None:
     release(site, "one", make_cohort(range(4)))
     file, copy = site.folder / LEDGER, make_copy_folder(site) / "ledger.sqlite"
     content = file.read_bytes()
@@ -156,7 +158,9 @@ def test_a_lost_ledger_is_noticed(site: Site, damage: str, has_copy: bool) -> No
 
 
 @pytest.mark.parametrize("has_ledger", [True, False])
-def test_an_old_backup_or_a_clone_gives_no_budget_back(site: Site, has_ledger: bool) -> None:
+def test_site_backup_or_clone_does_not_restore_spent_privacy_budget(
+    site: Site, has_ledger: bool
+) -> None:
     if has_ledger:
         release(site, "early", make_cohort([99]))
     backup = open_site(shutil.copytree(site.folder, site.folder.with_name("backup")))
@@ -166,7 +170,7 @@ def test_an_old_backup_or_a_clone_gives_no_budget_back(site: Site, has_ledger: b
     assert release(site, "three", make_cohort(range(6))) == 0
 
 
-def test_a_site_moves_to_another_machine_but_cannot_run_on_two(
+def test_privacy_ledger_survives_migration_but_detects_diverged_copies(
     site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     release(site, "one", make_cohort(range(4)))
@@ -178,7 +182,7 @@ def test_a_site_moves_to_another_machine_but_cannot_run_on_two(
     assert read_error(lambda: describe_budget(moved)).code == codes.DAMAGED_PRIVACY_BUDGET
 
 
-def test_a_copy_within_the_site_folder_is_refused(
+def test_privacy_ledger_backup_inside_site_folder_is_rejected(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("XDG_STATE_HOME")
@@ -187,7 +191,9 @@ def test_a_copy_within_the_site_folder_is_refused(
 
 
 @pytest.mark.parametrize(("folder", "left_at_b"), [("a", 2), ("moved since", 0)])
-def test_the_accounts_of_version_0_2_count(site: Site, folder: str, left_at_b: int) -> None:
+def test_privacy_ledger_imports_spent_budget_from_legacy_format(
+    site: Site, folder: str, left_at_b: int
+) -> None:
     name = hashlib.sha256(bytes(site.folder.resolve().with_name(folder))).hexdigest()[:16]
     (file := site.folder / f"privacy/{name}.json").parent.mkdir()
     file.write_text(json.dumps({"abcd a": 4.0, "never started": 0.0}))
@@ -198,7 +204,7 @@ def test_the_accounts_of_version_0_2_count(site: Site, folder: str, left_at_b: i
     assert release(site, "two", make_cohort(range(4)), epsilon=4) == 4
 
 
-def test_exact_statistics_keep_their_groups_over_federations_twins_and_names(site: Site) -> None:
+def test_patient_anonymity_groups_persist_across_federations_twins_and_renames(site: Site) -> None:
     def publish(ledger: TwinLedger, cohort: Cohort, least: int = 10) -> int:
         return int(ledger.select_exact(cohort, np.ones(len(cohort), bool), least).sum())
 

@@ -73,7 +73,7 @@ def list_events(folder: Path, kind: type[events.Event]) -> list[Any]:
 
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("privacy", [None, {"noise": 1}, {"epsilon": 1, "unit": "image"}])
-def test_a_site_sends_nothing_without_privacy_until_its_operator_allows_it(
+def test_site_rejects_non_private_federation_unless_operator_allows(
     tmp_path: Path, privacy: Any, is_old: bool
 ) -> None:
     init(tmp_path, "--files-per-patient=1")
@@ -88,7 +88,7 @@ def test_a_site_sends_nothing_without_privacy_until_its_operator_allows_it(
     assert join(tmp_path, "site", "service", privacy=privacy, transfer="head").exit_code == 0
 
 
-def test_an_explicit_budget_holds_although_non_private_federations_are_allowed(
+def test_max_epsilon_is_enforced_even_when_non_private_runs_are_allowed(
     tmp_path: Path,
 ) -> None:
     init(tmp_path)
@@ -105,7 +105,7 @@ def test_an_explicit_budget_holds_although_non_private_federations_are_allowed(
         (("--allow-non-private",), {"method": "gossip_lda"} | BLOCKS),
     ],
 )
-def test_data_without_patients_satisfy_no_limit_on_patients(
+def test_per_patient_privacy_limits_reject_data_without_patient_ids(
     tmp_path: Path, options: tuple[str, ...], changes: dict[str, Any]
 ) -> None:
     init(tmp_path, *options)
@@ -115,7 +115,7 @@ def test_data_without_patients_satisfy_no_limit_on_patients(
     assert not re.search("privacy .* per patient", result.output)
 
 
-def test_the_site_and_not_the_organiser_says_how_many_files_are_a_patient(tmp_path: Path) -> None:
+def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Path) -> None:
     init(tmp_path, "--files-per-patient=3")
     result = join(tmp_path, **PRIVATE, **BLOCKS)
     assert result.exit_code == 0, result.output
@@ -126,7 +126,7 @@ def test_the_site_and_not_the_organiser_says_how_many_files_are_a_patient(tmp_pa
     assert [int(sample.patient[1:]) for sample in catalogue.samples] == sorted([1, 2, 3, 4] * 3)
 
 
-def test_private_batches_leave_out_exhausted_patients_until_none_is_left(tmp_path: Path) -> None:
+def test_privacy_check_counts_exhausted_patients_and_fails_when_none_remain(tmp_path: Path) -> None:
     init(tmp_path, "--files-per-patient=1")
     assert join(tmp_path, "site", "service", **PRIVATE).exit_code == 0
     site = open_site(tmp_path / "north/site")
@@ -153,13 +153,13 @@ def test_private_batches_leave_out_exhausted_patients_until_none_is_left(tmp_pat
     assert caught.value.code == codes.SITE_LIMIT
 
 
-def test_the_consent_says_what_members_learn_without_privacy(tmp_path: Path) -> None:
+def test_consent_screen_warns_of_membership_inference_without_dp(tmp_path: Path) -> None:
     init(tmp_path, "--allow-non-private")
     assert "whether an image was" in join(tmp_path, "site", "service").output
     assert "whether an image was" not in join(tmp_path, "site", "service", **PRIVATE).output
 
 
-def test_the_service_may_write_the_copy_that_the_operators_commands_use(tmp_path: Path) -> None:
+def test_systemd_unit_grants_write_access_to_privacy_ledger_backup(tmp_path: Path) -> None:
     init(tmp_path, "--allow-non-private")
     unit, home = join(tmp_path, "site", "service").stdout, os.environ["XDG_STATE_HOME"]
     (folder,) = Path(home).glob("p2pftl/*")
@@ -167,7 +167,7 @@ def test_the_service_may_write_the_copy_that_the_operators_commands_use(tmp_path
 
 
 @pytest.mark.slow
-def test_neither_a_deleted_run_nor_moved_data_give_budget_back(tmp_path: Path) -> None:
+def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: Path) -> None:
     init(tmp_path, "--files-per-patient=1")
     folder = run(tmp_path, **PRIVATE)
     assert len(list_events(folder, events.TrainingFinished)) == 2
@@ -185,7 +185,7 @@ def test_neither_a_deleted_run_nor_moved_data_give_budget_back(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_a_second_federation_does_not_show_a_withdrawn_patient(
+def test_statistics_of_two_federations_do_not_isolate_withdrawn_patient(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from p2pftl.policies.exchanges.record_store import RecordStore

@@ -25,7 +25,7 @@ def read_evaluation(folder: Path) -> dict[str, Any]:
 
 @pytest.mark.parametrize("task", ["classification", "regression", "multilabel"])
 @pytest.mark.slow_after_first
-def test_nodes_have_the_local_baseline_of_the_simulator(tmp_path: Path, task: str) -> None:
+def test_live_local_baseline_matches_simulation(tmp_path: Path, task: str) -> None:
     table = write_sites(tmp_path, signal=6, patients=25)
     scenario = describe_scenario(table) | {"method": "gossip", "task": task, "local_baseline": True}
     if task != "classification":
@@ -44,7 +44,7 @@ def test_nodes_have_the_local_baseline_of_the_simulator(tmp_path: Path, task: st
 
 
 @pytest.mark.slow
-def test_sites_train_their_own_models_for_as_many_rounds(tmp_path: Path) -> None:
+def test_local_baseline_trains_for_same_number_of_rounds_as_federation(tmp_path: Path) -> None:
     make_sites(tmp_path, "--allow-non-private")
     run_federation(tmp_path)
     (folder,) = tmp_path.glob("south/site/lung-*")
@@ -53,7 +53,7 @@ def test_sites_train_their_own_models_for_as_many_rounds(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_status_does_not_show_that_a_site_chose_its_own_head(tmp_path: Path) -> None:
+def test_shared_status_does_not_reveal_that_site_selected_local_head(tmp_path: Path) -> None:
     make_sites(tmp_path, "--allow-non-private")
     for old, new in (("ill", "spare"), ("healthy", "ill"), ("spare", "healthy")):
         (tmp_path / "west/ct" / old).rename(tmp_path / "west/ct" / new)
@@ -66,7 +66,9 @@ def test_status_does_not_show_that_a_site_chose_its_own_head(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_damaged_baseline_ends_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_local_baseline_checkpoint_does_not_crash_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def damage_and_train(host: Host, train: Any = Host.train_alone) -> int:
         for file in tmp_path.glob("live/**/local_baseline/west.state"):
             file.write_bytes(b"damaged")

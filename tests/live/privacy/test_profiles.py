@@ -47,7 +47,9 @@ def select(source: Images, rows: slice, files_per_patient: int = 1) -> Catalogue
     return replace(whole, samples=whole.samples[rows], identities=whole.identities[rows])
 
 
-def test_small_counts_are_of_patients_not_images(site: Site, source: Images) -> None:
+def test_data_profile_suppresses_small_counts_by_patients_not_images(
+    site: Site, source: Images
+) -> None:
     assert release_profile(site, "ct", source, list_site_samples(source, 0)) is None
     assert release_profile(site, "ct", source, select(source, slice(57), 3)) is None
     shared = release_profile(site, "ct", source, select(source, slice(60 + 27), 3))
@@ -56,7 +58,7 @@ def test_small_counts_are_of_patients_not_images(site: Site, source: Images) -> 
 
 
 @pytest.mark.parametrize("total", [20, 100])
-def test_subtraction_from_an_exact_total_does_not_give_a_small_count(total: int) -> None:
+def test_suppressed_class_count_cannot_be_recovered_from_exact_total(total: int) -> None:
     """Whatever a member sees, its best guess among the ten small counts is mostly wrong."""
     seen: dict[int, Counter[int]] = {}
     for small in [*range(10)] * 1000:
@@ -67,7 +69,7 @@ def test_subtraction_from_an_exact_total_does_not_give_a_small_count(total: int)
     assert all(max(own.values()) < own.total() / 2 for own in seen.values() if own.total() > 200)
 
 
-def test_rare_kernels_thicknesses_and_intensities_do_not_leave() -> None:
+def test_data_profile_omits_rare_ct_kernels_thicknesses_and_intensities() -> None:
     shares = np.eye(BINS)[[0] * 21 + [BINS - 1] * 9]
     exact = DataProfile(30, {}, {"GE BONE": 9, "GE SOFT": 21}, {"1 mm": 29, "7 mm": 1})
     shared = protect_profile(exact, shares, 10)
@@ -75,7 +77,7 @@ def test_rare_kernels_thicknesses_and_intensities_do_not_leave() -> None:
     assert shared.histogram == (0.7, *[0] * (BINS - 1))
 
 
-def test_other_selections_of_the_same_patients_give_no_second_version(
+def test_shared_data_profile_is_unchanged_until_patient_count_doubles(
     site: Site, source: Images, tmp_path: Path
 ) -> None:
     backup, data = shutil.copytree(site.folder, tmp_path / "backup"), select(source, slice(40))
@@ -105,7 +107,7 @@ def make_desk(desk: Path, limits: dict[str, Any], **changes: Any) -> None:
     ("limits", "epsilon"),
     [({}, None), ({"share_profile": False}, None), ({}, 3), ({"allow_non_private": False}, 3)],
 )
-def test_profile_leaves_only_as_limits_and_consent_say(
+def test_data_profile_is_shared_only_when_site_allows_and_dp_is_off(
     tmp_path: Path, limits: dict[str, Any], epsilon: int | None
 ) -> None:
     make_desk(tmp_path, limits, privacy=epsilon and {"epsilon": epsilon})
@@ -115,7 +117,7 @@ def test_profile_leaves_only_as_limits_and_consent_say(
     assert bool(share_profile(south.site, "ct-02", data)) == is_named == (not (limits or epsilon))
 
 
-def test_sites_see_each_others_profiles_before_any_training(tmp_path: Path) -> None:
+def test_sites_exchange_data_profiles_before_training(tmp_path: Path) -> None:
     make_desk(tmp_path, {})
     agree(tmp_path, "north")
     north = admit(open_site(tmp_path / "north/site"), tmp_path / "lung.federation", str)
@@ -136,7 +138,7 @@ def test_sites_see_each_others_profiles_before_any_training(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "fault", [{"histogram": [0.5]}, {"patients": -1}, {"classes": {"x" * 999: 1}}, {"names": []}]
 )
-def test_malformed_profile_of_a_member_is_refused(fault: dict[str, Any]) -> None:
+def test_malformed_peer_data_profile_is_rejected(fault: dict[str, Any]) -> None:
     sound = asdict(DataProfile(12, {"ill": 12}, histogram=(0.0,) * BINS))
     TwinStatus.model_validate_json(json.dumps({"profile": sound}))
     with pytest.raises(ValueError, match="profile"):

@@ -1,4 +1,4 @@
-"""Members see whether a twin releases. The organiser tries to count its patients with that."""
+"""Test that the organiser cannot infer a site's patient count from release thresholds."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def federate_for_scanner(desk: Path, new_studies: int, **changes: Any) -> Any:
     return federate(desk, sites="north", data=data, live=live, **make_private(desk), **changes)
 
 
-def test_the_organiser_can_set_no_threshold_above_the_sites_own(tmp_path: Path) -> None:
+def test_organiser_cannot_set_release_threshold_above_site_setting(tmp_path: Path) -> None:
     refusal = federate_for_scanner(tmp_path, 1, knowledge={"use": "lda", "min_patients": 37})
     assert read_error(refusal).startswith(codes.PRIVACY_LEAK)
     accept = "--accept", read_fingerprint(federate_for_scanner(tmp_path, 21))
@@ -54,7 +54,7 @@ def test_the_organiser_can_set_no_threshold_above_the_sites_own(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("new_studies", [1, 13])
-def test_a_cycle_begins_at_the_sites_threshold_whatever_the_organisers_is(
+def test_dp_training_starts_at_site_patient_threshold_not_organiser_threshold(
     tmp_path: Path, new_studies: int
 ) -> None:
     fingerprint = read_fingerprint(federate_for_scanner(tmp_path, new_studies))
@@ -76,7 +76,7 @@ def test_a_cycle_begins_at_the_sites_threshold_whatever_the_organisers_is(
     assert seen == [False] * 19 + [True] * 3
 
 
-def test_a_cycle_of_another_site_releases_no_patient_before_the_batch_is_full(
+def test_new_patients_join_training_only_in_full_release_batches(
     tmp_path: Path,
 ) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
@@ -92,7 +92,7 @@ def test_a_cycle_of_another_site_releases_no_patient_before_the_batch_is_full(
 
 
 @pytest.mark.slow
-def test_a_small_training_share_does_not_show_whether_a_site_has_min_patients(
+def test_dp_statistics_are_released_even_below_minimum_patient_count(
     tmp_path: Path,
 ) -> None:
     make_sites(tmp_path)

@@ -14,7 +14,7 @@ from tests.live.privacy.test_limits import edit, init, join
 
 
 @pytest.mark.slow
-def test_site_trains_with_its_columns_once_its_patients_are_named(tmp_path):
+def test_site_trains_head_with_covariates_only_when_patient_ids_are_given(tmp_path):
     init(tmp_path, "--allow-non-private", count=40)
     network, weights = build_model(ModelSpec(image_size=16), 2, 0), tmp_path / "w.safetensors"
     save_file(network.layout.unflatten(network.to_vector()), weights)

@@ -65,7 +65,7 @@ def overhear(run: Toy, folder: Path, receiver: str) -> list[np.ndarray]:
     return [np.frombuffer(message.payload, np.float32) for message in messages]
 
 
-def test_a_rushing_attacker_forges_from_this_rounds_models_to_twins_and_cloud(
+def test_little_is_enough_attack_uses_honest_models_of_current_round(
     tmp_path: Path,
 ) -> None:
     models = np.array([Pull(name).initial_parameters() for name in (ATTACKER, *HONEST)])
@@ -79,7 +79,7 @@ def test_a_rushing_attacker_forges_from_this_rounds_models_to_twins_and_cloud(
         assert sent == pytest.approx(np.where(is_weight, expected, models[0]), abs=1e-5)
 
 
-def test_an_attacker_attacks_only_in_rounds_that_start_in_its_time(tmp_path: Path) -> None:
+def test_attacker_is_active_only_in_configured_time_window(tmp_path: Path) -> None:
     run = make_run(SignFlip(1e6), 0.1, 1.0, rounds=4, aggregator=TrimmedMean())
     outcome = play(run, tmp_path / "first")
     starts = [event.t for event in outcome.of(events.TrainingStarted) if event.twin == ATTACKER]
@@ -88,13 +88,13 @@ def test_an_attacker_attacks_only_in_rounds_that_start_in_its_time(tmp_path: Pat
     assert all(abs(vector).max() < 10 for vector in outcome.vectors.values())  # its own too
 
 
-def test_a_silent_attacker_sends_nothing_and_is_missed(tmp_path: Path) -> None:
+def test_silent_attacker_sends_nothing_and_is_reported_missing(tmp_path: Path) -> None:
     outcome = play(make_run(Silence(), rounds=2), tmp_path)
     assert {event.twin for event in outcome.of(events.MessageSent)} == set(HONEST)
     assert {e.missing for e in outcome.of(events.Merged) if e.twin != ATTACKER} == {(ATTACKER,)}
 
 
-def test_an_impostor_names_its_victim_in_messages_that_take_its_own_link(tmp_path: Path) -> None:
+def test_impersonation_attack_puts_victim_name_in_message_headers(tmp_path: Path) -> None:
     wire = Wire()
     conduct(make_run(Impersonation("ct-02")), wire, tmp_path)
     heads = [message.head for message in wire.messages if message.sender == ATTACKER]
@@ -102,7 +102,7 @@ def test_an_impostor_names_its_victim_in_messages_that_take_its_own_link(tmp_pat
     assert all(b"ct-02" in head and b"ct-01" not in head for head in heads)
 
 
-def test_a_model_of_another_shape_is_named(tmp_path: Path) -> None:
+def test_attack_returning_wrong_model_shape_raises(tmp_path: Path) -> None:
     class Short(Attack):
         def forge_model(self, view: AttackerView) -> Any:
             return view.own[:1]
@@ -112,7 +112,7 @@ def test_a_model_of_another_shape_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_attacks_continue_from_checkpoints_through_all_faults(tmp_path: Path) -> None:
+def test_attacked_run_resumed_from_checkpoints_matches_uninterrupted_run(tmp_path: Path) -> None:
     run = add_attacks(
         storm(pace=Synchronous(4.0)),
         ScriptedAttack(InnerProduct(), ("ct-03", "ct-08"), 1.0, 12.0),
@@ -123,7 +123,7 @@ def test_attacks_continue_from_checkpoints_through_all_faults(tmp_path: Path) ->
     assert not undisturbed.degraded
 
 
-def test_attacks_on_models_follow_their_formulas_and_spare_statistics() -> None:
+def test_model_poisoning_attacks_match_formulas_and_skip_batch_norm_statistics() -> None:
     own, start, other = np.array([[3, 3], [1, 1], [5, 5]], np.float32)
     is_statistic = np.array([False, True])
     view = AttackerView(own, start, {"a": other}, is_statistic, np.random.default_rng(0))
@@ -136,7 +136,7 @@ def test_attacks_on_models_follow_their_formulas_and_spare_statistics() -> None:
     assert GaussianNoise(2).forge_model(view) == pytest.approx([3 + noise, 3])
 
 
-def test_attacks_on_data_change_copies() -> None:
+def test_label_flip_and_backdoor_attacks_poison_copy_of_data() -> None:
     cohort = Cohort(np.full((6, 10, 10), -900, np.int16), np.array([0, 1, 2] * 2), "HU")
     generator = np.random.default_rng(0)
     assert LabelFlip().poison_data(cohort, 3, generator).labels.tolist() == [2, 1, 0] * 2

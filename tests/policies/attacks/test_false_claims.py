@@ -50,7 +50,7 @@ def has_attacker_won(outcome: Outcome) -> bool:
     ],
     ids=["gossip", "cloud"],
 )
-def test_false_samples_are_refused_by_twins_and_cloud(
+def test_inflated_sample_count_is_rejected_by_peers_and_server(
     tmp_path: Path, exchange: dict[str, Any], receivers: set[str]
 ) -> None:
     def play_claim(samples: int, *, update_filter: bool) -> Outcome:
@@ -67,7 +67,7 @@ def test_false_samples_are_refused_by_twins_and_cloud(
     assert named == {(name, ATTACKER) for name in receivers}
 
 
-def test_a_twin_may_have_as_many_samples_as_the_studies_that_it_keeps() -> None:
+def test_maximum_claimed_sample_count_allows_for_newly_arriving_studies() -> None:
     quickstart = Path(__file__).parents[3] / "scenarios" / "quickstart.yaml"
     federation = build_federation(load_scenario(quickstart, ["arrivals={keep: 3}"]))
     most = 3 * len(federation.shards[ATTACKER].train)
@@ -75,7 +75,7 @@ def test_a_twin_may_have_as_many_samples_as_the_studies_that_it_keeps() -> None:
     assert not federation.settings.can_have_samples(ATTACKER, most + 1)
 
 
-def test_an_upload_does_not_escape_the_update_filter_by_leaving_an_element_out() -> None:
+def test_partial_upload_does_not_bypass_malicious_update_filter() -> None:
     uploads = dict.fromkeys(HONEST, Upload(OWN, ALL, 1))
     for factor, refused in ((-9, {ATTACKER: OPPOSED}), (1, {})):
         uploads[ATTACKER] = Upload(factor * OWN[1:], ((1, LAYOUT.size),), 1)
@@ -83,14 +83,14 @@ def test_an_upload_does_not_escape_the_update_filter_by_leaving_an_element_out()
 
 
 @pytest.mark.parametrize(("claim", "rule"), [("mass", PushSum())])
-def test_a_false_age_or_mass_replaces_the_models_of_others(
+def test_push_sum_is_vulnerable_to_inflated_weight_claim(
     tmp_path: Path, claim: str, rule: object
 ) -> None:
     run = make_run(Claim({claim: 1e9}), aggregator=rule, update_filter=True)
     assert has_attacker_won(play(run, tmp_path))
 
 
-def test_an_early_upload_does_not_make_a_majority_late(tmp_path: Path) -> None:
+def test_early_attacker_upload_does_not_make_honest_majority_miss_deadline(tmp_path: Path) -> None:
     cloud = CloudSettings(1, 9.0, 0.1)
     run = make_run(
         Claim({}), cloud=cloud, partners=NoPartners(), speeds={ATTACKER: 99.0}, update_filter=True
@@ -98,7 +98,7 @@ def test_an_early_upload_does_not_make_a_majority_late(tmp_path: Path) -> None:
     assert not has_attacker_won(play(run, tmp_path))
 
 
-def test_an_early_upload_replaces_scattered_ones_unless_the_cloud_is_robust(tmp_path: Path) -> None:
+def test_early_attacker_upload_displaces_stragglers_unless_server_is_robust(tmp_path: Path) -> None:
     cloud = CloudSettings(1, 9.0, 0.01)
     speeds = {ATTACKER: 99.0} | {name: 1.0 + index / 2 for index, name in enumerate(HONEST)}
     run = make_run(Claim({}), cloud=cloud, partners=NoPartners(), speeds=speeds, update_filter=True)

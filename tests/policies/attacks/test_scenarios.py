@@ -74,7 +74,9 @@ def describe(*settings: str) -> Any:
         (["knowledge=lda", "aggregator=weighted_mean", "cloud=robust"], "E128", "knowl.*robust"),
     ],
 )
-def test_mistakes_are_named(settings: list[str], code: str, pattern: str) -> None:
+def test_invalid_attack_or_robust_aggregation_config_is_rejected(
+    settings: list[str], code: str, pattern: str
+) -> None:
     with pytest.raises(P2pftlError) as caught:
         build_federation(load_scenario(SCENARIO, settings))
     assert caught.value.code == code
@@ -102,12 +104,14 @@ def test_mistakes_are_named(settings: list[str], code: str, pattern: str) -> Non
         ),
     ],
 )
-def test_the_plan_warns_of_more_than_a_rule_tolerates(settings: list[str], pattern: str) -> None:
+def test_plan_warns_when_attackers_exceed_aggregator_tolerance(
+    settings: list[str], pattern: str
+) -> None:
     (found,) = describe(*settings)["warnings"]
     assert re.match(pattern, found)
 
 
-def test_the_plan_is_quiet_where_the_rules_tolerate_the_attacks() -> None:
+def test_plan_does_not_warn_when_aggregator_tolerates_attackers() -> None:
     found = describe()
     assert not found.pop("warnings")
     ((tolerated,),) = found.values()
@@ -136,7 +140,9 @@ ONE_HOLDER = {"a": (10, 1), "b": (30, 0), "c": (100, 19)}
         (ONE_HOLDER, "aggregator=weighted_mean", ""),
     ],
 )
-def test_the_plan_warns_of_label_skew(counts: Any, setting: str, pattern: str) -> None:
+def test_plan_warns_of_label_skew_under_robust_aggregation(
+    counts: Any, setting: str, pattern: str
+) -> None:
     scenario = load_scenario(SCENARIO, ["attacks=[]", setting])
     labels = {name: dict(zip("xy", row, strict=True)) for name, row in counts.items()}
     facts = describe_robustness(scenario, scenario.topology.build(1), labels)
@@ -144,7 +150,7 @@ def test_the_plan_warns_of_label_skew(counts: Any, setting: str, pattern: str) -
     assert [bool(re.match(pattern, text)) for text in warnings] == [True] * bool(pattern)
 
 
-def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
+def test_validate_and_plan_commands_print_security_warnings() -> None:
     def say(command: str, *settings: str) -> str:
         printed = CliRunner().invoke(app, [command, str(SCENARIO), *set_keys(*settings)]).stdout
         return " ".join(printed.replace("│", "").split())
@@ -157,7 +163,7 @@ def test_validate_and_plan_say_what_a_scenario_does_not_protect() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -> None:
+def test_run_report_lists_attackers_and_averages_only_honest_twins(tmp_path: Path) -> None:
     ran = run(tmp_path / "run", *SMALL, "aggregator=weighted_mean", BACKDOOR, "local_baseline=true")
     summary = ran.summary
     assert (ran.code, summary["attackers"]) == (3, {"ct-01": ["backdoor"]})  # the mean merged it
@@ -181,7 +187,9 @@ def test_a_run_names_its_attackers_and_scores_the_honest_twins(tmp_path: Path) -
     assert load_scenario(ran.folder / "scenario.yaml").attacks[0].attack.boost == 4
 
 
-def test_an_attack_of_ones_own_is_left_out_until_too_few_updates_come(tmp_path: Path) -> None:
+def test_robust_aggregation_drops_custom_attack_and_skips_with_too_few_updates(
+    tmp_path: Path,
+) -> None:
     for file in (*SCENARIO.parent.glob("attack*"), ROOT / "examples" / "own_attack.py"):
         shutil.copy(file, tmp_path)
     shutil.copy(protocol_attacks.__file__, tmp_path)
@@ -198,7 +206,7 @@ def test_an_attack_of_ones_own_is_left_out_until_too_few_updates_come(tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_comparison_counts_the_same_honest_twins_in_all_variants(tmp_path: Path) -> None:
+def test_compare_command_excludes_attacker_from_scores_of_all_variants(tmp_path: Path) -> None:
     settings = set_keys(*SMALL, BACKDOOR, "variants={peaceful: {attacks: []}, attacked: {}}")
     words = ["compare", str(SCENARIO), *settings, "--seeds", "1", "--out", str(tmp_path / "out")]
     result = CliRunner().invoke(app, words)
@@ -207,7 +215,7 @@ def test_a_comparison_counts_the_same_honest_twins_in_all_variants(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_robust_rule_tolerates_what_ruins_the_mean(tmp_path: Path) -> None:
+def test_robust_aggregation_withstands_attack_that_breaks_plain_averaging(tmp_path: Path) -> None:
     assert run(tmp_path / "nnm", "update_filter=false").summary["mean"]["accuracy"] > 0.8
     plain = run(tmp_path / "mean", "update_filter=false", "aggregator=weighted_mean")
     assert plain.summary["mean"]["accuracy"] < 0.4
@@ -215,7 +223,9 @@ def test_a_robust_rule_tolerates_what_ruins_the_mean(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_ray_gives_the_same_digest(tmp_path: Path, tmp_path_factory: Any) -> None:
+def test_attacked_run_is_identical_on_ray_and_local_executor(
+    tmp_path: Path, tmp_path_factory: Any
+) -> None:
     attacks = BACKDOOR.replace("}]", "}, {use: alie, twins: [ct-01]}]")
     settings = set_keys(*SMALL, attacks, "cloud={use: robust, every: 2}")
     temporary = tmp_path_factory.mktemp("r")

@@ -181,21 +181,21 @@ GRAPHS = {
 
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.slow_after_first
-def test_one_round_gives_every_twin_the_pooled_head(graph: str, tmp_path: Path) -> None:
+def test_gossip_lda_matches_centralised_lda_after_one_round(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=1)
     assert_pooled(play(run, tmp_path), draw_all(run))
 
 
 @pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
 @pytest.mark.slow_after_first
-def test_each_record_reaches_each_twin_once_as_predicted(graph: str, tmp_path: Path) -> None:
+def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=4)
     cost = Records().predict_cost(run.simulated_network.topology.union_graph(), 4, 1000)
     twins = len(run.names)
     assert count_records(play(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
 
 
-def test_the_tree_is_advised_for_many_twins() -> None:
+def test_gossip_lda_cost_estimate_adds_advice_above_100_twins() -> None:
     costs = [Records().predict_cost(Ring(twins=n).build(1).union_graph(), 1, 1) for n in (100, 101)]
     assert [len(cost.notes) for cost in costs] == [0, 1]
 
@@ -217,19 +217,21 @@ def make_storm(seed: int, **settings: Any) -> Sites:
 
 @pytest.mark.parametrize("seed", keep_fast(range(1, 22), 1))
 @pytest.mark.slow
-def test_faults_only_delay_the_pooled_head(seed: int, tmp_path: Path) -> None:
+def test_gossip_lda_matches_centralised_lda_despite_network_faults(
+    seed: int, tmp_path: Path
+) -> None:
     run = make_storm(seed)
     outcome = play(run, tmp_path, shuffle=seed)
     assert any(event.lost for event in outcome.of(events.MessageSent))
     assert_pooled(outcome, draw_all(run))
 
 
-def test_a_run_with_restarts_ends_like_one_without(tmp_path: Path) -> None:
+def test_gossip_lda_run_with_restarts_matches_uninterrupted_run(tmp_path: Path) -> None:
     run = make_storm(2, rounds=6)
     assert play_with_restarts(run, tmp_path / "a", 150).digest == play(run, tmp_path / "b").digest
 
 
-def test_a_twin_that_comes_after_the_last_round_of_the_others_gets_their_records(
+def test_gossip_lda_late_joiner_gets_statistics_from_finished_peers(
     tmp_path: Path,
 ) -> None:
     run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=2)
@@ -238,13 +240,13 @@ def test_a_twin_that_comes_after_the_last_round_of_the_others_gets_their_records
     assert (last["ct-02"].used, last["ct-02"].missing) == (7, ("ct-01",))
 
 
-def test_the_record_of_an_absent_twin_stays(tmp_path: Path) -> None:
+def test_gossip_lda_keeps_statistics_of_offline_twin(tmp_path: Path) -> None:
     run = make_sites(incidents=[Outage("ct-01", 3.0, 1000.0)], rounds=6, round_seconds=2.0)
     assert_pooled(play(run, tmp_path), draw_all(run))
 
 
 @pytest.mark.slow
-def test_a_new_version_replaces_the_old_one(tmp_path: Path) -> None:
+def test_gossip_lda_replaces_old_statistics_with_newer_version(tmp_path: Path) -> None:
     studies = {"ct-02": lambda round: draw_site("ct-02", 20 if round < 2 else 45)}
     run = make_sites(studies=studies, rounds=8)
     outcome = play(run, tmp_path)
@@ -252,18 +254,18 @@ def test_a_new_version_replaces_the_old_one(tmp_path: Path) -> None:
     assert count_records(outcome) == 8 * 7 + 7
 
 
-def test_a_version_of_the_last_round_reaches_the_farthest_twin(tmp_path: Path) -> None:
+def test_gossip_lda_update_in_last_round_reaches_farthest_twin(tmp_path: Path) -> None:
     studies = {"ct-01": lambda round: draw_site("ct-01", 20 + round)}
     run = make_sites(Line(twins=6), studies=studies, rounds=3)
     assert_pooled(play(run, tmp_path), [*draw_all(run, but="ct-01"), draw_site("ct-01", 22)])
 
 
-def test_one_round_gives_one_head_although_a_member_never_comes(tmp_path: Path) -> None:
+def test_gossip_lda_converges_in_one_round_despite_absent_member(tmp_path: Path) -> None:
     run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=1)
     assert_pooled(play(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
 
 
-def test_a_small_site_publishes_nothing_and_gets_the_head_of_the_others(tmp_path: Path) -> None:
+def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(tmp_path: Path) -> None:
     studies = {"ct-02": lambda _: draw_site("ct-02", 9)}
     run = make_sites(studies=studies, policy=replace(POLICY, min_patients=10))
     outcome = play(run, tmp_path)
@@ -276,7 +278,7 @@ def test_a_small_site_publishes_nothing_and_gets_the_head_of_the_others(tmp_path
     assert count_records(outcome) == 7 * 7
 
 
-def test_calibration_lowers_the_log_loss_on_new_patients(tmp_path: Path) -> None:
+def test_lda_temperature_calibration_lowers_log_loss_on_unseen_patients(tmp_path: Path) -> None:
     studies = {f"ct-0{k}": partial(lambda k, _: draw_site(f"s{k}", 6), k) for k in range(1, 9)}
     outcome = play(make_sites(studies=studies), tmp_path)
     new, temperature = draw_site("new", 2000), get_last(outcome)["ct-01"].temperature
@@ -315,7 +317,9 @@ FORGERIES = {
 
 
 @pytest.mark.parametrize("forgery", FORGERIES)
-def test_an_impossible_record_is_excluded_by_all(forgery: str, tmp_path: Path) -> None:
+def test_gossip_lda_excludes_implausible_statistics_at_all_twins(
+    forgery: str, tmp_path: Path
+) -> None:
     run = make_sites(Ring(twins=5), forge={"ct-02": FORGERIES[forgery]}, max_samples={"ct-02": 100})
     outcome = play(run, tmp_path)
     assert_pooled(outcome, draw_all(run, but="ct-02"))
@@ -325,7 +329,7 @@ def test_an_impossible_record_is_excluded_by_all(forgery: str, tmp_path: Path) -
 @pytest.mark.parametrize("attackers", [(), ("ct-02",), ("ct-02", "ct-06")])
 @pytest.mark.parametrize("suspects", ["name", "drop"])
 @pytest.mark.slow_after_first
-def test_wrong_labels_are_named_or_dropped(
+def test_gossip_lda_flags_or_drops_twins_with_flipped_labels(
     suspects: Any, attackers: tuple[str, ...], tmp_path: Path
 ) -> None:
     names = Ring(twins=7).build(1).names
@@ -364,7 +368,7 @@ class Equivocating(Records):
         return exchange
 
 
-def test_a_twin_that_signs_two_records_of_one_version_is_excluded(tmp_path: Path) -> None:
+def test_gossip_lda_excludes_twin_that_signs_conflicting_statistics(tmp_path: Path) -> None:
     run = make_sites(exchange=Equivocating())
     outcome = play(run, tmp_path)
     assert_pooled(outcome, draw_all(run, but="ct-01"))
@@ -388,7 +392,7 @@ class Hoarding(Records):
 
 
 @pytest.mark.slow
-def test_a_relay_that_keeps_records_back_only_delays_them(tmp_path: Path) -> None:
+def test_gossip_lda_converges_when_one_peer_refuses_to_forward(tmp_path: Path) -> None:
     run = make_sites(exchange=Hoarding(), rounds=12)
     assert_pooled(play(run, tmp_path), draw_all(run))
 
@@ -403,7 +407,7 @@ def make_stores() -> tuple[KeyStore, list[RecordStore]]:
     return keys, [RecordStore(keys.get_keys(name), NAMES, (4,), "model") for name in NAMES]
 
 
-def test_every_damage_to_a_record_is_refused() -> None:
+def test_corrupt_or_truncated_signed_statistics_are_rejected() -> None:
     _, (a, b, _) = make_stores()
     a.publish(0, np.ones(4, np.float32), 1)
     packed = a.records["a", 0].packed
@@ -415,14 +419,14 @@ def test_every_damage_to_a_record_is_refused() -> None:
     assert b.add(b.read(packed))
 
 
-def test_a_record_of_another_model_is_refused() -> None:
+def test_statistics_signed_for_different_model_are_rejected() -> None:
     keys, (a, _, _) = make_stores()
     a.publish(0, np.ones(4, np.float32), 1)
     with pytest.raises(MessageError, match=codes.INVALID_SIGNATURE):
         RecordStore(keys.get_keys("b"), NAMES, (4,), "other").read(a.records["a", 0].packed)
 
 
-def test_an_old_version_neither_replaces_the_new_one_nor_frames_its_origin() -> None:
+def test_replayed_old_statistics_are_ignored_without_blaming_sender() -> None:
     _, (a, b, _) = make_stores()
     versions = []
     for value in (1, 2):
@@ -435,7 +439,7 @@ def test_an_old_version_neither_replaces_the_new_one_nor_frames_its_origin() -> 
 
 
 @pytest.mark.parametrize("has_successor", [False, True])
-def test_the_record_of_a_removed_member_leaves_the_head(has_successor: bool) -> None:
+def test_gossip_lda_drops_statistics_of_removed_member(has_successor: bool) -> None:
     run = make_sites(Complete(twins=3), rounds=5)
     twins = {name: run(name) for name in run.names}
 

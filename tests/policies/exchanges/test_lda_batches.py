@@ -128,7 +128,7 @@ def count_releases(outcome: Outcome) -> dict[str, int]:
     return {name: names.count(name) for name in names}
 
 
-def test_a_secure_sum_changes_no_logit(tmp_path: Path) -> None:
+def test_secure_aggregation_lda_logits_match_centralised_lda(tmp_path: Path) -> None:
     run = make_sites("secure", Ring(twins=7))
     outcome, cohorts = play(run, tmp_path), [draw_site(name) for name in run.names]
     images = np.column_stack((cohorts[0].pixels, np.ones(40)))
@@ -139,7 +139,9 @@ def test_a_secure_sum_changes_no_logit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("kind", "honest"), [("private", 1), ("both", 6)])
-def test_the_sum_has_the_planned_noise(kind: str, honest: int, tmp_path: Path) -> None:
+def test_aggregated_dp_statistics_have_expected_noise_variance(
+    kind: str, honest: int, tmp_path: Path
+) -> None:
     run = make_sites(kind, Ring(twins=9))
     outcome = play(run, tmp_path)
     total, variance = get_total(outcome), PRIVACY.plan_release()[0] ** 2 * 9 / honest
@@ -152,7 +154,7 @@ def test_the_sum_has_the_planned_noise(kind: str, honest: int, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("kind", ["private", "both"])
-def test_only_the_release_depends_on_the_patients(kind: str, tmp_path: Path) -> None:
+def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_path: Path) -> None:
     """Other patients at ct-02 change no byte of a header but the hash, and no small payload."""
 
     def list_messages(patients: int) -> list[object]:
@@ -177,7 +179,7 @@ def test_only_the_release_depends_on_the_patients(kind: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_new_patients_are_released_once_in_batches(kind: str, tmp_path: Path) -> None:
+def test_lda_releases_statistics_of_each_new_patient_batch_once(kind: str, tmp_path: Path) -> None:
     def studies(name: str, round: int) -> Cohort:
         return draw_site(name, 40).select(range(2 * (20 + 12 * (round // 3))))
 
@@ -201,7 +203,7 @@ def test_new_patients_are_released_once_in_batches(kind: str, tmp_path: Path) ->
 @pytest.mark.parametrize("at", np.arange(0.75, 1.3, 0.1).round(2))
 @pytest.mark.parametrize("twin", ["ct-01", "ct-04"])
 @pytest.mark.slow_after_first
-def test_a_crash_at_any_moment_repeats_no_release(
+def test_crashed_twin_does_not_release_dp_statistics_twice(
     kind: str, at: float, twin: str, tmp_path: Path
 ) -> None:
     policy = LdaHead(privacy=replace(PRIVACY, randomness="system"))
@@ -213,7 +215,7 @@ def test_a_crash_at_any_moment_repeats_no_release(
     }
 
 
-def test_an_aborted_sum_completes_when_its_member_returns(tmp_path: Path) -> None:
+def test_aborted_secure_aggregation_completes_when_member_returns(tmp_path: Path) -> None:
     run = make_sites("both", rounds=6, incidents=[Crash("ct-04", 0.95, 12.0)])
     outcome = play(run, tmp_path)
     assert outcome.of(events.RecordsMerged)[0].used == 0
@@ -221,7 +223,7 @@ def test_an_aborted_sum_completes_when_its_member_returns(tmp_path: Path) -> Non
     assert count_releases(outcome) == dict.fromkeys(run.names, 1)
 
 
-def test_the_others_make_no_second_sum_without_a_member_that_left(tmp_path: Path) -> None:
+def test_secure_aggregation_is_not_rerun_without_departed_member(tmp_path: Path) -> None:
     outcome = play(make_sites("secure", incidents=[Leave("ct-04", 0.95)]), tmp_path)
     assert not outcome.of(events.SecureSumCompleted)
     assert {(e.reason, e.silent) for e in outcome.of(events.SecureSumAborted)} == {
@@ -232,7 +234,7 @@ def test_the_others_make_no_second_sum_without_a_member_that_left(tmp_path: Path
 
 
 @pytest.mark.parametrize(("joins_at", "members"), [(7.0, 4), (100.0, 3)])
-def test_a_late_site_is_waited_for_or_else_only_gets_the_sum(
+def test_secure_aggregation_includes_late_site_or_only_sends_it_result(
     joins_at: float, members: int, tmp_path: Path
 ) -> None:
     outcome = play(make_sites("secure", incidents=[Join("ct-04", joins_at)]), tmp_path)
@@ -241,7 +243,7 @@ def test_a_late_site_is_waited_for_or_else_only_gets_the_sum(
     )
 
 
-def test_a_site_with_two_twins_makes_no_sum_with_one_other_site(tmp_path: Path) -> None:
+def test_secure_aggregation_does_not_run_with_three_twins_at_two_sites(tmp_path: Path) -> None:
     sites = {"ct-01": "north", "ct-02": "north"}
     outcome = play(make_sites("secure", Star(twins=3), own={"sites": sites}), tmp_path)
     assert not outcome.of(events.SecureSumCompleted)
@@ -250,13 +252,13 @@ def test_a_site_with_two_twins_makes_no_sum_with_one_other_site(tmp_path: Path) 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.slow_after_first
-def test_a_resumed_run_ends_like_one_that_was_not_stopped(kind: str, tmp_path: Path) -> None:
+def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_path: Path) -> None:
     run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])
     resumed = play_with_restarts(run, tmp_path / "resumed", 12)
     assert resumed.digest == play(run, tmp_path / "whole").digest
 
 
-def test_a_twin_without_partners_answers_no_request(
+def test_local_only_twin_rejects_requests_for_statistics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     aggregate = RecordExchange.aggregate

@@ -67,7 +67,9 @@ MODES = {
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.slow_after_first
-def test_unlike_site_uses_and_saves_its_own_head(tmp_path: Path, mode: str) -> None:
+def test_site_with_flipped_labels_selects_and_saves_local_lda_head(
+    tmp_path: Path, mode: str
+) -> None:
     summary = run_sites(write_sites(tmp_path, flipped="west"), **MODES[mode])
     benefit = summary["evaluation"]["benefit"]
     assert benefit["choices"]["west"]["head"] == "own"
@@ -83,7 +85,9 @@ def test_unlike_site_uses_and_saves_its_own_head(tmp_path: Path, mode: str) -> N
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.slow
-def test_shared_head_is_not_judged_on_patients_that_it_has_seen(tmp_path: Path, mode: str) -> None:
+def test_lda_head_selection_scores_shared_head_on_held_out_patients(
+    tmp_path: Path, mode: str
+) -> None:
     choices = run_sites(write_sites(tmp_path, signal=0), **MODES[mode])["evaluation"]["benefit"]
     aurocs = [one["aurocs"]["shared"] for one in choices["choices"].values()]
     assert np.mean(aurocs) == pytest.approx(0.5, abs=0.13)
@@ -91,27 +95,29 @@ def test_shared_head_is_not_judged_on_patients_that_it_has_seen(tmp_path: Path, 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.slow
-def test_like_sites_keep_the_default_head(tmp_path: Path, mode: str) -> None:
+def test_iid_sites_keep_default_lda_head(tmp_path: Path, mode: str) -> None:
     choices = run_sites(write_sites(tmp_path), **MODES[mode])["evaluation"]["benefit"]["choices"]
     assert {one["head"] for one in choices.values()} == {"blend" if "private" in mode else "shared"}
 
 
 @pytest.mark.slow
-def test_head_shared_gives_all_twins_one_model(tmp_path: Path) -> None:
+def test_forcing_shared_lda_head_gives_all_twins_same_model(tmp_path: Path) -> None:
     summary = run_sites(write_sites(tmp_path, flipped="west"), exchange={"head": "shared"})
     assert len({twin["model"] for twin in summary["twins"].values()}) == 1
     assert summary["evaluation"]["benefit"]["sites"]["west"]["used"][0] < 0.2
 
 
 @pytest.mark.parametrize(("patients", "expected"), [(8, False), (10, True)])
-def test_choice_counts_patients_of_each_class_and_not_images(patients: int, expected: bool) -> None:
+def test_lda_head_selection_needs_enough_patients_regardless_of_image_count(
+    patients: int, expected: bool
+) -> None:
     owners = np.arange(patients).repeat(20)
     images = EmbeddedImages(np.zeros((len(owners), 3)), owners % 2, owners, None, 2)
     assert images.can_choose is expected
 
 
 @pytest.mark.slow
-def test_own_head_is_calibrated_despite_few_validation_patients(tmp_path: Path) -> None:
+def test_local_lda_head_is_calibrated_despite_few_validation_patients(tmp_path: Path) -> None:
     table = write_sites(tmp_path, flipped="west", patients=30)
     run_sites(table)
     model = p2pftl.load_model(tmp_path / "run/models/west.safetensors")
@@ -119,7 +125,7 @@ def test_own_head_is_calibrated_despite_few_validation_patients(tmp_path: Path) 
     assert ill - normal > 0.3
 
 
-def test_card_warns_of_the_own_head_of_an_earlier_cycle() -> None:
+def test_model_card_warns_if_local_head_was_selected_earlier() -> None:
     state = RunState()
     for twin, head in (("west", "own"), ("west", "shared"), ("east", "shared")):
         rest: dict[str, Any] = {"default": "shared", "basis": "validation", "aurocs": {}}

@@ -112,7 +112,9 @@ def find_end(outcome: Outcome, names: Iterable[str]) -> float:
     ],
     ids=lambda policy: type(policy).__name__,
 )
-def test_rounds_end_as_with_fedavg_at_the_predicted_cost(policy: Any, tmp_path: Path) -> None:
+def test_tree_aggregation_matches_fedavg_with_predicted_message_count(
+    policy: Any, tmp_path: Path
+) -> None:
     run = make_run(policy, rounds=3, rate=0.3)
     served = toy(
         policy.build(1), rounds=3, rate=0.3, task=Unequal, partners=NoPartners(),
@@ -126,7 +128,7 @@ def test_rounds_end_as_with_fedavg_at_the_predicted_cost(policy: Any, tmp_path: 
     assert len(outcome.of(events.MessageSent)) == cost.full_messages + cost.small_messages
 
 
-def test_a_sweep_may_take_many_deadlines(tmp_path: Path) -> None:
+def test_tree_aggregation_completes_when_total_latency_exceeds_deadline(tmp_path: Path) -> None:
     run = make_run(topologies.Line(13), link=Link(latency=DEADLINE / 3))
     outcome = play(run, tmp_path)
     assert find_end(outcome, run.names) > 6 * DEADLINE
@@ -135,7 +137,9 @@ def test_a_sweep_may_take_many_deadlines(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_lost_repeated_and_overtaken_messages_change_nothing(seed: int, tmp_path: Path) -> None:
+def test_tree_aggregation_tolerates_lost_duplicated_and_reordered_messages(
+    seed: int, tmp_path: Path
+) -> None:
     link = Link(jitter=0.5, loss=0.2, duplication=0.3, timeout=0.0)
     run = make_run(topologies.Grid(3, 3), link=link)
     outcome = play(
@@ -145,7 +149,7 @@ def test_lost_repeated_and_overtaken_messages_change_nothing(seed: int, tmp_path
     assert_one_model(outcome, run.names, average_starts(run.names))
 
 
-def test_each_connected_part_gets_its_own_mean(tmp_path: Path) -> None:
+def test_tree_aggregation_averages_each_connected_component_separately(tmp_path: Path) -> None:
     away = [Outage("ct-01", 0.0, 1000.0), Outage("ct-05", 0.0, 1000.0)]
     outcome = play(make_run(incidents=away), tmp_path)
     for part in (("ct-02", "ct-03", "ct-04"), ("ct-06", "ct-07", "ct-08")):
@@ -153,17 +157,17 @@ def test_each_connected_part_gets_its_own_mean(tmp_path: Path) -> None:
         assert find_end(outcome, part) < DEADLINE
 
 
-def test_a_twin_that_only_receives_relays(tmp_path: Path) -> None:
+def test_tree_aggregation_routes_through_non_contributing_twin(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), task=Listening)
     assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-03"}))
 
 
-def test_a_twin_whose_model_has_diverged_relays_and_is_healed(tmp_path: Path) -> None:
+def test_tree_aggregation_excludes_and_replaces_diverged_model(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), task=Exploding)
     assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
 
 
-def test_a_child_whose_sum_is_refused_holds_nobody_for_long(tmp_path: Path) -> None:
+def test_tree_aggregation_finishes_when_partial_sum_of_child_is_rejected(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), max_samples={"ct-05": 1})
     outcome, others = play(run, tmp_path), run.names[:4]
     assert_one_model(outcome, others, average_starts(others))
@@ -176,7 +180,7 @@ def test_a_child_whose_sum_is_refused_holds_nobody_for_long(tmp_path: Path) -> N
     [range(0, 16, 5), pytest.param(range(24), marks=pytest.mark.slow)],
     ids=["some", "all"],
 )
-def test_a_death_at_any_moment_costs_one_deadline(
+def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
     dead: str, moments: range, tmp_path: Path
 ) -> None:
     """Training ends after 0.55 to 0.9 s, and the mean has come down after 1.35 s."""
@@ -197,7 +201,7 @@ def test_a_death_at_any_moment_costs_one_deadline(
 
 
 @pytest.mark.parametrize("at", np.arange(0.6, 1.4, 0.1).round(1))
-def test_a_twin_that_is_revived_during_the_sweep_counts_once(at: float, tmp_path: Path) -> None:
+def test_tree_aggregation_counts_twin_restarted_mid_round_once(at: float, tmp_path: Path) -> None:
     slow = {"ct-08": 0.3}  # so that the sweep is still under way
     run = make_run(topologies.Grid(2, 4), incidents=[Crash("ct-02", at, 0.1)], speeds=slow)
     assert_one_model(play(run, tmp_path), run.names, average_starts(run.names))
@@ -205,7 +209,9 @@ def test_a_twin_that_is_revived_during_the_sweep_counts_once(at: float, tmp_path
 
 @pytest.mark.parametrize("back", [40.0, 40.3, 40.6, 40.9, 41.2])
 @pytest.mark.slow_after_first
-def test_a_twin_that_returns_does_not_add_its_old_model(back: float, tmp_path: Path) -> None:
+def test_tree_aggregation_excludes_stale_model_of_returning_twin(
+    back: float, tmp_path: Path
+) -> None:
     run = make_run(
         topologies.Ring(4), rounds=10, round_seconds=5.0, incidents=[Outage("ct-02", 0.1, back)],
         link=Link(timeout=0.0),
@@ -215,12 +221,14 @@ def test_a_twin_that_returns_does_not_add_its_old_model(back: float, tmp_path: P
     assert count_models(outcome) <= 2 * 2 * 8 + 2 * 3 * 2 + 1
 
 
-def test_a_twin_that_returns_after_the_end_gets_the_last_mean(tmp_path: Path) -> None:
+def test_tree_aggregation_sends_final_model_to_twin_returning_after_last_round(
+    tmp_path: Path,
+) -> None:
     run = make_run(rounds=3, incidents=[Outage("ct-02", 0.1, 500.0)])
     assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
 
 
-def test_parts_that_meet_again_are_both_in_the_mean(tmp_path: Path) -> None:
+def test_tree_aggregation_merges_both_sides_after_network_partition_heals(tmp_path: Path) -> None:
     left = ("ct-01", "ct-02", "ct-03")
     run = make_run(
         topologies.Line(8), rounds=12, incidents=[Partition((left,), 0.0, 7.0)],
@@ -264,7 +272,9 @@ GOOD: dict[str, Any] = {
         ({"values": ONES[:5], "ranges": ((0, 5),)}, codes.MODEL_MISMATCH),
     ],
 )
-def test_an_impossible_message_is_refused(change: dict[str, Any], code: str | None) -> None:
+def test_tree_aggregation_rejects_invalid_messages(
+    change: dict[str, Any], code: str | None
+) -> None:
     run, said = make_run(max_samples={"ct-02": 12, "ct-03": 13}), GOOD | change
     sender, receiver = run(said["sender"]), run("ct-01")
     assert isinstance(sender, Twin)

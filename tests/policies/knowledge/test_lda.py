@@ -67,7 +67,7 @@ def closed(policy: LdaHead = LdaHead(0.1, "identity")) -> LdaLearner:
 # ---------------------------------------------------------------------- moments
 
 
-def test_moments_of_parts_add_up_to_those_of_the_whole() -> None:
+def test_class_statistics_of_shards_sum_to_those_of_full_dataset() -> None:
     found, labels = points()
     parts = [
         compute_class_statistics(found[some], labels[some], 3)
@@ -79,7 +79,7 @@ def test_moments_of_parts_add_up_to_those_of_the_whole() -> None:
 # ---------------------------------------------------------------------- the LDA head
 
 
-def test_the_discriminant_is_that_of_the_textbook() -> None:
+def test_lda_weights_match_textbook_formula() -> None:
     """By numpy's own covariance, class by class."""
     found, labels = points()
     weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 3), 3, 0.2)
@@ -99,7 +99,7 @@ def test_the_discriminant_is_that_of_the_textbook() -> None:
     assert np.allclose(bias, biases - biases.mean(), rtol=2e-3, atol=2e-3)
 
 
-def test_shrunk_towards_its_diagonal_it_does_not_care_in_which_unit_a_number_is_measured() -> None:
+def test_lda_with_diagonal_shrinkage_is_invariant_to_feature_scaling() -> None:
     found, labels = points()
     units = np.array([10.0, 1.0, 0.5, 2.0, 5.0])
     for towards, alike in (("diagonal", True), ("identity", False)):
@@ -112,7 +112,7 @@ def test_shrunk_towards_its_diagonal_it_does_not_care_in_which_unit_a_number_is_
         assert np.allclose(*logits, rtol=1e-2, atol=1e-2) == alike
 
 
-def test_it_favours_no_class_for_being_frequent_and_does_not_care_for_scale() -> None:
+def test_lda_uses_uniform_class_priors_and_ignores_total_sample_count() -> None:
     found, labels = points(4000)
     known = compute_class_statistics(found, labels, 3)
     weight, bias = fit_linear_discriminant(known, 3, 1e-3)
@@ -126,7 +126,7 @@ def test_it_favours_no_class_for_being_frequent_and_does_not_care_for_scale() ->
     )
 
 
-def test_a_class_that_nobody_told_of_is_never_chosen() -> None:
+def test_lda_never_predicts_class_without_samples() -> None:
     found, labels = points()
     weight, bias = fit_linear_discriminant(
         compute_class_statistics(found, np.minimum(labels, 1), 3), 3, 0.1
@@ -134,7 +134,7 @@ def test_a_class_that_nobody_told_of_is_never_chosen() -> None:
     assert 2 not in (1000 * found @ weight.T + bias).argmax(1)
 
 
-def test_embeddings_without_any_spread_within_classes_give_the_nearest_mean() -> None:
+def test_lda_handles_zero_within_class_variance() -> None:
     found = np.repeat([[1.0, 0.0, 3.0], [0.0, 2.0, 3.0]], 4, 0)
     labels = np.repeat([0, 1], 4)
     weight, bias = fit_linear_discriminant(compute_class_statistics(found, labels, 2), 2, 0.1)
@@ -142,13 +142,13 @@ def test_embeddings_without_any_spread_within_classes_give_the_nearest_mean() ->
     assert (found @ weight.T + bias).argmax(1).tolist() == labels.tolist()
 
 
-def test_a_head_with_a_relu_after_it_is_refused() -> None:
+def test_lda_rejects_network_with_relu_after_head() -> None:
     with pytest.raises(ScenarioError, match=r"E128.*use squeezenet1_1_linear"):
         check_embeddings(MODEL, ModelSpec("squeezenet1_1"))
 
 
 @pytest.mark.parametrize("backbone", [name for name in BACKBONES if name != "squeezenet1_1"])
-def test_the_head_of_every_backbone_computes_the_discriminant(backbone: str) -> None:
+def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: str) -> None:
     spec = ModelSpec(backbone)  # type: ignore[arg-type]
     model = build_model(spec, 3, 1)
     start = model.to_vector()
@@ -169,7 +169,7 @@ def test_the_head_of_every_backbone_computes_the_discriminant(backbone: str) -> 
     assert np.allclose(logits, tap.embeddings.numpy() @ weight.T + bias, rtol=1e-3, atol=1e-3)
 
 
-def test_while_nothing_is_known_the_model_keeps_its_head() -> None:
+def test_empty_lda_statistics_leave_initial_head_unchanged() -> None:
     task = closed()
     assert (
         set_head_from_statistics(
@@ -191,7 +191,7 @@ def fitted(task: LdaLearner, vector: Vector | None = None, round: int = 0) -> Ve
     ).vector
 
 
-def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> None:
+def test_lda_task_trains_model_normally_and_appends_class_statistics() -> None:
     task = closed()
     model, known = task.split_vector(fitted(task))
     assert (
@@ -206,13 +206,13 @@ def test_the_model_learns_as_it_would_without_and_its_moments_stand_behind() -> 
     )
 
 
-def test_statistics_of_trained_layers_are_replaced_in_every_round() -> None:
+def test_lda_statistics_are_recomputed_each_round_when_backbone_trains() -> None:
     task = closed()
     before = np.concatenate((START, np.full(task.layout.size - len(START), 8.0, np.float32)))
     assert np.array_equal(fitted(task, before), fitted(task))
 
 
-def test_frozen_features_are_not_trained_and_count_again_only_if_they_change() -> None:
+def test_lda_statistics_of_frozen_backbone_are_recomputed_only_for_new_data() -> None:
     task = closed()
     task = replace(task, base=replace(task.base, transfer=Head()))
     first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
@@ -237,7 +237,9 @@ def test_frozen_features_are_not_trained_and_count_again_only_if_they_change() -
         (LdaHead(min_patients=11, min_images_per_class=5), [0, 0, 0]),
     ],
 )
-def test_small_classes_and_sites_are_left_out(policy: LdaHead, counts: list[int]) -> None:
+def test_lda_statistics_omit_classes_and_sites_below_minimum_size(
+    policy: LdaHead, counts: list[int]
+) -> None:
     task, labels = closed(policy), (np.arange(24) >= 20).astype(np.int64)
     data = CurrentData(1, {"train": replace(COHORTS["train"], labels=labels)})
     statistics = task.compute_frozen_statistics(task.initial_parameters(), 0, data)
@@ -245,7 +247,7 @@ def test_small_classes_and_sites_are_left_out(policy: LdaHead, counts: list[int]
     assert statistics.any() == any(counts)
 
 
-def test_what_is_scored_has_the_head_in_closed_form() -> None:
+def test_lda_task_evaluates_model_with_closed_form_head() -> None:
     task = closed()
     vector = fitted(task)
     model, known = task.split_vector(vector)
@@ -265,7 +267,7 @@ def test_what_is_scored_has_the_head_in_closed_form() -> None:
     )
 
 
-def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> None:
+def test_single_class_twin_learns_second_class_from_peer_lda_statistics() -> None:
     task, cohort = closed(), blobs(120)
     bright, dark = (np.flatnonzero(cohort.labels == label) for label in (1, 0))
     own = number(Cohort(cohort.pixels[bright], cohort.labels[bright], "grey"))
@@ -278,7 +280,7 @@ def test_a_twin_of_one_class_tells_two_apart_by_what_it_heard_of_the_other() -> 
     assert one.score(wiser, "test", CurrentData(), 0)["accuracy"] > 0.6
 
 
-def test_equal_statistics_are_solved_once_and_changed_ones_again(
+def test_lda_solution_is_cached_until_statistics_or_shrinkage_change(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     calls = []

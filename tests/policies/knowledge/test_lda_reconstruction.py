@@ -103,7 +103,7 @@ def measure_errors(products: np.ndarray, images: np.ndarray) -> np.ndarray:
     return np.abs(images[:, None] - rebuilt).mean(2).min(1)
 
 
-def test_chosen_weights_rebuild_images_from_an_exact_record(tmp_path: Path) -> None:
+def test_malicious_weights_reconstruct_images_from_noise_free_statistics(tmp_path: Path) -> None:
     task, images = build_victim(tmp_path)
     used = [*SHOWN, *range(PIXELS, WIDTH)]
     products = unpack_statistics(release(task, 1.0), 2)[1][np.ix_(used, used)]
@@ -111,7 +111,7 @@ def test_chosen_weights_rebuild_images_from_an_exact_record(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("gain", [1, 4, 30])
-def test_chosen_weights_and_projection_rebuild_no_image_from_a_private_release(
+def test_dp_statistics_prevent_image_reconstruction_by_malicious_weights(
     gain: float, tmp_path: Path
 ) -> None:
     privacy = {"epsilon": 3, "public": write_projection(tmp_path, gain)}

@@ -109,7 +109,7 @@ def right(model: FlatModule, vector: Vector, cohort: Cohort) -> float:
 
 
 @pytest.mark.parametrize("temperature", [1.0, 2.5])
-def test_divergence_is_the_definition_and_0_for_equal_logits(temperature: float) -> None:
+def test_kl_loss_matches_formula_and_is_zero_for_equal_distributions(temperature: float) -> None:
     p, q = softmax(OTHERS / temperature, 1), softmax(LOGITS / temperature, 1)
     expected = temperature**2 * (p * (p / q).log()).sum(1).mean()
     assert torch.allclose(compute_kl_loss(OTHERS, LOGITS, temperature), expected)
@@ -120,7 +120,7 @@ def test_divergence_is_the_definition_and_0_for_equal_logits(temperature: float)
     )
 
 
-def test_no_gradient_reaches_the_teacher() -> None:
+def test_kl_loss_does_not_backpropagate_to_teacher() -> None:
     teacher, student = OTHERS.clone().requires_grad_(), LOGITS.clone().requires_grad_()
     compute_kl_loss(teacher, student).backward()  # type: ignore[no-untyped-call]
     assert teacher.grad is None
@@ -131,7 +131,7 @@ def test_no_gradient_reaches_the_teacher() -> None:
 
 
 @pytest.mark.parametrize("keep", ["received", "own"])
-def test_mutual_learning_is_def_kt_written_by_hand(
+def test_mutual_learning_matches_plain_pytorch_reference(
     pair: tuple[FlatModule, FlatModule], keep: str
 ) -> None:
     """The two networks as torch modules under torch.optim, both losses from the predictions before
@@ -168,7 +168,7 @@ def test_mutual_learning_is_def_kt_written_by_hand(
     assert np.abs(ours - (other if keep == "received" else one)).max() > 1e-3
 
 
-def test_without_a_pull_the_received_model_is_trained_as_if_it_were_alone(
+def test_mutual_learning_with_zero_kl_weight_equals_plain_training(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     one, other = vector_of(1), vector_of(2)
@@ -181,7 +181,7 @@ def test_without_a_pull_the_received_model_is_trained_as_if_it_were_alone(
     )
 
 
-def test_who_is_kept_does_not_depend_on_who_came_and_who_was_there(
+def test_mutual_learning_is_symmetric_in_local_and_received_model(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     one, other = vector_of(1), vector_of(2)
@@ -191,7 +191,7 @@ def test_who_is_kept_does_not_depend_on_who_came_and_who_was_there(
     assert own.tobytes() == received.tobytes()
 
 
-def test_one_of_several_tutors_is_drawn_anew_each_round(
+def test_mutual_learning_samples_one_teacher_per_round(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     three = [tutor(vector_of(seed), name) for seed, name in ((2, "b"), (3, "c"), (4, "d"))]
@@ -205,7 +205,9 @@ def test_one_of_several_tutors_is_drawn_anew_each_round(
     assert set(drawn) == {one.vector.tobytes() for one in three}
 
 
-def test_learning_in_company_is_deterministic(pair: tuple[FlatModule, FlatModule]) -> None:
+def test_distillation_and_mutual_learning_are_deterministic(
+    pair: tuple[FlatModule, FlatModule],
+) -> None:
     for policy in (Mutual(), Distil()):
         pupil = pupil_of(pair, vector_of(1))
         some = [tutor(vector_of(2)), tutor(vector_of(3), "c", 0.2)]
@@ -215,7 +217,7 @@ def test_learning_in_company_is_deterministic(pair: tuple[FlatModule, FlatModule
         assert first == again
 
 
-def test_only_what_a_phase_trains_moves_in_the_second_network(
+def test_mutual_learning_leaves_frozen_layers_of_peer_model_unchanged(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     model = pair[0]
@@ -234,7 +236,7 @@ def test_only_what_a_phase_trains_moves_in_the_second_network(
     assert (kept[start:stop] != other[start:stop]).any()
 
 
-def test_a_last_image_alone_does_not_move_the_second_networks_statistics(
+def test_single_image_batch_does_not_update_batch_norm_of_peer_model(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     one, other = vector_of(1), vector_of(2)
@@ -263,7 +265,7 @@ def apart(model: FlatModule, student: Vector, teacher: Vector) -> float:
 
 
 @pytest.mark.parametrize("policy", [Distil(), Distil(weight=2, temperature=1)], ids=repr)
-def test_distillation_brings_the_model_nearer_to_its_tutor_than_local_training(
+def test_distillation_reduces_kl_to_teacher_more_than_local_training(
     policy: DistillationPolicy, pair: tuple[FlatModule, FlatModule]
 ) -> None:
     one, other = vector_of(1), vector_of(2)
@@ -273,7 +275,9 @@ def test_distillation_brings_the_model_nearer_to_its_tutor_than_local_training(
     assert apart(pair[0], taught, other) < 0.8 * apart(pair[0], alone, other)
 
 
-def test_mutual_learning_brings_both_models_together(pair: tuple[FlatModule, FlatModule]) -> None:
+def test_mutual_learning_reduces_kl_between_both_models(
+    pair: tuple[FlatModule, FlatModule],
+) -> None:
     one, other = vector_of(1), vector_of(2)
     pupil = pupil_of(pair, one)
 
@@ -287,7 +291,7 @@ def test_mutual_learning_brings_both_models_together(pair: tuple[FlatModule, Fla
     assert afterwards(1.0) < 0.5 * afterwards(0.0)
 
 
-def test_a_tutor_alone_counts_the_same_whatever_its_weight(
+def test_distillation_ignores_mixing_weight_of_single_teacher(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     pupil, other = pupil_of(pair, vector_of(1)), vector_of(2)
@@ -301,7 +305,7 @@ def test_a_tutor_alone_counts_the_same_whatever_its_weight(
 @pytest.mark.parametrize(
     "backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"]
 )
-def test_the_embedding_is_one_vector_per_image_in_every_backbone(backbone: str) -> None:
+def test_embedding_hook_returns_one_vector_per_image(backbone: str) -> None:
     model = build_model(ModelSpec(backbone), 3, 1)  # type: ignore[arg-type]
     tap = EmbeddingHook(model)
     with torch.no_grad():
@@ -311,7 +315,7 @@ def test_the_embedding_is_one_vector_per_image_in_every_backbone(backbone: str) 
     tap.close()
 
 
-def test_layers_are_alike_up_to_the_first_that_differs_in_a_bit(
+def test_identical_layer_count_stops_at_first_differing_layer_group(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     layout, one = pair[0].layout, vector_of(1)
@@ -323,13 +327,13 @@ def test_layers_are_alike_up_to_the_first_that_differs_in_a_bit(
     ] == [min(frozen, 2) for frozen in range(layout.depth)]
 
 
-def test_what_training_costs_with_teachers() -> None:
+def test_distillation_cost_estimate_accounts_for_teacher_count() -> None:
     assert [Mutual().relative_cost(tutors) for tutors in (0, 1, 3)] == [1, 2, 2]
     assert Distil().relative_cost(0) == 1
     assert Distil().relative_cost(3) == pytest.approx(2)
 
 
-def test_on_shards_of_one_class_each_mutual_learning_keeps_what_averaging_loses(
+def test_mutual_learning_beats_weight_averaging_on_single_class_shards(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
     """Two networks that see blobs, each in its own way: their mean sees none, and one class alone

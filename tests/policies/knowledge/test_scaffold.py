@@ -29,7 +29,7 @@ def parts(vector: Vector) -> tuple[Vector, Vector, Vector]:
     return vector[:SIZE], vector[SIZE : 2 * SIZE], vector[2 * SIZE :]
 
 
-def test_the_first_training_is_a_plain_one_and_its_mean_gradient_is_sent() -> None:
+def test_scaffold_first_round_is_plain_sgd_and_sends_mean_gradient() -> None:
     task = scaffold(epochs=4)
     result = task.train_locally(task.initial_parameters(), 0, NOW, None)
     model, own, sent = parts(result.vector)
@@ -39,7 +39,7 @@ def test_the_first_training_is_a_plain_one_and_its_mean_gradient_is_sent() -> No
     assert len(task.workload(0, NOW).shared) == 2 * len(task.base.workload(0, NOW).shared)
 
 
-def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_gradient() -> None:
+def test_scaffold_step_applies_and_updates_control_variates() -> None:
     """With one step from x option II gives back the gradient at x, whatever c and c_i are."""
     task = scaffold()
     gradient = (START - task.base.train_locally(START, 0, NOW, None).vector) / 0.01
@@ -58,12 +58,12 @@ def test_a_step_goes_along_g_minus_own_plus_mean_and_the_new_control_is_the_grad
     np.testing.assert_allclose(new, gradient, atol=2e-3)
 
 
-def test_with_momentum_the_length_of_the_steps_is_counted() -> None:
+def test_scaffold_effective_step_size_accounts_for_momentum() -> None:
     training_config = TrainingConfig(lr=0.1, momentum=0.5)
     assert sum_step_lengths(training_config, 3) == pytest.approx(0.1 * (1 + 1.5 + 1.75))
 
 
-def test_two_twins_with_controls_stay_closer_together_than_without() -> None:
+def test_scaffold_control_variates_reduce_client_drift() -> None:
     tasks = [scaffold(name, epochs=5, lr=0.05) for name in ("ct-01", "ct-02")]
     first = [task.train_locally(task.initial_parameters(), 0, NOW, None).vector for task in tasks]
     mean = np.mean(first, axis=0, dtype=np.float64).astype(np.float32)

@@ -36,7 +36,7 @@ def opposed(seed: int = 1, **more: bool) -> dict[str, Opposed]:
 
 @calm
 @given(st.integers(2, 7), st.integers(0, 2**32 - 1))
-def test_single_linkage_gives_the_bipartition_whose_largest_cross_similarity_is_smallest(
+def test_single_linkage_split_minimises_maximum_cross_cluster_similarity(
     members: int, seed: int
 ) -> None:
     alike = compute_cosine_similarities(
@@ -56,7 +56,7 @@ def test_single_linkage_gives_the_bipartition_whose_largest_cross_similarity_is_
     assert alike[np.ix_(first, second)].max() == least
 
 
-def test_complete_linkage_is_scipys() -> None:
+def test_complete_linkage_split_matches_scipy() -> None:
     from scipy.cluster.hierarchy import fcluster, linkage
     from scipy.spatial.distance import squareform
 
@@ -73,7 +73,7 @@ def test_complete_linkage_is_scipys() -> None:
         }
 
 
-def test_the_length_of_updates_changes_nothing_in_their_similarity() -> None:
+def test_cosine_similarity_of_updates_is_scale_invariant() -> None:
     some = [
         vector.astype(np.float32) for vector in np.random.default_rng(1).standard_normal((5, 40))
     ]
@@ -95,7 +95,7 @@ def test_the_length_of_updates_changes_nothing_in_their_similarity() -> None:
     ids=repr,
 )
 @pytest.mark.slow_after_first
-def test_two_groups_with_opposed_labels_are_recovered_exactly(
+def test_clustered_fl_recovers_two_groups_with_opposite_labels(
     linkage: str, limits: dict[str, float]
 ) -> None:
     policy = ClusteredFL(after=3, linkage=linkage, **limits)  # type: ignore[arg-type]
@@ -103,7 +103,7 @@ def test_two_groups_with_opposed_labels_are_recovered_exactly(
     assert found == [PLANTED] * 3
 
 
-def test_then_every_twin_is_right_where_fedavg_cannot_be() -> None:
+def test_clustered_fl_beats_fedavg_on_groups_with_opposite_labels() -> None:
     tasks = opposed()
     _, clustered = rounds(ClusteredFL(after=3), tasks, 30)
     _, averaged = rounds(FedAvg(), tasks, 30)
@@ -113,7 +113,7 @@ def test_then_every_twin_is_right_where_fedavg_cannot_be() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.slow_after_first
-def test_twins_that_learn_the_same_are_never_parted_and_learn_as_under_fedavg_bit_for_bit(
+def test_clustered_fl_on_iid_data_never_splits_and_equals_fedavg(
     seed: int,
 ) -> None:
     """Thirty points each are so few that the two thresholds alone would part them: it takes the
@@ -136,13 +136,13 @@ def test_twins_that_learn_the_same_are_never_parted_and_learn_as_under_fedavg_bi
     ],
     ids=repr,
 )
-def test_nothing_is_split_too_early_or_below_a_threshold_or_within_the_noise(
+def test_clustered_fl_does_not_split_before_warmup_or_below_thresholds(
     policy: Coordinator,
 ) -> None:
     assert rounds(policy, opposed(), 12)[0].groups == (NAMES,)
 
 
-def test_a_cluster_is_split_again_and_never_below_three_twins() -> None:
+def test_clustered_fl_splits_clusters_recursively() -> None:
     """Six directions of pull; whoever is left in pairs stays in pairs."""
     reply, _ = rounds(ClusteredFL(after=0, eps1=1e3, eps2=1e-6, gamma=0.0), opposed(), 20)
     assert len(reply.groups) >= 3
@@ -152,7 +152,7 @@ def test_a_cluster_is_split_again_and_never_below_three_twins() -> None:
     assert reply.metrics["clusters"] == len(reply.groups)
 
 
-def test_who_is_away_when_its_cluster_is_split_comes_back_to_its_own_half() -> None:
+def test_clustered_fl_twin_absent_during_split_rejoins_matching_cluster() -> None:
     away = {round: {"ct-2", "ct-5"} for round in range(2, 9)}
     assert rounds(ClusteredFL(after=3), opposed(), 9, away)[0].groups == tuple(
         tuple(n for n in half if n not in away[2]) for half in PLANTED
@@ -160,12 +160,12 @@ def test_who_is_away_when_its_cluster_is_split_comes_back_to_its_own_half() -> N
     assert rounds(ClusteredFL(after=3), opposed(), 10, away)[0].groups == PLANTED
 
 
-def test_who_comes_for_the_first_time_after_a_split_finds_its_half() -> None:
+def test_clustered_fl_late_joiner_gets_matching_cluster() -> None:
     away = {round: {"ct-1", "ct-8"} for round in range(8)}
     assert rounds(ClusteredFL(after=3), opposed(), 9, away)[0].groups == PLANTED
 
 
-def test_a_twin_that_missed_answers_moves_its_cluster_by_what_it_learnt_only() -> None:
+def test_clustered_fl_applies_only_weight_delta_of_stale_twin() -> None:
     """What it began with, older than the cluster's model, must not pull the cluster back."""
     from p2pftl.twin.cloud_interfaces import Upload
     from tests.policies.server.opposed import LINE
@@ -186,7 +186,7 @@ def test_a_twin_that_missed_answers_moves_its_cluster_by_what_it_learnt_only() -
 @pytest.mark.parametrize(
     "incidents", [(), (Crash(CLOUD, 14.3, 1.0),)], ids=["calm", "the cloud crashes"]
 )
-def test_in_a_run_too_even_if_the_cloud_loses_its_process_after_the_split(
+def test_clustered_fl_keeps_clusters_after_server_crash(
     incidents: tuple[Crash, ...], tmp_path: Path
 ) -> None:
     """At 14.3 s of 20 rounds of 1.5 s each the groups were parted: a cloud that forgot them would

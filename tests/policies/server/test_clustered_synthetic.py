@@ -148,7 +148,7 @@ def learnt(
     ],
     ids=repr,
 )
-def test_the_planted_groups_are_recovered_exactly_and_every_twin_is_right(
+def test_clustered_fl_recovers_groups_with_opposite_labels_on_synthetic_ct(
     policy: Coordinator, model: FlatModule, start: Vector, cohorts: dict[str, Cohort]
 ) -> None:
     groups, right = learnt(policy, model, start, cohorts)
@@ -157,7 +157,7 @@ def test_the_planted_groups_are_recovered_exactly_and_every_twin_is_right(
 
 
 @pytest.mark.slow
-def test_one_model_for_all_is_as_good_as_a_coin(
+def test_fedavg_is_at_chance_level_on_groups_with_opposite_labels(
     model: FlatModule, start: Vector, cohorts: dict[str, Cohort]
 ) -> None:
     _, right = learnt(FedAvg(), model, start, cohorts)

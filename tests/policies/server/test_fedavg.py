@@ -22,7 +22,7 @@ LAYOUT = ParameterLayout(
 )
 
 
-def test_a_cloud_finds_the_lda_head_of_all_images_in_one_place() -> None:
+def test_fedavg_of_class_statistics_matches_centralised_lda() -> None:
     rng = np.random.default_rng(3)
     labels = np.repeat([0, 1, 2], 20)
     embeddings = rng.standard_normal((60, WIDTH)) + 2 * np.eye(CLASSES, WIDTH)[labels]

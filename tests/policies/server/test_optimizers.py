@@ -31,19 +31,19 @@ def answers(
     return found
 
 
-def test_without_momentum_it_is_fedavg() -> None:
+def test_fedavgm_without_momentum_equals_fedavg() -> None:
     for ours, plain in zip(answers(FedAvgM(0.0), 4, 0.3), answers(FedAvg(), 4, 0.3), strict=True):
         np.testing.assert_allclose(ours, plain, rtol=1e-6)
 
 
-def test_a_constant_update_is_added_up_with_momentum() -> None:
+def test_fedavgm_accumulates_constant_update_with_momentum() -> None:
     """v_k = d (1 - beta^k) / (1 - beta), counted from the second answer."""
     velocities = [0.1 * (1 - 0.9**k) / 0.1 for k in range(1, 6)]
     found = [model[0] for model in answers(FedAvgM(0.9, lr=0.5), 6)]
     np.testing.assert_allclose(found, 0.1 + 0.5 * np.cumsum([0, *velocities]), rtol=1e-5)
 
 
-def test_on_a_quadratic_momentum_is_the_heavy_ball() -> None:
+def test_fedavgm_matches_heavy_ball_method_on_quadratic_loss() -> None:
     found = answers(FedAvgM(0.9), 60, 0.2)
     errors = [model[0] - GOAL[0] for model in found]
     for before, now, after in zip(errors, errors[1:], errors[2:], strict=False):
@@ -51,7 +51,7 @@ def test_on_a_quadratic_momentum_is_the_heavy_ball() -> None:
     assert abs(errors[-1]) < 0.1
 
 
-def test_a_constant_update_gives_the_steps_of_fedadam_in_closed_form() -> None:
+def test_fedadam_steps_match_closed_form_for_constant_update() -> None:
     policy, d = FedAdam(lr=0.01), 0.1
     found = np.diff([model[0] for model in answers(policy, 6)])
     for k, taken in enumerate(found, 1):
@@ -61,5 +61,5 @@ def test_a_constant_update_gives_the_steps_of_fedadam_in_closed_form() -> None:
 
 
 @pytest.mark.parametrize("policy", [FedAvgM(), FedAdam()], ids=repr)
-def test_norm_statistics_are_the_plain_mean(policy: Coordinator) -> None:
+def test_server_optimizers_use_plain_mean_for_batch_norm_statistics(policy: Coordinator) -> None:
     assert {float(model[3]) for model in answers(policy, 4)} == {7.0}

@@ -46,7 +46,7 @@ def device_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) 
     return here(scenario, out=place / "run")
 
 
-def test_every_log_is_whole_and_is_the_log_that_the_events_tell(device_run: Ran) -> None:
+def test_device_logs_pass_verification_and_match_run_events(device_run: Ran) -> None:
     assert device_run.code == 0
     for name in ("ct-01", "ct-02", "ct-03"):
         told = {
@@ -64,7 +64,7 @@ def test_every_log_is_whole_and_is_the_log_that_the_events_tell(device_run: Ran)
     )
 
 
-def test_the_quarantine_is_on_the_screen_on_the_page_and_in_the_log(device_run: Ran) -> None:
+def test_scanner_quarantine_appears_in_console_html_page_and_device_log(device_run: Ran) -> None:
     assert re.search("! .*ct-01.*quarantined", device_run.out)
     assert "! ct-01 withholds" in device_run.out
     sound(device_run.page)
@@ -78,7 +78,9 @@ def test_the_quarantine_is_on_the_screen_on_the_page_and_in_the_log(device_run: 
     assert "before and after" in page
 
 
-def test_the_page_names_the_rounds_that_cannot_be_recalled(device_run: Ran) -> None:
+def test_scanner_page_lists_peers_that_merged_updates_from_quarantine_window(
+    device_run: Ran,
+) -> None:
     history = build_history(read_events(device_run.folder / "events.msgpack"))
     (window,) = history.devices["ct-01"].quarantines.values()
     merged = [
@@ -95,7 +97,7 @@ def test_the_page_names_the_rounds_that_cannot_be_recalled(device_run: Ran) -> N
     )
 
 
-def test_the_report_is_written_again_from_the_events_alone(device_run: Ran) -> None:
+def test_report_command_regenerates_identical_scanner_pages(device_run: Ran) -> None:
     before = {path.name: path.read_bytes() for path in (device_run.folder / "twins").iterdir()}
     for path in (device_run.folder / "twins").glob("*.html"):
         path.unlink()

@@ -1,4 +1,4 @@
-"""The device logs that a run writes, and what `p2pftl twin` makes of the folder of a run."""
+"""Test the device logs that a run writes, and `p2pftl twin` on a run folder."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def make_log_event(
     return events.DeviceLogged(**fields)
 
 
-def test_the_log_of_a_run_is_the_log_of_its_device_byte_for_byte(
+def test_device_log_writer_reproduces_scanner_log_byte_for_byte(
     device: SimulatedScanner, tmp_path: Path
 ) -> None:
     logs = DeviceLogWriter(tmp_path / "twins")
@@ -58,16 +58,14 @@ def test_the_log_of_a_run_is_the_log_of_its_device_byte_for_byte(
     )
 
 
-def test_what_a_revived_twin_tells_again_is_written_once(
-    device: SimulatedScanner, tmp_path: Path
-) -> None:
+def test_device_log_writer_skips_replayed_entries(device: SimulatedScanner, tmp_path: Path) -> None:
     logs = DeviceLogWriter(tmp_path)
     for first, stop in ((0, 40), (25, 60), (0, 30), (60, len(device.log))):
         logs(make_log_event(device, first, stop))
     assert load_twin_log(tmp_path, "ct-02").state == device.log.state
 
 
-def test_a_gap_and_a_folder_that_cannot_be_written_are_errors(
+def test_device_log_writer_raises_on_missing_entry_or_unwritable_folder(
     device: SimulatedScanner, tmp_path: Path
 ) -> None:
     logs = DeviceLogWriter(tmp_path / "twins")
@@ -79,14 +77,14 @@ def test_a_gap_and_a_folder_that_cannot_be_written_are_errors(
         DeviceLogWriter(tmp_path / "file")(make_log_event(device, 0, 5))
 
 
-def test_other_events_make_no_file(tmp_path: Path) -> None:
+def test_device_log_writer_ignores_unrelated_events(tmp_path: Path) -> None:
     logs = DeviceLogWriter(tmp_path / "twins")
     logs(events.RoundDone(t=1.0, twin="ct-01", round=0, bytes_sent=0, heard=0))
     logs.close()
     assert not (tmp_path / "twins").exists()
 
 
-def test_force_takes_an_earlier_runs_twins_away_and_never_those_of_real_scanners(
+def test_force_deletes_simulated_device_logs_but_protects_real_scanner_logs(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "events.msgpack").write_bytes(b"")
@@ -103,7 +101,9 @@ def test_force_takes_an_earlier_runs_twins_away_and_never_those_of_real_scanners
 
 
 @pytest.mark.slow
-def test_a_run_folder_its_twins_and_one_log_are_all_places_to_ask(tmp_path: Path) -> None:
+def test_twin_commands_give_same_output_for_run_folder_log_folder_and_log_file(
+    tmp_path: Path,
+) -> None:
     logs = DeviceLogWriter(tmp_path / "twins")
     for event in simulate_events("ct-01", [], 10 * DAY_S):
         logs(event)

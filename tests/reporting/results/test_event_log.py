@@ -23,14 +23,14 @@ def write_events(path, stream, clock=None):
     return sink
 
 
-def test_what_was_written_is_read_back_bit_for_bit(tmp_path):
+def test_event_log_round_trip_is_exact(tmp_path):
     stream = staged()
     write_events(tmp_path / "run" / "events.msgpack", stream)
     back = [event for _, event in read_events(tmp_path / "run" / "events.msgpack")]
     assert list(map(events.pack_event, back)) == list(map(events.pack_event, stream))
 
 
-def test_the_digest_knows_nothing_of_the_wall_clock_but_everything_of_the_events(tmp_path):
+def test_event_digest_ignores_wall_clock_but_depends_on_event_order(tmp_path):
     stream = staged()
     slow, fast = itertools.count(0, 7), itertools.count(0, 1)
     first = write_events(tmp_path / "a", stream, lambda: float(next(slow))).digest
@@ -42,14 +42,14 @@ def test_the_digest_knows_nothing_of_the_wall_clock_but_everything_of_the_events
     assert compute_event_digest(swapped) != first
 
 
-def test_wall_seconds_never_fall(tmp_path):
+def test_event_log_wall_times_are_monotonic(tmp_path):
     write_events(tmp_path / "a", staged())
     walls = [wall for wall, _ in read_events(tmp_path / "a")]
     assert walls == sorted(walls)
     assert walls[0] >= 0
 
 
-def test_a_log_cut_anywhere_gives_the_events_before_the_cut(tmp_path):
+def test_truncated_event_log_yields_all_complete_events(tmp_path):
     stream = staged(twins=2, rounds=2)
     write_events(tmp_path / "a", stream)
     whole = (tmp_path / "a").read_bytes()
@@ -63,7 +63,7 @@ def test_a_log_cut_anywhere_gives_the_events_before_the_cut(tmp_path):
         last = len(back)
 
 
-def test_a_run_that_does_not_continue_leaves_its_events_as_they_were(tmp_path):
+def test_aborted_resume_leaves_event_log_unchanged(tmp_path):
     write_events(tmp_path / "events.msgpack", staged()[:9])
     before = (tmp_path / "events.msgpack").read_bytes()
     with EventRecorder(tmp_path / "events.msgpack", resumed=True) as recorder:
@@ -71,7 +71,7 @@ def test_a_run_that_does_not_continue_leaves_its_events_as_they_were(tmp_path):
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [before]
 
 
-def test_a_killed_process_leaves_every_event_it_wrote(tmp_path):
+def test_event_log_keeps_all_written_events_after_sigkill(tmp_path):
     code = (
         "import os, sys; sys.path.insert(0, sys.argv[2])\nfrom pathlib import Path; from"
         " tests.reporting.report.staged import staged;"
@@ -101,7 +101,7 @@ def test_a_killed_process_leaves_every_event_it_wrote(tmp_path):
         [0.0, ["a"], {}],
     ],
 )
-def test_what_is_no_event_is_refused_with_its_place(tmp_path, item):
+def test_event_log_reader_rejects_malformed_event_and_reports_index(tmp_path, item):
     (tmp_path / "a").write_bytes(msgpack.packb(item))
     with pytest.raises(CheckpointError, match="E505") as caught:
         list(read_events(tmp_path / "a"))
@@ -112,13 +112,13 @@ def test_what_is_no_event_is_refused_with_its_place(tmp_path, item):
     "junk",
     [b"\xc1" * 20, b"\x93\xff\xff\xff", b"P2PF" * 9, b"\x91" * 3000, b"\x93\x01\xa2\xff\xfe\x80"],
 )
-def test_bytes_that_are_no_log_are_refused(tmp_path, junk):
+def test_event_log_reader_rejects_garbage_bytes(tmp_path, junk):
     (tmp_path / "a").write_bytes(junk)
     with pytest.raises(CheckpointError, match="E505"):
         list(read_events(tmp_path / "a"))
 
 
-def test_a_log_that_is_not_there_and_one_that_cannot_be_made_say_so(tmp_path):
+def test_event_log_raises_when_file_is_missing_or_cannot_be_created(tmp_path):
     with pytest.raises(CheckpointError, match="E501"):
         list(read_events(tmp_path / "nothing"))
     with pytest.raises(CheckpointError, match="E501"):
@@ -129,7 +129,7 @@ def test_a_log_that_is_not_there_and_one_that_cannot_be_made_say_so(tmp_path):
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no /dev/full here")
-def test_a_full_disk_is_named():
+def test_event_recorder_raises_on_full_disk():
     sink = EventRecorder(Path("/dev/full"))
     with pytest.raises(CheckpointError, match="E509"):
         sink(staged()[0])

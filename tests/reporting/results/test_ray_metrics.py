@@ -41,7 +41,7 @@ def exported(monkeypatch):
     return sink, Told.made
 
 
-def test_every_twin_has_loss_scores_bytes_staleness_and_round(exported):
+def test_ray_metrics_export_loss_scores_bytes_staleness_and_round_per_twin(exported):
     _, made = exported
     assert {name for name in made if "device" not in name} == {
         "p2pftl_loss",
@@ -56,7 +56,7 @@ def test_every_twin_has_loss_scores_bytes_staleness_and_round(exported):
         )
 
 
-def test_values_are_those_of_the_events(exported):
+def test_ray_metric_values_match_events(exported):
     _, made = exported
     sent = sum(isinstance(event, events.MessageSent) for event in staged())
     assert sum(made["p2pftl_bytes_sent"].values.values()) == sent * MESSAGE
@@ -70,7 +70,7 @@ def test_values_are_those_of_the_events(exported):
         assert made["p2pftl_score"].values["ct-02", key, "test"] == last.metrics[key]
 
 
-def test_an_undefined_metric_is_not_exported_and_one_that_nobody_declared_is(exported):
+def test_ray_metrics_skip_none_values_and_export_custom_metrics(exported):
     sink, made = exported
     scores = {"accuracy": None, "kappa": 0.5}
     sink(events.Scored(t=999.0, twin="ct-99", round=1, split="test", metrics=scores))
@@ -80,7 +80,7 @@ def test_an_undefined_metric_is_not_exported_and_one_that_nobody_declared_is(exp
     }
 
 
-def test_a_device_is_in_one_state_of_its_life_at_a_time(exported):
+def test_ray_metrics_export_scanner_lifecycle_state_as_one_hot(exported):
     sink, made = exported
     for lifecycle, quality in (("active", 1.0), ("quarantined", 0.0), ("maintenance", 0.0)):
         health = {"noise": 0.5, "tube": 0.9, "uniformity": None}

@@ -27,7 +27,7 @@ def folded(stream):
     return board
 
 
-def test_bytes_and_messages_are_those_that_were_sent():
+def test_run_state_counts_sent_bytes_and_lost_messages():
     stream = staged()
     sent = [event for event in stream if isinstance(event, fact.MessageSent)]
     board = folded(stream)
@@ -35,7 +35,7 @@ def test_bytes_and_messages_are_those_that_were_sent():
     assert board.messages_lost == sum(event.arrives is None for event in sent)
 
 
-def test_progress_never_falls_and_ends_at_one():
+def test_run_progress_is_monotonic_and_ends_at_one():
     board, last = RunState(), 0.0
     for event in staged():
         board.feed(event)
@@ -45,7 +45,7 @@ def test_progress_never_falls_and_ends_at_one():
     assert board.mean_round == board.rounds == 12
 
 
-def test_rounds_counted_from_zero_and_from_one_look_the_same():
+def test_run_state_treats_zero_based_and_one_based_rounds_alike():
     one = [
         fact.RunPlanned(
             t=0.0,
@@ -67,7 +67,7 @@ def test_rounds_counted_from_zero_and_from_one_look_the_same():
     assert shown == [1, 1]
 
 
-def test_any_part_of_a_stream_in_any_order_is_folded_without_an_error():
+def test_run_state_tolerates_missing_and_shuffled_events():
     stream = staged(lost=True)
     for seed in range(25):
         chance = random.Random(seed)
@@ -76,7 +76,7 @@ def test_any_part_of_a_stream_in_any_order_is_folded_without_an_error():
         assert 0.0 <= board.progress <= 1.0
 
 
-def test_states_follow_outage_crash_revival_and_end():
+def test_run_state_tracks_twin_outage_crash_restart_and_completion():
     seen = {"ct-03": [], "ct-05": [], "ct-08": [], "cloud": []}
     board = RunState()
     for event in staged():
@@ -95,7 +95,7 @@ def test_states_follow_outage_crash_revival_and_end():
     assert seen["cloud"][-1] != "down"
 
 
-def test_only_what_nobody_scripted_degrades_a_run():
+def test_run_is_marked_degraded_only_by_unscripted_failures():
     assert not folded(staged()).degraded
     assert folded(staged(lost=True)).degraded
 
@@ -116,7 +116,7 @@ def make_run_planned(*incidents):
     )
 
 
-def test_an_incident_befalls_all_whom_the_plan_names():
+def test_run_state_attributes_incident_to_all_twins_listed_in_plan():
     text = "The link a - b is cut from 1 s to 2 s."
     plan = make_run_planned(
         {"kind": "cut_link", "twins": ("a", "b"), "at": 1.0, "until": 2.0, "text": text}
@@ -136,7 +136,7 @@ def test_an_incident_befalls_all_whom_the_plan_names():
         ("hu_drift", ("a",), "over: it drifts"),
     ],
 )
-def test_the_end_of_an_incident_does_not_repeat_its_beginning(kind, twins, said):
+def test_incident_end_notice_describes_recovery_per_incident_kind(kind, twins, said):
     plan = make_run_planned(
         {"kind": kind, "twins": twins, "at": 1.0, "until": 2.0, "text": "it drifts"}
     )
@@ -147,7 +147,7 @@ def test_the_end_of_an_incident_does_not_repeat_its_beginning(kind, twins, said)
     assert [note.text for note in folded([plan, *events]).notes] == ["it drifts", said]
 
 
-def test_a_twin_that_left_is_through_with_its_rounds():
+def test_run_progress_counts_departed_twin_as_finished():
     board = folded(
         [
             make_run_planned(),
@@ -159,7 +159,7 @@ def test_a_twin_that_left_is_through_with_its_rounds():
     assert board.progress == pytest.approx(1 / 3)
 
 
-def test_the_cloud_is_no_twin_and_counts_for_no_progress():
+def test_run_state_excludes_cloud_from_twin_rows_and_progress():
     board = folded(
         [
             make_run_planned(),
@@ -171,7 +171,7 @@ def test_the_cloud_is_no_twin_and_counts_for_no_progress():
     assert set(board.rows) == {"a", "b", "c"}
 
 
-def test_discarded_training_is_noted():
+def test_run_state_adds_notice_for_rejected_training():
     board = folded(
         [
             make_run_planned(),
@@ -185,14 +185,14 @@ def test_discarded_training_is_noted():
     assert (note.text.rpartition(": ")[2], note.count) == ("not finite", 3)
 
 
-def test_repeated_notes_are_counted_not_repeated():
+def test_run_state_collapses_repeated_notices_with_count():
     board = RunState()
     for i in range(5):
         board.feed(fact.CloudMissed(t=float(i), twin=f"ct-0{i}", round=4))
     assert [note.count for note in board.notes] == [5]
 
 
-def test_an_event_costs_far_less_than_fifty_microseconds():
+def test_run_state_processes_event_in_under_50_microseconds():
     stream = staged(twins=40)
     start = time.perf_counter()
     folded(stream)
@@ -228,11 +228,11 @@ def test_an_event_costs_far_less_than_fifty_microseconds():
         (format_scanner({}), ""),
     ],
 )
-def test_numbers_are_written_with_their_units(shown, expected):
+def test_formatters_round_values_and_append_units(shown, expected):
     assert shown == expected
 
 
-def test_nothing_but_the_live_view_loads_rich_and_nothing_loads_ray():
+def test_reporting_modules_import_no_heavy_dependencies():
     names = [
         "results.run_state",
         "results.history",
@@ -254,7 +254,7 @@ def test_nothing_but_the_live_view_loads_rich_and_nothing_loads_ray():
     )
 
 
-def test_a_cloud_that_parts_the_twins_says_so_once_and_one_that_never_does_says_nothing():
+def test_run_state_adds_one_notice_when_cloud_splits_twins_into_clusters():
     def answered(*groups):
         stream = [
             fact.CloudMerged(

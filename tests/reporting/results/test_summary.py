@@ -39,7 +39,7 @@ def document(local_baseline=None, **options):
     )
 
 
-def test_it_holds_everything_that_tools_were_promised():
+def test_run_summary_contains_all_required_keys():
     content = document()
     promised = (
         "name seed digest executor rounds virtual_seconds wall_seconds bytes_sent messages degraded"
@@ -56,7 +56,7 @@ def test_it_holds_everything_that_tools_were_promised():
     assert "local_baseline" not in content
 
 
-def test_messages_and_bytes_add_up():
+def test_run_summary_message_and_byte_totals_are_consistent():
     content = document()
     messages = content["messages"]
     assert messages["sent"] == messages["delivered"] + messages["lost"]
@@ -68,14 +68,14 @@ def test_messages_and_bytes_add_up():
     )
 
 
-def test_the_mean_is_over_the_twins_and_the_worst_has_the_lowest_accuracy():
+def test_run_summary_reports_mean_accuracy_and_worst_twin():
     content = document()
     accuracies = {name: twin["test"]["accuracy"] for name, twin in content["twins"].items()}
     assert content["mean"]["accuracy"] == pytest.approx(fmean(accuracies.values()))
     assert accuracies[content["worst"]] == min(accuracies.values())
 
 
-def test_undefined_metrics_are_left_out_of_the_mean_and_null_if_nobody_has_them():
+def test_average_metrics_skips_undefined_values_and_is_none_if_all_are_undefined():
     tests = [{"accuracy": 0.5, "auroc": None}, {"accuracy": 0.7, "auroc": 0.9}, {}]
     found = average_metrics(tests, CLASSIFICATION_METRICS)
     assert found["accuracy"] == pytest.approx(0.6)
@@ -84,7 +84,7 @@ def test_undefined_metrics_are_left_out_of_the_mean_and_null_if_nobody_has_them(
     assert find_worst_twin({"a": {"test": {}}}, CLASSIFICATION_METRICS.leading) is None
 
 
-def test_the_local_baseline_is_compared_pairwise():
+def test_run_summary_compares_each_twin_with_its_local_baseline():
     content = document(local_baseline=summed(exchange=False))
     other = {
         name: twin["test"]["accuracy"] for name, twin in document(exchange=False)["twins"].items()
@@ -97,7 +97,7 @@ def test_the_local_baseline_is_compared_pairwise():
     assert local_baseline["mean"]["accuracy"] == pytest.approx(fmean(other.values()))
 
 
-def test_independent_values_get_the_interval_of_students_t():
+def test_confidence_interval_matches_students_t():
     values = [0.1, 0.4, 0.2]
     expected = stats.t.interval(0.95, 2, loc=fmean(values), scale=stats.sem(values))
     assert compute_confidence_interval(values) == pytest.approx(expected)
@@ -105,7 +105,7 @@ def test_independent_values_get_the_interval_of_students_t():
     assert compute_confidence_interval([0.1, 0.1]) == pytest.approx((0.1, 0.1))
 
 
-def test_the_json_is_canonical_and_free_of_nan(tmp_path):
+def test_summary_json_is_canonical_and_contains_no_nan(tmp_path):
     sink = summed()
     sink(
         events.Scored(
@@ -128,7 +128,7 @@ def test_the_json_is_canonical_and_free_of_nan(tmp_path):
     assert len(list(tmp_path.iterdir())) == 1
 
 
-def test_a_run_without_an_end_is_interrupted_and_one_that_lost_a_twin_is_degraded():
+def test_summary_status_is_interrupted_if_unfinished_and_degraded_if_twin_is_lost():
     sink = RunSummary()
     for event in staged()[:200]:
         sink(event)
@@ -138,12 +138,12 @@ def test_a_run_without_an_end_is_interrupted_and_one_that_lost_a_twin_is_degrade
     assert document()["degraded"] is False
 
 
-def test_a_summary_of_nothing_is_still_a_summary():
+def test_run_summary_handles_empty_event_stream():
     content = RunSummary().to_dict(digest="", executor="local", wall_seconds=0.0)
     assert (content["mean"], content["metrics"], content["worst"]) == ({}, [], None)
 
 
-def test_a_device_says_how_it_ended_and_what_the_learning_did_without():
+def test_run_summary_reports_scanner_state_excluded_images_and_withheld_updates():
     sink = RunSummary()
     for event in watched(twins=3, rounds=4, exchange=True):
         sink(event)

@@ -17,7 +17,7 @@ TABLE = Table(
 )
 
 
-def test_csv_has_the_numbers_in_full_and_nothing_for_an_undefined_one() -> None:
+def test_table_csv_keeps_full_precision_and_leaves_none_empty() -> None:
     assert list(csv.reader(io.StringIO(TABLE.to_csv()))) == [
         ["name", "images", "AUROC"],
         ["a|b_c & [d]", "1200", "0.333333333333"],
@@ -25,7 +25,7 @@ def test_csv_has_the_numbers_in_full_and_nothing_for_an_undefined_one() -> None:
     ]
 
 
-def test_markdown_and_latex_round_align_and_escape() -> None:
+def test_markdown_and_latex_tables_round_align_and_escape_cells() -> None:
     assert TABLE.to_markdown().splitlines()[3:] == [
         "| --- | ---: | ---: |",
         r"| a\|b\_c & [d] | 1,200 | 0.333 |",
@@ -36,12 +36,12 @@ def test_markdown_and_latex_round_align_and_escape() -> None:
         assert part in latex
 
 
-def test_the_terminal_shows_brackets_as_text() -> None:
+def test_terminal_table_does_not_parse_brackets_as_markup() -> None:
     screen = io.StringIO()
     TerminalConsole(file=screen, width=60).print(make_rich_table(TABLE))
     assert screen.getvalue().splitlines()[1].split() == ["a|b_c", "&", "[d]", "1,200", "0.333"]
 
 
-def test_a_row_that_does_not_fit_the_headings_is_an_error() -> None:
+def test_table_raises_when_row_length_differs_from_header() -> None:
     with pytest.raises(ValueError, match="zip"):
         Table(["a", "b"], [[1]]).to_markdown()

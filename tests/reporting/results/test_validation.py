@@ -53,7 +53,9 @@ def judge(rounds: dict[int, list[Any]], metric: Metric | None = None, samples: i
         ({9: [CONSTANT, [[9, 0, 0]] * 3]}, CHANCE),  # twins with classes of their own
     ],
 )
-def test_classifiers(rounds: dict[int, list[Any]], verdict: str) -> None:
+def test_validation_check_flags_collapsed_or_chance_level_classifier(
+    rounds: dict[int, list[Any]], verdict: str
+) -> None:
     assert judge(rounds) == verdict
 
 
@@ -61,14 +63,14 @@ def test_classifiers(rounds: dict[int, list[Any]], verdict: str) -> None:
     ("auroc", "plain", "degrades"),
     [(0.76, [GOOD], False), (0.6, [GOOD], True), (0.76, [CONSTANT], True), (0.76, [], True)],
 )
-def test_class_prior_does_not_put_a_useful_model_at_chance(
+def test_validation_check_accepts_useful_model_skewed_by_class_prior(
     auroc: float | None, plain: list[Any], degrades: bool
 ) -> None:
     history = {9: {"a": {"confusion": [[37, 1], [13, 1]], "auroc": auroc}}}
     assert judge_validation(history, Metric("accuracy"), {}, without_prior=plain)[1] is degrades
 
 
-def test_skill_is_balanced_accuracy_between_a_constant_answer_and_no_mistake() -> None:
+def test_skill_score_rescales_balanced_accuracy_between_chance_and_perfect() -> None:
     assert estimate_skill([[[75, 25], [5, 20]]]) == pytest.approx((0.55, 0.0125**0.5))
 
 
@@ -88,10 +90,12 @@ def test_skill_is_balanced_accuracy_between_a_constant_answer_and_no_mistake() -
         (ERROR, None, None, FINE),
     ],
 )
-def test_other_tasks(metric: Metric, first: float, last: float, verdict: str) -> None:
+def test_validation_check_flags_collapse_or_chance_in_dice_auroc_and_error_metrics(
+    metric: Metric, first: float, last: float, verdict: str
+) -> None:
     assert judge({0: [first], 9: [last]}, metric) == verdict
     assert judge({0: [first], 9: [last]}, metric, samples=9) == FINE
 
 
-def test_the_loss_of_the_best_twin_is_no_collapse() -> None:
+def test_validation_check_reports_no_collapse_when_best_twin_drops_out() -> None:
     assert judge({0: [0.2, 0.9], 9: [0.2]}, DICE) == FINE

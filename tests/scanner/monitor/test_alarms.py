@@ -91,7 +91,7 @@ def serve_webhook(status: int) -> Iterator[tuple[str, list[dict[str, str]]]]:
             server.shutdown()
 
 
-def test_each_turn_in_the_life_of_a_scanner_is_said_once(tmp_path: Path) -> None:
+def test_alarm_dispatcher_reports_each_scanner_state_change_once(tmp_path: Path) -> None:
     log, lines = make_log(0, 0, 0), list[str]()
     dispatcher = AlarmDispatcher(tmp_path, [], lines.append)
 
@@ -134,7 +134,7 @@ def test_each_turn_in_the_life_of_a_scanner_is_said_once(tmp_path: Path) -> None
     assert has_parts(take_news(), "ge-1: OK", "2024-02-16 00:00")
 
 
-def test_a_second_protocol_that_fails_in_a_quarantine_is_an_alarm_once(tmp_path: Path) -> None:
+def test_second_protocol_failing_during_quarantine_raises_one_alarm(tmp_path: Path) -> None:
     log, file = make_log(0, 0, 0, 8.0), tmp_path / "alarms.jsonl"
     dispatch(tmp_path, log, file=file)
     scan(log, 4, -15.0, kvp=80.0)
@@ -160,7 +160,7 @@ def test_a_second_protocol_that_fails_in_a_quarantine_is_an_alarm_once(tmp_path:
     assert read_kinds(file)[2:] == ["ok", "ok"]
 
 
-def test_a_failing_phantom_that_comes_late_is_an_alarm_until_a_later_one_passes(
+def test_late_failing_phantom_scan_raises_alarm_until_later_scan_passes(
     tmp_path: Path,
 ) -> None:
     def deliver(*scans: tuple[int, float]) -> list[str]:
@@ -177,7 +177,7 @@ def test_a_failing_phantom_that_comes_late_is_an_alarm_until_a_later_one_passes(
     assert deliver((4, 0.0))[0].startswith("siemens-1: OK")
 
 
-def test_an_overdue_phantom_does_not_hide_a_warning_and_what_is_over_is_not_raised(
+def test_alarms_report_both_warning_and_overdue_scan_but_skip_resolved_warnings(
     tmp_path: Path,
 ) -> None:
     warned, cleared = make_log(0, 0, 0, 3.5), make_log(0, 0, 0, 3.5, name="ge-2")
@@ -187,7 +187,7 @@ def test_an_overdue_phantom_does_not_hide_a_warning_and_what_is_over_is_not_rais
     assert [line.split(",")[0] for line in lines] == ["ge-1: WARNING", "ge-1: STALE"]
 
 
-def test_a_warning_is_cleared_by_its_own_protocol_only(tmp_path: Path) -> None:
+def test_qa_warning_is_not_cleared_by_passing_scan_of_other_protocol(tmp_path: Path) -> None:
     log = make_log(0, 0, 0, 3.5)
     assert "WARNING" in dispatch(tmp_path, log)[0]
     scan(log, 3.25, kvp=80.0)
@@ -196,7 +196,7 @@ def test_a_warning_is_cleared_by_its_own_protocol_only(tmp_path: Path) -> None:
     assert dispatch(tmp_path, log) == []
 
 
-def test_command_file_and_webhook_get_the_same_alarm_once_across_restarts(tmp_path: Path) -> None:
+def test_alarm_reaches_command_file_and_webhook_once_across_restarts(tmp_path: Path) -> None:
     log, file, received = make_log(0, 8), tmp_path / "alarms.jsonl", tmp_path / "received"
     command = (
         f'(cat; echo "$P2PFTL_ALARM_SCANNER $P2PFTL_ALARM_KIND") >> {shlex.quote(str(received))}'
@@ -213,7 +213,7 @@ def test_command_file_and_webhook_get_the_same_alarm_once_across_restarts(tmp_pa
 
 
 @pytest.mark.parametrize("status", [500, 302])
-def test_a_webhook_that_refuses_is_said_without_its_address(tmp_path: Path, status: int) -> None:
+def test_alarm_webhook_failure_is_logged_without_leaking_url(tmp_path: Path, status: int) -> None:
     with serve_webhook(status) as (address, _):
         refused = dispatch(tmp_path, make_log(8), webhook=address)[-1]
     gone = dispatch(tmp_path, make_log(8), webhook=address)[-1]
@@ -222,7 +222,7 @@ def test_a_webhook_that_refuses_is_said_without_its_address(tmp_path: Path, stat
     assert SECRET not in refused + gone
 
 
-def test_an_alarm_that_was_not_delivered_is_sent_at_the_next_start(tmp_path: Path) -> None:
+def test_undelivered_alarm_is_resent_after_restart(tmp_path: Path) -> None:
     folder = tmp_path / "later"
     command = f"cat >> {shlex.quote(str(folder / 'received'))} || exit 7"
     assert has_parts(dispatch(tmp_path, make_log(8), command=command)[-1], "--on-alarm", "code 7")
@@ -231,7 +231,7 @@ def test_an_alarm_that_was_not_delivered_is_sent_at_the_next_start(tmp_path: Pat
     assert read_kinds(folder / "received") == ["quarantined"]
 
 
-def test_receivers_that_hang_are_ended_and_waited_for_once(tmp_path: Path) -> None:
+def test_hanging_alarm_channels_time_out_once_and_child_process_is_killed(tmp_path: Path) -> None:
     logs = [make_log(8, name=f"ge-{number}") for number in (1, 2, 3)]
     pids = tmp_path / "pids"
     os.mkfifo(pipe := tmp_path / "pipe")
@@ -252,7 +252,7 @@ def test_receivers_that_hang_are_ended_and_waited_for_once(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_running_watch_raises_an_alarm_and_goes_on_while_a_receiver_hangs_and_fails(
+def test_watcher_keeps_ingesting_and_retries_alarm_when_channel_hangs_and_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(alarm_dispatch, "FIRST_RETRY_S", 0.01)
@@ -292,7 +292,7 @@ def test_a_running_watch_raises_an_alarm_and_goes_on_while_a_receiver_hangs_and_
 
 
 @pytest.mark.slow
-def test_once_ends_with_1_for_as_long_as_the_quarantine_lasts(tmp_path: Path) -> None:
+def test_watch_once_exits_with_1_while_scanner_is_quarantined(tmp_path: Path) -> None:
     folder, out, file = tmp_path / "in", tmp_path / "out", tmp_path / "alarms.jsonl"
 
     def watch_once() -> tuple[int, str]:
@@ -317,7 +317,7 @@ def test_once_ends_with_1_for_as_long_as_the_quarantine_lasts(tmp_path: Path) ->
     assert SECRET not in file.read_text()
 
 
-def test_a_damaged_memory_of_alarms_is_said_and_loses_none(tmp_path: Path) -> None:
+def test_corrupt_alarm_state_file_warns_and_alarm_is_still_raised(tmp_path: Path) -> None:
     (tmp_path / ALARMS_FILE).write_text('{"termi')
     note, alarm = dispatch(tmp_path, make_log(8))
     assert "cannot be read" in note
@@ -335,13 +335,13 @@ def test_a_damaged_memory_of_alarms_is_said_and_loses_none(tmp_path: Path) -> No
         {"file": Path()},
     ],
 )
-def test_a_receiver_that_cannot_work_is_refused_at_the_start(receiver: dict[str, Any]) -> None:
+def test_invalid_alarm_webhook_or_file_is_rejected_at_startup(receiver: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match="E613") as refusal:
         create_alarm_channels(**receiver)
     assert SECRET not in str(refusal.value)
 
 
-def test_a_service_reported_beside_a_running_watch_is_recorded_once(tmp_path: Path) -> None:
+def test_maintenance_reported_while_watcher_runs_is_recorded_once(tmp_path: Path) -> None:
     folder, out = tmp_path / "in", tmp_path / "out"
     took(out, phantom(folder, 0, 8.0), at(0.3))
     with DicomIngest(out):

@@ -52,7 +52,7 @@ def exam_of(tmp_path: Path, *reports: FileDataset) -> ExamDose:
     return exam
 
 
-def test_an_exam_has_the_total_of_its_report_and_the_ctdi_of_its_main_scan(tmp_path: Path) -> None:
+def test_exam_dose_uses_reported_total_dlp_and_ctdi_of_main_scan(tmp_path: Path) -> None:
     events = [
         event("1.2.9.1", mode=SCOUT, ctdi=0.14, dlp=11.51, seconds=8.37),
         event("1.2.9.2", ctdi=9.91, dlp=708.2, seconds=16.01),
@@ -67,7 +67,7 @@ def test_an_exam_has_the_total_of_its_report_and_the_ctdi_of_its_main_scan(tmp_p
     assert "Thorax TAP * (spiral)  1      724.52       9.91" in format_protocol_doses(log)
 
 
-def test_the_scout_of_ge_costs_its_collimation_only(tmp_path: Path) -> None:
+def test_dose_report_keeps_ge_scout_exposure_despite_invalid_collimation(tmp_path: Path) -> None:
     scout = event(mode=SCOUT, ctdi=None, dlp=None)
     scout.ContentSequence[2].ContentSequence[3] = number("113827", 560, "mm")
     exam = exam_of(tmp_path, totalled([scout, event("1.2.9.2")], None))
@@ -77,7 +77,7 @@ def test_the_scout_of_ge_costs_its_collimation_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("total", "dlp", "estimated"), [(300, 300, False), (None, 4, True)])
-def test_an_odd_dlp_makes_neither_a_false_total_nor_a_false_main_scan(
+def test_negative_dlp_does_not_corrupt_exam_total_or_main_scan_choice(
     tmp_path: Path, total: float | None, dlp: float, estimated: bool
 ) -> None:
     tracking = event("1.2.9.2", mode=STATIONARY, ctdi=40, dlp=4)
@@ -86,7 +86,7 @@ def test_an_odd_dlp_makes_neither_a_false_total_nor_a_false_main_scan(
     assert (exam.dlp, exam.estimated, exam.ctdi) == (dlp, estimated, 8)
 
 
-def test_a_total_that_its_exposures_contradict_is_said(tmp_path: Path) -> None:
+def test_dose_report_warns_when_total_contradicts_exposures(tmp_path: Path) -> None:
     exam = exam_of(tmp_path, totalled([event()], 999))
     assert exam.dlp == 999
     assert " 280" in exam.notes[0]
@@ -102,7 +102,7 @@ def test_a_total_that_its_exposures_contradict_is_said(tmp_path: Path) -> None:
 )
 @pytest.mark.parametrize("step", [1, -1])
 @pytest.mark.slow_after_first
-def test_two_reports_of_one_exam_count_each_exposure_once(
+def test_two_dose_reports_of_one_exam_count_each_exposure_once(
     tmp_path: Path, second: list[int], more: dict[str, Any], dlp: float, step: int
 ) -> None:
     events = [event(f"1.2.9.{n}") for n in second]
@@ -111,7 +111,7 @@ def test_two_reports_of_one_exam_count_each_exposure_once(
     assert states(tmp_path / "out")["siemens-1"].get("tube.exposures") == dlp / 280
 
 
-def test_one_uid_for_all_events_merges_neither_exposures_nor_exams(tmp_path: Path) -> None:
+def test_reused_irradiation_event_uid_does_not_merge_exposures_or_exams(tmp_path: Path) -> None:
     reports = [totalled([event(), event()], 560, instance="1.5")] + [
         totalled([event()], 280, study=n, instance=f"1.{n}", begun=f"2024030{n}10") for n in (2, 3)
     ]
@@ -119,7 +119,7 @@ def test_one_uid_for_all_events_merges_neither_exposures_nor_exams(tmp_path: Pat
     assert [exam.dlp for exam in exams(tmp_path / "out")] == [560, 280, 280]
 
 
-def test_a_late_report_corrects_the_log_by_new_entries(tmp_path: Path) -> None:
+def test_late_dose_report_replaces_estimate_by_appending_log_entries(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, a_series(tmp_path, tags={0x00181030: ("LO", text("5.1 Routine Chest"))}))
     before = load_twin_log(out, "siemens-1").lines()
@@ -133,7 +133,7 @@ def test_a_late_report_corrects_the_log_by_new_entries(tmp_path: Path) -> None:
     assert "replaces the estimate" in format_device_history(log)
 
 
-def test_a_late_report_does_not_load_the_next_tube(tmp_path: Path) -> None:
+def test_late_dose_report_adds_no_wear_to_replacement_tube(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, a_series(tmp_path))
     record_service(out, "siemens-1", "tube_replace", NOW, by="engineer")
@@ -141,14 +141,16 @@ def test_a_late_report_does_not_load_the_next_tube(tmp_path: Path) -> None:
     assert states(out)["siemens-1"].get("tube.mAs") == 0
 
 
-def test_a_report_without_tube_values_leaves_the_load_to_the_images(tmp_path: Path) -> None:
+def test_tube_load_falls_back_to_image_headers_when_dose_report_is_incomplete(
+    tmp_path: Path,
+) -> None:
     dose = save(totalled([event(seconds=None)], 280), tmp_path)
     take(tmp_path / "out", [*a_series(tmp_path), dose])
     state = states(tmp_path / "out")["siemens-1"]
     assert (state.get("config.dlp_mGy_cm"), state.get("tube.source")) == (280, "header")
 
 
-def test_no_value_depends_on_order_pauses_or_the_key(tmp_path: Path) -> None:
+def test_exam_doses_are_independent_of_file_order_and_batching(tmp_path: Path) -> None:
     hot = [event(f"1.2.9.{n}", seconds=40, sources=[source(ma=700)], dlp=n) for n in (1, 2)]
     thick = {0x00180050: ("DS", text("5")), SERIAL: None}
     later = {"study": 3, "hour": "120000"}
@@ -172,7 +174,7 @@ def test_no_value_depends_on_order_pauses_or_the_key(tmp_path: Path) -> None:
     assert [exam.dlp for exam in results[0][1]] == [1, 2, 7.875]
 
 
-def test_the_dose_of_a_phantom_is_not_that_of_a_patient(tmp_path: Path) -> None:
+def test_phantom_dose_is_not_recorded_as_patient_dose(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, [save(report([event()], ProtocolName="Head"), tmp_path)])
     take(out, a_series(tmp_path, 1, tags={0x00280300: ("CS", text("YES"))}))
@@ -180,7 +182,7 @@ def test_the_dose_of_a_phantom_is_not_that_of_a_patient(tmp_path: Path) -> None:
     assert states(out)["siemens-1"].get("config.dlp_mGy_cm") is None
 
 
-def test_the_dose_page_of_philips_counts_until_a_report_comes(tmp_path: Path) -> None:
+def test_philips_dose_screen_is_used_until_structured_dose_report_arrives(tmp_path: Path) -> None:
     page, row = report([], Manufacturer="Philips", instance="1.5"), Dataset()
     page.SOPClassUID, page.Modality = "1.2.840.10008.5.1.4.1.1.7", "CT"
     row.KVP, row.ExposureTime, row.XRayTubeCurrentInuA, row.CTDIvol = 120, 5000, 200_000, 9.3

@@ -47,7 +47,7 @@ REAL = (
 @pytest.mark.skipif(
     not REAL.is_dir(), reason="the real CT slices ($P2PFTL_DATA/dicom_ct) are not here"
 )
-def test_four_vendors_appear_as_four_twins_with_the_right_configuration(tmp_path: Path) -> None:
+def test_ingest_of_real_dicom_creates_correctly_configured_twin_per_vendor(tmp_path: Path) -> None:
     files = sorted(REAL.rglob("*.dcm"))
     taken = take(tmp_path / "a", files)
     assert [one.outcome for one in taken] == ["image"] * 54
@@ -101,7 +101,7 @@ def test_four_vendors_appear_as_four_twins_with_the_right_configuration(tmp_path
 # ---------------------------------------------------------------------- counting
 
 
-def test_an_image_counts_once_however_often_and_under_whatever_name_it_comes(
+def test_ingest_deduplicates_images_across_file_names_and_restarts(
     tmp_path: Path,
 ) -> None:
     files = a_series(tmp_path / "in")
@@ -119,7 +119,7 @@ def test_an_image_counts_once_however_often_and_under_whatever_name_it_comes(
     )
 
 
-def test_broken_files_are_named_by_code_only_and_nothing_of_a_text_is_kept(
+def test_ingest_reports_corrupt_files_by_error_code_and_stores_no_header_text(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     broken = {
@@ -159,7 +159,7 @@ def test_broken_files_are_named_by_code_only_and_nothing_of_a_text_is_kept(
     assert SECRET not in "".join(capfd.readouterr())
 
 
-def test_a_file_that_happens_to_lie_there_is_no_broken_one(tmp_path: Path) -> None:
+def test_ingest_distinguishes_unrelated_files_from_corrupt_dicom(tmp_path: Path) -> None:
     found = {
         "readme.txt": b"hello",
         "SHA256SUMS": b"00aa  image\n",
@@ -176,7 +176,7 @@ def test_a_file_that_happens_to_lie_there_is_no_broken_one(tmp_path: Path) -> No
 # ---------------------------------------------------------------------- which twin
 
 
-def test_each_scanner_becomes_a_twin(tmp_path: Path) -> None:
+def test_ingest_creates_one_twin_per_scanner_serial_number(tmp_path: Path) -> None:
     files = [drop(tmp_path, f"{i}.dcm", image(i, study=i, serial=str(i % 3))) for i in range(9)]
     twins = [one.twin for one in take(tmp_path / "out", files)]
     assert twins == ["siemens-1", "siemens-2", "siemens-3"] * 3
@@ -184,7 +184,7 @@ def test_each_scanner_becomes_a_twin(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", ["image", "report"])
-def test_a_dose_report_finds_the_twin_of_its_images_though_they_lost_the_serial_number(
+def test_ingest_matches_dose_report_to_images_without_serial_number(
     tmp_path: Path, first: str
 ) -> None:
     files = [
@@ -195,7 +195,7 @@ def test_a_dose_report_finds_the_twin_of_its_images_though_they_lost_the_serial_
     assert list(states(tmp_path / "out")) == ["siemens-1"]
 
 
-def test_a_study_scanned_on_two_scanners_that_say_who_they_are_stays_two_twins(
+def test_ingest_keeps_two_twins_when_one_study_spans_two_scanners(
     tmp_path: Path,
 ) -> None:
     take(tmp_path / "out", [drop(tmp_path, f"{i}.dcm", image(i, serial=str(i))) for i in range(2)])
@@ -205,7 +205,7 @@ def test_a_study_scanned_on_two_scanners_that_say_who_they_are_stays_two_twins(
 # ---------------------------------------------------------------------- configuration
 
 
-def test_the_state_does_not_depend_on_the_order_in_which_series_and_images_come(
+def test_scanner_state_is_independent_of_image_arrival_order(
     tmp_path: Path,
 ) -> None:
     sharp, soft = {KERNEL: ("SH", text("B70f"))}, {KERNEL: ("SH", text("B30f"))}
@@ -234,7 +234,7 @@ def test_the_state_does_not_depend_on_the_order_in_which_series_and_images_come(
     assert '"config.kernel": "B40f"' in found.pop()
 
 
-def test_an_old_study_sent_again_later_does_not_turn_the_configuration_back(tmp_path: Path) -> None:
+def test_late_arriving_old_study_does_not_revert_scanner_configuration(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, a_series(tmp_path / "a", tags={DATE: ("DA", text("20240301"))}))
     take(out, a_series(tmp_path / "b", study=2, tags={KVP: ("DS", text("80"))}))
@@ -243,7 +243,7 @@ def test_an_old_study_sent_again_later_does_not_turn_the_configuration_back(tmp_
     assert state.get("sync.images") == 10
 
 
-def test_a_change_of_software_shows_in_the_state(tmp_path: Path) -> None:
+def test_ingest_records_scanner_software_change(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, a_series(tmp_path / "a"))
     take(
@@ -258,7 +258,7 @@ def test_a_change_of_software_shows_in_the_state(tmp_path: Path) -> None:
     assert states(out)["siemens-1"].get("config.software") == "syngo CT 2009E"
 
 
-def test_currents_of_a_modulated_scan_are_averaged(tmp_path: Path) -> None:
+def test_ingest_averages_tube_current_of_modulated_scan(tmp_path: Path) -> None:
     files = [
         drop(tmp_path, f"{i}", image(i, z=i, tags={CURRENT: ("IS", text(str(100 + 20 * i)))}))
         for i in range(5)
@@ -269,7 +269,9 @@ def test_currents_of_a_modulated_scan_are_averaged(tmp_path: Path) -> None:
     assert state.get("config.mas") == 70
 
 
-def test_phantoms_are_told_apart_and_change_no_configuration(tmp_path: Path) -> None:
+def test_ingest_counts_phantom_images_without_changing_scanner_configuration(
+    tmp_path: Path,
+) -> None:
     out, mark = tmp_path / "out", {0x00280300: ("CS", text("YES")), KVP: ("DS", text("80"))}
     take(out, a_series(tmp_path / "a"))
     assert {
@@ -282,7 +284,7 @@ def test_phantoms_are_told_apart_and_change_no_configuration(tmp_path: Path) -> 
     assert state.get("tube.exposures") == 2  # the tube wears all the same
 
 
-def test_an_open_series_says_nothing_until_it_is_calm(tmp_path: Path) -> None:
+def test_ingest_updates_configuration_only_after_series_timeout(tmp_path: Path) -> None:
     with DicomIngest(tmp_path / "out") as intake:
         for path in a_series(tmp_path / "a"):
             intake.ingest_file(path, "a file", NOW)
@@ -308,7 +310,7 @@ class Died(Exception):
 
 
 @pytest.mark.parametrize("at", ["before the log", "within a line", "after the log"])
-def test_facts_are_written_once_wherever_the_process_dies(
+def test_ingest_writes_log_entries_exactly_once_despite_crash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
     files, out, real = a_series(tmp_path / "a"), tmp_path / "out", ingest.append_log_entries
@@ -339,14 +341,14 @@ def test_facts_are_written_once_wherever_the_process_dies(
     }
 
 
-def test_what_was_not_committed_is_taken_again(tmp_path: Path) -> None:
+def test_uncommitted_files_are_ingested_again_after_restart(tmp_path: Path) -> None:
     files = a_series(tmp_path / "a")
     with DicomIngest(tmp_path / "out") as intake:
         intake.ingest_file(files[0], "a file", NOW)
     assert {one.outcome for one in take(tmp_path / "out", files)} == {"image"}
 
 
-def test_a_log_that_was_changed_or_cut_is_refused(tmp_path: Path) -> None:
+def test_ingest_rejects_tampered_or_truncated_device_log(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, a_series(tmp_path / "a"))
     log = out / f"siemens-1{DEVICE_LOG_SUFFIX}"
@@ -360,7 +362,7 @@ def test_a_log_that_was_changed_or_cut_is_refused(tmp_path: Path) -> None:
         assert len(intake.logs["siemens-1"]) == len(lines)
 
 
-def test_facts_of_others_are_taken_up_and_kept_in_order(tmp_path: Path) -> None:
+def test_ingest_preserves_externally_appended_log_entries_in_order(tmp_path: Path) -> None:
     out = tmp_path / "out"
     take(out, a_series(tmp_path / "a"))
     path = out / f"siemens-1{DEVICE_LOG_SUFFIX}"
@@ -382,14 +384,14 @@ def test_facts_of_others_are_taken_up_and_kept_in_order(tmp_path: Path) -> None:
     assert load_device_log(path).state.get("tube.exposures") == 2
 
 
-def test_two_processes_cannot_keep_the_same_twins(tmp_path: Path) -> None:
+def test_ingest_locks_output_folder_against_second_instance(tmp_path: Path) -> None:
     with DicomIngest(tmp_path / "out"), pytest.raises(UsageError, match="E512"):
         DicomIngest(tmp_path / "out")
     with DicomIngest(tmp_path / "out"):
         pass
 
 
-def test_a_damaged_memory_is_one_clear_error(tmp_path: Path) -> None:
+def test_ingest_raises_on_corrupt_database_or_invalid_output_folder(tmp_path: Path) -> None:
     (tmp_path / STORE_FILE).write_bytes(b"SQLite format 3\0" + bytes(range(256)) * 40)
     with pytest.raises(CheckpointError, match="E502"):
         DicomIngest(tmp_path)
@@ -398,12 +400,12 @@ def test_a_damaged_memory_is_one_clear_error(tmp_path: Path) -> None:
         DicomIngest(tmp_path / "file")
 
 
-def test_the_memory_is_its_owners_alone(tmp_path: Path) -> None:
+def test_ingest_database_has_owner_only_permissions(tmp_path: Path) -> None:
     take(tmp_path / "out", a_series(tmp_path / "a"))
     assert (tmp_path / "out").stat().st_mode & 0o077 == 0
     assert (tmp_path / "out" / STORE_FILE).stat().st_mode & 0o077 == 0
 
 
-def test_the_dose_of_a_header_shows_in_the_state(tmp_path: Path) -> None:
+def test_ingest_marks_ctdi_as_missing_when_header_lacks_it(tmp_path: Path) -> None:
     take(tmp_path / "out", a_series(tmp_path / "a", tags={CTDI: None}))
     assert states(tmp_path / "out")["siemens-1"].get_record("config.ctdi_mGy").quality == "missing"

@@ -97,7 +97,9 @@ def at(day: float) -> float:
     return (FIRST - date(1970, 1, 1)).days * SECONDS_PER_DAY + day * SECONDS_PER_DAY
 
 
-def test_phantoms_that_arrive_lead_their_twin_through_its_life(tmp_path: Path) -> None:
+def test_passing_phantom_scans_activate_scanner_and_failing_scan_quarantines_it(
+    tmp_path: Path,
+) -> None:
     for day in range(4):
         state = took(tmp_path / "out", phantom(tmp_path / "in", day), at(day + 0.3))
     assert state.lifecycle == "active"
@@ -115,7 +117,7 @@ def test_phantoms_that_arrive_lead_their_twin_through_its_life(tmp_path: Path) -
     assert load_device_log(tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").state == state
 
 
-def test_a_study_counts_once_with_the_median_of_its_images_and_only_once(tmp_path: Path) -> None:
+def test_multi_slice_phantom_study_counts_once_in_baseline_even_if_resent(tmp_path: Path) -> None:
     paths = phantom(tmp_path / "in", 0, slices=3) + phantom(tmp_path / "in", 1, slices=2)
     assert took(tmp_path / "out", paths, at(1.5)).get("qa.baseline.n") == 2
     again = took(tmp_path / "out", paths, at(1.6))
@@ -123,7 +125,7 @@ def test_a_study_counts_once_with_the_median_of_its_images_and_only_once(tmp_pat
     assert again.get("sync.duplicates") == 5
 
 
-def test_a_phantom_in_enhanced_ct_is_judged_by_all_its_frames(tmp_path: Path) -> None:
+def test_enhanced_ct_phantom_gives_same_noise_as_single_frame_files(tmp_path: Path) -> None:
     paths = phantom(tmp_path / "in", 0, slices=3)
     enhanced = make_enhanced([dcmread(path) for path in paths])
     enhanced.QualityControlImage = "YES"
@@ -132,7 +134,7 @@ def test_a_phantom_in_enhanced_ct_is_judged_by_all_its_frames(tmp_path: Path) ->
     assert whole.get("qa.last.sd") == single.get("qa.last.sd") > 0
 
 
-def test_the_order_in_which_phantoms_come_makes_no_difference_while_none_is_judged(
+def test_qa_results_are_independent_of_phantom_file_order_within_batch(
     tmp_path: Path,
 ) -> None:
     paths = [
@@ -153,7 +155,7 @@ def test_the_order_in_which_phantoms_come_makes_no_difference_while_none_is_judg
     [(0.0, "active", "pass"), (4.0, "quarantined", "fail"), (None, "warn", "warn")],
 )
 @pytest.mark.slow_after_first
-def test_a_second_phantom_of_the_same_day_decides_an_alarm(
+def test_same_day_repeat_phantom_scan_confirms_or_clears_alarm(
     tmp_path: Path, second: float | None, state: str, status: str
 ) -> None:
     for day in range(4):
@@ -168,7 +170,9 @@ def test_a_second_phantom_of_the_same_day_decides_an_alarm(
     assert (decided.lifecycle, decided.get("qa.status")) == (state, status)
 
 
-def test_what_cannot_be_compared_is_counted_and_not_judged(tmp_path: Path) -> None:
+def test_outdated_or_unmeasurable_phantom_scans_are_counted_but_not_evaluated(
+    tmp_path: Path,
+) -> None:
     known = took(tmp_path / "out", phantom(tmp_path / "in", 2), at(2.3))
     odd = phantom(tmp_path / "in", 1)
     odd.append(
@@ -185,7 +189,7 @@ def test_what_cannot_be_compared_is_counted_and_not_judged(tmp_path: Path) -> No
         assert any("not judged: 2" in line for line in collect_sync_totals(intake).format_lines())
 
 
-def test_a_second_protocol_is_judged_too(tmp_path: Path) -> None:
+def test_phantom_failure_in_second_protocol_quarantines_scanner(tmp_path: Path) -> None:
     paths = []
     for day in range(3):
         paths += phantom(tmp_path / "in", day, 15.0 if day else 0.0, kvp=80.0, size=256)
@@ -206,7 +210,7 @@ def test_a_second_protocol_is_judged_too(tmp_path: Path) -> None:
         SitePhantomRule("nobody", "*check"),
     ],
 )
-def test_a_site_names_test_objects_that_its_scanners_do_not_mark(
+def test_site_rule_detects_unmarked_phantoms_by_patient_or_protocol_pattern(
     tmp_path: Path, site: SitePhantomRule
 ) -> None:
     paths = phantom(tmp_path / "in", 0, marked=False)
@@ -217,7 +221,9 @@ def test_a_site_names_test_objects_that_its_scanners_do_not_mark(
     assert SECRET.encode() not in written
 
 
-def test_missing_phantoms_are_noticed_once_and_only_where_there_were_some(tmp_path: Path) -> None:
+def test_overdue_phantom_scan_warns_once_and_only_for_scanners_with_qa_history(
+    tmp_path: Path,
+) -> None:
     for day in range(3):
         took(tmp_path / "out", phantom(tmp_path / "in", day), at(day + 0.3))
     late = took(tmp_path / "out", [], at(5))
@@ -231,7 +237,7 @@ def test_missing_phantoms_are_noticed_once_and_only_where_there_were_some(tmp_pa
     assert took(tmp_path / "other", [], at(9)).get("qa.status") is None
 
 
-def test_output_is_known_after_a_week_of_phantoms(tmp_path: Path) -> None:
+def test_tube_output_is_estimated_from_daily_phantom_scans(tmp_path: Path) -> None:
     paths = [path for day in range(12) for path in phantom(tmp_path / "in", day)]
     assert took(tmp_path / "out", paths, at(11.5)).get("tube.output_hat") == pytest.approx(
         1, abs=0.12
@@ -242,7 +248,7 @@ def test_output_is_known_after_a_week_of_phantoms(tmp_path: Path) -> None:
     )
 
 
-def test_watching_judges_what_lies_there_and_says_nothing_twice(tmp_path: Path) -> None:
+def test_watch_once_evaluates_existing_phantom_scans_and_prints_totals_once(tmp_path: Path) -> None:
     for day in range(4):
         phantom(tmp_path / "in", day)
     said: list[str] = []
@@ -259,7 +265,7 @@ def test_watching_judges_what_lies_there_and_says_nothing_twice(tmp_path: Path) 
     ]
 
 
-def test_a_phantom_that_was_measured_is_judged_by_the_next_process(tmp_path: Path) -> None:
+def test_pending_phantom_scan_is_evaluated_after_restart(tmp_path: Path) -> None:
     with DicomIngest(tmp_path / "out") as intake:
         for path in phantom(tmp_path / "in", 0):
             intake.ingest_file(path, "a file", at(0.3))
@@ -272,7 +278,7 @@ def test_a_phantom_that_was_measured_is_judged_by_the_next_process(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), (4.0, "fail")])
-def test_phantoms_that_a_user_supplies_are_decided_by_a_second_one_too(
+def test_phantom_file_check_uses_repeat_scan_to_confirm_or_clear_warning(
     tmp_path: Path, second: float, status: str
 ) -> None:
     for day in range(5):
@@ -290,7 +296,7 @@ def quarantined(out: Path, folder: Path) -> None:
         took(out, phantom(folder, day, 9.0 if day == 4 else 0.0), at(day + 0.3))
 
 
-def test_a_scanner_in_quarantine_returns_after_a_service_and_three_phantoms(tmp_path: Path) -> None:
+def test_quarantine_ends_after_maintenance_and_three_passing_phantom_scans(tmp_path: Path) -> None:
     quarantined(tmp_path / "out", tmp_path / "in")
     state = record_service(
         tmp_path / "out", "siemens-1", "water_cal", at(5), by="A. Engineer", downtime_h=4
@@ -305,7 +311,7 @@ def test_a_scanner_in_quarantine_returns_after_a_service_and_three_phantoms(tmp_
     assert load_device_log(tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").state == ways[-1]
 
 
-def test_a_new_tube_means_another_baseline_and_perhaps_another_protocol(tmp_path: Path) -> None:
+def test_tube_replacement_resets_qa_baseline_and_allows_new_protocol(tmp_path: Path) -> None:
     quarantined(tmp_path / "out", tmp_path / "in")
     assert (
         record_service(tmp_path / "out", "siemens-1", "tube_replace", at(5), by="vendor").get(
@@ -317,7 +323,7 @@ def test_a_new_tube_means_another_baseline_and_perhaps_another_protocol(tmp_path
     assert took(tmp_path / "out", paths, at(7.5)).get("qa.baseline.n") == 3
 
 
-def test_a_service_of_a_trusted_scanner_is_recorded_and_only_renewing_ones_move_it(
+def test_software_update_restarts_qa_baseline_but_air_calibration_does_not(
     tmp_path: Path,
 ) -> None:
     for day in range(4):
@@ -334,7 +340,7 @@ def test_a_service_of_a_trusted_scanner_is_recorded_and_only_renewing_ones_move_
     )
 
 
-def test_a_service_needs_a_watched_folder_a_known_name_a_known_kind_and_a_human(
+def test_record_service_rejects_unknown_folder_scanner_kind_or_blank_author(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(CheckpointError, match="E501"):
@@ -352,7 +358,7 @@ def test_a_service_needs_a_watched_folder_a_known_name_a_known_kind_and_a_human(
 
 
 @pytest.mark.parametrize("offsets", [(0.0, 8.0), (8.0, 0.0)])
-def test_a_failure_is_not_hidden_by_a_phantom_of_the_same_time(
+def test_phantom_failure_is_not_masked_by_passing_scan_with_same_timestamp(
     tmp_path: Path, offsets: tuple[float, float]
 ) -> None:
     for offset in offsets:
@@ -361,14 +367,14 @@ def test_a_failure_is_not_hidden_by_a_phantom_of_the_same_time(
     assert (state.lifecycle, state.get("qa.status")) == ("quarantined", "fail")
 
 
-def test_the_log_says_that_a_late_phantom_would_have_failed(tmp_path: Path) -> None:
+def test_late_failing_phantom_scan_is_logged_without_quarantine(tmp_path: Path) -> None:
     took(tmp_path / "out", phantom(tmp_path, 1), at(1.3))
     assert took(tmp_path / "out", phantom(tmp_path, 0, 8.0), at(1.4)).lifecycle == "baseline"
     log = (tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").read_text()
     assert has_parts(log, "late", "fails: water +")
 
 
-def test_a_store_from_before_exams_and_protocol_charts_met_is_refused(tmp_path: Path) -> None:
+def test_ingest_rejects_database_with_old_format_version(tmp_path: Path) -> None:
     with DicomIngest(tmp_path) as intake:
         intake.commit()
     with closing(sqlite3.connect(tmp_path / "sync.sqlite")) as db, db:
@@ -377,13 +383,13 @@ def test_a_store_from_before_exams_and_protocol_charts_met_is_refused(tmp_path: 
         DicomIngest(tmp_path)
 
 
-def test_the_history_has_no_empty_line_for_values_that_are_missing() -> None:
+def test_device_history_prints_none_values_as_missing() -> None:
     log = DeviceLog.create("ge-1", 0.0, source="rdsr")
     log.record("observed", 0.0, "rdsr", {"values": {"config.ctdi_mGy": None}})
     assert format_device_history(log).endswith("config.ctdi_mGy missing  (rdsr)")
 
 
-def test_the_pages_do_not_count_a_phantom_as_an_exam(tmp_path: Path) -> None:
+def test_scanner_record_excludes_phantom_scans_from_patient_exams(tmp_path: Path) -> None:
     took(tmp_path, phantom(tmp_path / "in", 0), at(0.3))
     log = load_device_log(tmp_path / f"siemens-1{DEVICE_LOG_SUFFIX}")
     scanner = ScannerRecord.from_log("siemens-1", log, at(0.3))

@@ -100,7 +100,7 @@ def receiver() -> Iterator[DicomReceiver]:
         yield receiver
 
 
-def test_it_answers_an_echo(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_answers_c_echo(receiver: DicomReceiver) -> None:
     entity = pynetdicom.AE()
     entity.add_requested_context(VERIFICATION)
     link = entity.associate("127.0.0.1", receiver.port, ae_title="P2PFTL")
@@ -108,7 +108,7 @@ def test_it_answers_an_echo(receiver: DicomReceiver) -> None:
     link.release()
 
 
-def test_an_image_and_a_dose_report_are_stored_as_they_were_sent(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_stores_image_and_dose_report_unchanged(receiver: DicomReceiver) -> None:
     one, dose = ct(), report([event()])
     assert send(receiver.port, one, dose) == [0, 0]
     found = {str(data.SOPInstanceUID): data for data in map(pydicom.dcmread, KEPT.objects)}
@@ -116,7 +116,9 @@ def test_an_image_and_a_dose_report_are_stored_as_they_were_sent(receiver: Dicom
     assert found.keys() == {str(one.SOPInstanceUID), str(dose.SOPInstanceUID)}
 
 
-def test_enhanced_reports_and_images_and_dose_pages_are_taken(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_accepts_enhanced_sr_enhanced_ct_and_secondary_capture(
+    receiver: DicomReceiver,
+) -> None:
     classes = tuple(f"1.2.840.10008.5.1.4.1.1.{end}" for end in ("88.22", "88.33", "2.1", "7"))
     objects = [report([], instance=f"{name}.1", SOPClassUID=name) for name in classes]
     assert send(receiver.port, *objects, contexts=classes) == [0] * 4
@@ -127,7 +129,7 @@ def test_enhanced_reports_and_images_and_dose_pages_are_taken(receiver: DicomRec
     "sop_class", [MR_IMAGE, "1.2.840.10008.5.1.4.1.1.104.1", "1.3.12.2.1107.5.9.1"]
 )
 @pytest.mark.parametrize("syntax", [EXPLICIT, "1.2.840.10008.1.2.4.102"])
-def test_any_other_class_is_acknowledged_and_dropped(
+def test_dicom_receiver_acknowledges_and_discards_unneeded_sop_classes(
     receiver: DicomReceiver, sop_class: str, syntax: str
 ) -> None:
     other = ct(tags={0x00080016: ("UI", uid(sop_class))})
@@ -136,7 +138,9 @@ def test_any_other_class_is_acknowledged_and_dropped(
     assert (len(KEPT.objects), KEPT.refusals) == (1, ["unneeded"])
 
 
-def test_negotiation_prefers_no_loss_and_takes_no_other_service(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_prefers_lossless_syntax_and_rejects_storage_commitment(
+    receiver: DicomReceiver,
+) -> None:
     entity = pynetdicom.AE()
     entity.add_requested_context(CT_IMAGE, ["1.2.3", "1.2.840.10008.1.2.4.91", EXPLICIT])
     entity.add_requested_context("1.2.840.10008.1.20.1")  # storage commitment
@@ -170,7 +174,7 @@ def with_noise(request: Any) -> None:
         (with_noise, 0xC000, "broken"),
     ],
 )
-def test_what_is_not_what_its_request_says_is_refused(
+def test_dicom_receiver_discards_object_that_mismatches_its_request(
     receiver: DicomReceiver, change: Callable[[Any], None], status: int, reason: str
 ) -> None:
     entity = pynetdicom.AE(ae_title="CT99")
@@ -186,18 +190,18 @@ def test_what_is_not_what_its_request_says_is_refused(
     assert KEPT.objects == []
 
 
-def test_a_broken_image_is_stored_and_left_to_the_ingest(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_accepts_image_without_pixel_data(receiver: DicomReceiver) -> None:
     assert send(receiver.port, ct(tags={PIXELS: None})) == [0]
     assert len(KEPT.objects) == 1
 
 
-def test_an_object_above_the_limit_is_refused_for_lack_of_resources() -> None:
+def test_dicom_receiver_rejects_oversized_object_as_out_of_resources() -> None:
     with DicomReceiver(KEPT, port=0, limit=len(encode(image())) - 300) as receiver:
         assert send(receiver.port, ct()) == [0xA700]
         assert KEPT.objects == []
 
 
-def test_objects_above_the_limit_are_not_held_and_the_sender_goes_on() -> None:
+def test_dicom_receiver_does_not_buffer_oversized_objects_and_keeps_connection() -> None:
     big, other = ct(), ct(tags={0x00080016: ("UI", uid(MR_IMAGE))})
     big.PixelData = other.PixelData = bytes(2_000_000)
     held = []
@@ -213,7 +217,7 @@ def test_objects_above_the_limit_are_not_held_and_the_sender_goes_on() -> None:
     assert max(held) < 3 * receive.MAX_PDU_BYTES
 
 
-def test_a_sender_of_a_command_without_end_is_hung_up_on(
+def test_dicom_receiver_disconnects_sender_of_oversized_command(
     receiver: DicomReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(receive, "LARGE_OBJECT_BYTES", 200_000)
@@ -226,7 +230,7 @@ def test_a_sender_of_a_command_without_end_is_hung_up_on(
     assert KEPT.refusals == ["too_large"]
 
 
-def test_large_objects_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dicom_receiver_stores_large_objects_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receive, "LARGE_OBJECT_BYTES", 200_000)
     big, inside, most = ct(), [], []
     big.PixelData = bytes(1_000_000)
@@ -254,7 +258,9 @@ def test_large_objects_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=["silent", "half a request", "half a long request", "a request of 4 GB"],
 )
-def test_unfinished_requests_do_not_shut_out_a_scanner(greeting: bytes, limit: int) -> None:
+def test_dicom_receiver_stays_available_under_flood_of_incomplete_requests(
+    greeting: bytes, limit: int
+) -> None:
     threads = threading.active_count()
     with (
         DicomReceiver(Kept(), port=0) as receiver,
@@ -265,7 +271,7 @@ def test_unfinished_requests_do_not_shut_out_a_scanner(greeting: bytes, limit: i
         assert send(receiver.port, ct()) == [0]
 
 
-def test_senders_beyond_the_limit_are_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dicom_receiver_rejects_associations_beyond_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receive, "MAX_ASSOCIATIONS", 1)
     entity = pynetdicom.AE(ae_title="CT99")
     entity.add_requested_context(CT_IMAGE)
@@ -281,17 +287,17 @@ def test_senders_beyond_the_limit_are_told_so(monkeypatch: pytest.MonkeyPatch) -
         assert answers == [0]
 
 
-def test_another_called_title_is_refused(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_rejects_wrong_called_ae_title(receiver: DicomReceiver) -> None:
     assert send(receiver.port, ct(), title="OTHER") == []
 
 
-def test_only_named_senders_may_send_where_any_are_named() -> None:
+def test_dicom_receiver_enforces_caller_allowlist() -> None:
     with DicomReceiver(KEPT, port=0, callers=["CT01"]) as receiver:
         assert send(receiver.port, ct(), caller="CT02") == []
         assert send(receiver.port, ct(), caller="CT01") == [0]
 
 
-def test_a_port_in_use_is_one_clear_error(receiver: DicomReceiver) -> None:
+def test_dicom_receiver_raises_on_busy_or_invalid_port(receiver: DicomReceiver) -> None:
     with pytest.raises(UsageError, match="E603"):
         DicomReceiver(KEPT, port=receiver.port)
     with pytest.raises(UsageError, match="E603"):
@@ -299,24 +305,26 @@ def test_a_port_in_use_is_one_clear_error(receiver: DicomReceiver) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.1", "example.org"])
-def test_it_opens_to_the_network_for_named_senders_only(host: str) -> None:
+def test_dicom_receiver_requires_caller_allowlist_on_non_loopback_host(host: str) -> None:
     with pytest.raises(UsageError, match="E615"):
         DicomReceiver(KEPT, port=0, host=host)
 
 
-def test_without_pynetdicom_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dicom_receiver_without_pynetdicom_raises_with_install_hint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(__import__("sys").modules, "pynetdicom", None)
     with pytest.raises(UsageError, match=r"E614.*pip install .*pynetdicom"):
         DicomReceiver(KEPT, port=0)
 
 
-def test_a_folder_that_cannot_be_written_is_one_clear_error(tmp_path: Path) -> None:
+def test_check_writable_raises_on_unwritable_folder(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(DataError, match="E30"):
         check_writable(tmp_path / "file" / "in")
 
 
-def test_it_ends_while_somebody_is_connected_and_gives_the_port_back() -> None:
+def test_dicom_receiver_close_frees_port_despite_open_connection() -> None:
     receiver = DicomReceiver(KEPT, port=0)
     entity = pynetdicom.AE(ae_title="CT99")
     entity.add_requested_context(CT_IMAGE)
@@ -329,7 +337,7 @@ def test_it_ends_while_somebody_is_connected_and_gives_the_port_back() -> None:
     link.abort()
 
 
-def test_nothing_that_was_sent_reaches_a_log(
+def test_dicom_receiver_does_not_print_received_header_values(
     receiver: DicomReceiver, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with caplog.at_level(logging.DEBUG):
@@ -344,6 +352,6 @@ def test_nothing_that_was_sent_reaches_a_log(
     assert SECRET not in "".join(capfd.readouterr())
 
 
-def test_the_limits_leave_room_for_every_slice_and_for_enhanced_ct() -> None:
+def test_dicom_receiver_size_limits_allow_large_slices_and_enhanced_ct() -> None:
     assert receive.LARGE_OBJECT_BYTES > 2 * 2048 * 2048
     assert receive.MAX_OBJECT_BYTES > 2000 * 2 * 512 * 512

@@ -60,7 +60,7 @@ def desk(tmp_path: Path) -> Desk:
     return Desk(tmp_path)
 
 
-def test_a_file_is_taken_when_two_looks_found_it_the_same(desk: Desk) -> None:
+def test_watcher_ingests_file_once_unchanged_for_two_polls(desk: Desk) -> None:
     drop(desk.folder, "a.dcm", image())
     assert desk.look() == 0
     assert desk.watch.waiting == 1
@@ -69,7 +69,7 @@ def test_a_file_is_taken_when_two_looks_found_it_the_same(desk: Desk) -> None:
     assert desk.found.images == 1
 
 
-def test_a_growing_file_is_left_alone_until_it_stands(desk: Desk) -> None:
+def test_watcher_waits_until_file_stops_growing(desk: Desk) -> None:
     whole = encode(image())
     for share in range(1, 6):
         (desk.folder / "a.dcm").write_bytes(whole[: len(whole) * share // 5])
@@ -78,7 +78,7 @@ def test_a_growing_file_is_left_alone_until_it_stands(desk: Desk) -> None:
     assert desk.found.refused == {}
 
 
-def test_a_file_that_stalled_half_way_is_refused_and_counted_right_when_it_is_whole(
+def test_watcher_rejects_truncated_file_and_ingests_it_once_complete(
     desk: Desk,
 ) -> None:
     drop(desk.folder, "a.dcm", image(), -50)
@@ -89,7 +89,9 @@ def test_a_file_that_stalled_half_way_is_refused_and_counted_right_when_it_is_wh
     assert (desk.found.images, desk.found.refused) == (1, {})
 
 
-def test_unfinished_hidden_and_linked_names_are_left_alone(desk: Desk, tmp_path: Path) -> None:
+def test_watcher_ignores_temporary_files_hidden_files_and_symlinks(
+    desk: Desk, tmp_path: Path
+) -> None:
     for number, name in enumerate((".a.dcm", "b.dcm.part", "c.tmp", "d.filepart", ".hidden/e.dcm")):
         drop(desk.folder, name, image(number))
     outside = drop(tmp_path / "outside", "f.dcm", image(9))
@@ -103,7 +105,7 @@ def test_unfinished_hidden_and_linked_names_are_left_alone(desk: Desk, tmp_path:
     assert desk.look(2) == 1
 
 
-def test_subfolders_are_followed_as_they_come_and_go(desk: Desk) -> None:
+def test_watcher_tracks_created_and_deleted_subfolders(desk: Desk) -> None:
     for number in range(4):
         drop(desk.folder / "a" / str(number), "x.dcm", image(number))
         desk.look(4)
@@ -115,7 +117,7 @@ def test_subfolders_are_followed_as_they_come_and_go(desk: Desk) -> None:
     assert desk.found.images == 5
 
 
-def test_a_renamed_file_is_no_news_and_a_copy_counts_as_again(desk: Desk) -> None:
+def test_watcher_ignores_renamed_file_and_counts_copy_as_duplicate(desk: Desk) -> None:
     drop(desk.folder, "a.dcm", image())
     drop(desk.folder, "broken.dcm", image(), 300)
     desk.look(3)
@@ -127,7 +129,7 @@ def test_a_renamed_file_is_no_news_and_a_copy_counts_as_again(desk: Desk) -> Non
     assert (desk.found.images, desk.found.again, desk.found.refused) == (1, 1, {"E311": 1})
 
 
-def test_a_file_replaced_by_another_image_counts_as_that_image(desk: Desk) -> None:
+def test_watcher_ingests_new_image_that_replaces_existing_file(desk: Desk) -> None:
     for number in range(5):
         new = drop(desk.folder, "new.part", image(number))
         new.replace(desk.folder / "a.dcm")
@@ -135,7 +137,7 @@ def test_a_file_replaced_by_another_image_counts_as_that_image(desk: Desk) -> No
     assert desk.found.images == 5
 
 
-def test_touching_a_file_changes_no_count(desk: Desk) -> None:
+def test_watcher_does_not_recount_touched_file(desk: Desk) -> None:
     path = drop(desk.folder, "a.dcm", image())
     desk.look(3)
     path.write_bytes(path.read_bytes())
@@ -144,7 +146,7 @@ def test_touching_a_file_changes_no_count(desk: Desk) -> None:
     assert (desk.found.images, desk.found.again) == (1, 0)
 
 
-def test_a_file_in_a_folder_that_looks_unchanged_is_found_by_the_sweep(desk: Desk) -> None:
+def test_watcher_full_rescan_finds_file_when_folder_mtime_is_unchanged(desk: Desk) -> None:
     drop(desk.folder, "a.dcm", image(1))
     desk.look(10)
     about = desk.folder.stat()
@@ -153,7 +155,7 @@ def test_a_file_in_a_folder_that_looks_unchanged_is_found_by_the_sweep(desk: Des
     assert desk.look(40) == 1
 
 
-def test_a_folder_that_rests_is_not_listed_again(
+def test_watcher_does_not_rescan_unchanged_folders_on_every_poll(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(20):
@@ -166,14 +168,14 @@ def test_a_folder_that_rests_is_not_listed_again(
     assert listed == []
 
 
-def test_file_times_in_the_future_or_the_past_make_no_difference(desk: Desk) -> None:
+def test_watcher_ingests_files_with_past_or_future_mtime(desk: Desk) -> None:
     for number, year in enumerate((-30, -1, 1, 30)):
         path = drop(desk.folder, f"{number}.dcm", image(number))
         os.utime(path, (time.time() + year * 3e7,) * 2)
     assert desk.look(2) == 4
 
 
-def test_a_restart_counts_nothing_twice_and_goes_on(desk: Desk) -> None:
+def test_watcher_resumes_after_restart_without_double_counting(desk: Desk) -> None:
     for number in range(4):
         drop(desk.folder, f"{number}.dcm", image(number))
     drop(desk.folder, "broken.dcm", image(8), -1)
@@ -189,7 +191,7 @@ def test_a_restart_counts_nothing_twice_and_goes_on(desk: Desk) -> None:
     assert desk.found.images == 5
 
 
-def test_more_files_than_are_waited_for_at_once_all_come(
+def test_watcher_ingests_all_files_when_backlog_exceeds_pending_limit(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pftl.scanner.monitor.watch.MAX_PENDING_FILES", 7)
@@ -204,7 +206,7 @@ def test_more_files_than_are_waited_for_at_once_all_come(
 
 
 @unprivileged
-def test_a_file_without_permission_is_named_by_code_and_taken_when_it_may_be(desk: Desk) -> None:
+def test_watcher_rejects_unreadable_file_and_ingests_it_once_readable(desk: Desk) -> None:
     path = drop(desk.folder, "a.dcm", image())
     path.chmod(0)
     desk.look(4)
@@ -215,7 +217,7 @@ def test_a_file_without_permission_is_named_by_code_and_taken_when_it_may_be(des
 
 
 @unprivileged
-def test_a_folder_without_permission_is_counted_once(desk: Desk) -> None:
+def test_watcher_counts_unreadable_folder_as_one_error(desk: Desk) -> None:
     drop(desk.folder / "shut", "a.dcm", image())
     (desk.folder / "shut").chmod(0)
     desk.look(5)
@@ -225,7 +227,7 @@ def test_a_folder_without_permission_is_counted_once(desk: Desk) -> None:
     assert desk.found.images == 1
 
 
-def test_a_disk_that_fails_while_a_file_is_read_is_a_code(
+def test_watcher_records_io_error_as_rejected_file(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drop(desk.folder, "a.dcm", image())
@@ -239,7 +241,7 @@ def test_a_disk_that_fails_while_a_file_is_read_is_a_code(
     assert desk.found.refused == {"E307": 1}
 
 
-def test_the_watched_folder_may_vanish_and_come_back(desk: Desk) -> None:
+def test_watcher_survives_deletion_and_recreation_of_folder(desk: Desk) -> None:
     drop(desk.folder, "a.dcm", image(1))
     desk.look(3)
     shutil.rmtree(desk.folder)
@@ -249,7 +251,7 @@ def test_the_watched_folder_may_vanish_and_come_back(desk: Desk) -> None:
     assert desk.found.images == 2
 
 
-def test_a_folder_that_is_not_there_or_not_one_is_one_clear_error(tmp_path: Path) -> None:
+def test_watcher_rejects_invalid_input_folder_and_output_inside_input(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for name in ("nowhere", "file"):
         with pytest.raises(DataError, match="E301"):
@@ -263,7 +265,7 @@ def test_a_folder_that_is_not_there_or_not_one_is_one_clear_error(tmp_path: Path
 # ---------------------------------------------------------------------- the loop
 
 
-def test_once_takes_everything_that_is_there_and_tells_it(tmp_path: Path) -> None:
+def test_watch_once_ingests_existing_files_and_prints_totals(tmp_path: Path) -> None:
     for number in range(5):
         drop(tmp_path / "in", f"{SECRET}{number}.dcm", image(number, z=2.0 * number))
     save(report([event()], study=2), tmp_path / "in")
@@ -283,7 +285,7 @@ def test_once_takes_everything_that_is_there_and_tells_it(tmp_path: Path) -> Non
     assert not any(SECRET in line or str(tmp_path) in line for line in said)
 
 
-def test_the_loop_ends_when_it_is_told_to(tmp_path: Path) -> None:
+def test_watcher_exits_and_releases_lock_on_stop_event(tmp_path: Path) -> None:
     drop(tmp_path / "in", "a.dcm", image())
     stop = threading.Event()
     said: list[str] = []
@@ -325,7 +327,9 @@ def watching(tmp_path: Path) -> subprocess.Popen[str]:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow_after_first
-def test_a_signal_ends_it_cleanly_with_the_totals(tmp_path: Path, number: int) -> None:
+def test_watcher_exits_cleanly_and_prints_totals_on_sigint_or_sigterm(
+    tmp_path: Path, number: int
+) -> None:
     drop(tmp_path / "in", "a.dcm", image())
     process = watching(tmp_path)
     while not (tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").exists():
@@ -343,7 +347,7 @@ def test_a_signal_ends_it_cleanly_with_the_totals(tmp_path: Path, number: int) -
 @pytest.mark.parametrize(
     "moments", [[0.15], pytest.param([0.05, 0.15, 0.3], marks=pytest.mark.slow)]
 )
-def test_killed_at_any_moment_it_counts_each_file_once(
+def test_watcher_counts_each_file_once_after_sigkill_and_restart(
     tmp_path: Path, moments: list[float]
 ) -> None:
     for number in range(300):
@@ -408,7 +412,7 @@ for n in range(int(sys.argv[2])):
 
 @pytest.mark.parametrize("count", [200, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.slow
-def test_files_dropped_by_another_process_are_each_counted_once(
+def test_watcher_counts_concurrently_written_files_exactly_once(
     count: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     desk = Desk(tmp_path)

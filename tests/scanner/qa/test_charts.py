@@ -47,7 +47,7 @@ def still(_):
     ("threshold", "share"),
     [(5.0, 0.18), (6.0, 0.08), pytest.param(7.0, 0.03, marks=pytest.mark.slow)],
 )
-def test_cusum_alarms_falsely_as_often_as_published(threshold, share):
+def test_cusum_false_alarm_rate_matches_documented_value(threshold, share):
     days = first_alarms(replace(POLICY, threshold=threshold), still, 0.0, 100, 500, "HU")
     assert np.isfinite(days).mean() == pytest.approx(share, abs=0.05)
 
@@ -64,11 +64,11 @@ def test_cusum_alarms_falsely_as_often_as_published(threshold, share):
     ],
     ids=["0.1 HU/d", "0.25 HU/d", "0.5 HU/d", "1 HU/d", "1 HU", "2 HU"],
 )
-def test_cusum_finds_a_drift_or_step_after_the_published_days(change, delay):
+def test_cusum_detects_hu_drift_or_step_with_documented_delay(change, delay):
     assert abs(np.median(first_alarms(POLICY, change, 0.0, 60, 201, "HU")) - delay) <= 1
 
 
-def test_ewma_alarms_falsely_as_often_as_published():
+def test_ewma_false_alarm_rate_matches_documented_value():
     days = first_alarms(POLICY, still, 0.0, 100, 500, "noise")
     assert np.isfinite(days).mean() == pytest.approx(0.07, abs=0.04)
 
@@ -76,13 +76,13 @@ def test_ewma_alarms_falsely_as_often_as_published():
 @pytest.mark.parametrize(
     ("output", "delay", "near"), [(0.95, 20, 4), (0.90, 5, 1), (0.80, 2, 1), (0.50, 1, 0)]
 )
-def test_ewma_finds_less_output_after_the_published_days(output, delay, near):
+def test_ewma_detects_tube_output_loss_with_documented_delay(output, delay, near):
     days = first_alarms(POLICY, still, -0.5 * math.log(output), 300, 201, "noise")
     assert abs(np.median(days) - delay) <= near
 
 
 @pytest.mark.parametrize(("rate", "delay"), [(0.1, 45), (0.25, 19), (0.5, 10), (1.0, 5)])
-def test_the_limit_of_a_day_finds_a_drift_much_later(rate, delay):
+def test_fixed_daily_qa_limit_detects_hu_drift_with_expected_delay(rate, delay):
     generator = make_generator(2, "limit", rate)
     days = [
         next(
@@ -97,11 +97,11 @@ def test_the_limit_of_a_day_finds_a_drift_much_later(rate, delay):
     assert abs(np.median(days) - delay) <= 2
 
 
-def test_the_limit_of_the_ewma_is_four_per_cent():
+def test_ewma_control_limit_is_about_4_percent():
     assert POLICY.ewma_limit == pytest.approx(0.039, abs=0.001)
 
 
-def test_a_repeat_phantom_clears_a_false_alarm_and_confirms_a_true_one():
+def test_repeat_phantom_scan_clears_false_alarm_and_confirms_true_alarm():
     policy, near = QaPolicy(), ControlCharts(cusum_up=5.8)
     off = replace(SOUND, mean=1.0)
     assert judge_phantom(off, BASE, near, policy).status == "warn"
@@ -119,7 +119,7 @@ def test_a_repeat_phantom_clears_a_false_alarm_and_confirms_a_true_one():
     ], "a limit is named once"
 
 
-def test_a_baseline_is_learnt_before_the_charts_begin_and_not_from_failing_days():
+def test_qa_baseline_uses_first_passing_scans_and_excludes_failures():
     policy, baseline, charts = QaPolicy(), PhantomBaseline(), ControlCharts()
     for number in range(30):
         reading = replace(SOUND, mean=40.0 if number == 3 else 0.5)
@@ -145,14 +145,14 @@ def test_a_baseline_is_learnt_before_the_charts_begin_and_not_from_failing_days(
         ({}, "pass"),
     ],
 )
-def test_limits_of_a_day(change, expected):
+def test_phantom_reading_outside_daily_limits_warns_or_fails(change, expected):
     assert (
         judge_phantom(replace(SOUND, **change), BASE, ControlCharts(), QaPolicy()).status
         == expected
     )
 
 
-def test_a_phantom_is_stale_after_two_device_days():
+def test_phantom_scan_is_overdue_after_two_days():
     limits = QaLimits()
     assert not qa.is_phantom_overdue(100.0, 100.0 + 2 * 60, 60.0, limits)
     assert qa.is_phantom_overdue(100.0, 100.0 + 2 * 60 + 1, 60.0, limits)
@@ -215,9 +215,7 @@ def ewma_run_length(width, weight, shift, states=401):
         (5, 2, 4.01),
     ],
 )
-def test_the_oracle_of_the_cusum_gives_the_run_lengths_of_the_literature(
-    threshold, shift, published
-):
+def test_reference_cusum_run_lengths_match_literature(threshold, shift, published):
     assert cusum_run_length(threshold, 0.5, shift) == pytest.approx(published, rel=0.01)
 
 
@@ -226,16 +224,14 @@ def test_the_oracle_of_the_cusum_gives_the_run_lengths_of_the_literature(
     ("width", "weight", "shift", "published"),
     [(2.962, 0.2, 0, 500), (2.962, 0.2, 1, 10.5), (2.86, 0.2, 0, 370)],
 )
-def test_the_oracle_of_the_ewma_gives_the_run_lengths_of_the_literature(
-    width, weight, shift, published
-):
+def test_reference_ewma_run_lengths_match_literature(width, weight, shift, published):
     assert ewma_run_length(width, weight, shift) == pytest.approx(published, rel=0.02)
 
 
 @pytest.mark.parametrize(
     ("threshold", "hu"), [(4.0, 0.0), (6.0, 0.6), (6.0, 1.0), (6.0, 2.0), (5.0, -1.0)]
 )
-def test_charts_of_the_mean_run_as_long_as_theory_says(threshold, hu):
+def test_cusum_chart_average_run_length_matches_theory(threshold, hu):
     days = first_alarms(
         replace(POLICY, threshold=threshold), lambda _: hu, 0.0, 1500, 400 if hu else 120, "HU"
     )
@@ -244,7 +240,7 @@ def test_charts_of_the_mean_run_as_long_as_theory_says(threshold, hu):
 
 
 @pytest.mark.parametrize("output", [0.95, 0.90, 0.80, 0.50])
-def test_charts_of_the_noise_run_as_long_as_theory_says(output):
+def test_ewma_noise_chart_average_run_length_matches_theory(output):
     noise = -0.5 * math.log(output)
     days = first_alarms(POLICY, still, noise, 1500, 400, "noise")
     assert days.mean() == pytest.approx(
@@ -252,7 +248,7 @@ def test_charts_of_the_noise_run_as_long_as_theory_says(output):
     )
 
 
-def test_the_published_shares_of_false_alarms_follow_from_the_run_lengths():
+def test_documented_false_alarm_rates_match_theoretical_run_lengths():
     shares = [
         1 - math.exp(-100 / cusum_run_length(threshold, POLICY.slack, 0)) for threshold in (5, 6, 7)
     ]

@@ -46,7 +46,7 @@ def active(days=3):
     return log
 
 
-def test_only_the_steps_of_the_table_are_possible():
+def test_scanner_lifecycle_allows_only_listed_transitions():
     for now, then in itertools.product(LIFECYCLE_TRANSITIONS, LIFECYCLE_TRANSITIONS):
         log = DeviceLog.create("ct-01", 0.0)
         log.record("lifecycle", 0.0, "log", {"to": now, "reason": ""})
@@ -58,7 +58,7 @@ def test_only_the_steps_of_the_table_are_possible():
                 record_transition(log, 1.0, LifecycleTransition(then, "test"))
 
 
-def test_every_state_can_be_reached_and_all_but_retired_left():
+def test_all_lifecycle_states_are_reachable_and_only_retired_is_terminal():
     reached, border = {"commissioning"}, ["commissioning"]
     while border:
         fresh = LIFECYCLE_TRANSITIONS[border.pop()] - reached
@@ -70,7 +70,7 @@ def test_every_state_can_be_reached_and_all_but_retired_left():
     ]
 
 
-def test_quarantine_reaches_back_to_the_last_phantom_that_passed_and_ends_with_verification():
+def test_quarantine_window_spans_last_passing_scan_to_end_of_verification():
     log = active()
     phantom(log, 4.0, "warn")
     phantom(log, 5.0, "fail")
@@ -92,7 +92,7 @@ def test_quarantine_reaches_back_to_the_last_phantom_that_passed_and_ends_with_v
     assert [is_quarantined(log.state, t) for t in (3.0, 8.9, 9.0)] == [True, True, False]
 
 
-def test_a_phantom_that_fails_in_verification_begins_the_count_anew():
+def test_scanner_verification_requires_three_consecutive_passing_scans():
     log = active()
     for step in ("quarantined", "maintenance", "verifying"):
         record_transition(log, 4.0, LifecycleTransition(step, "test"))
@@ -105,7 +105,7 @@ def test_a_phantom_that_fails_in_verification_begins_the_count_anew():
     assert decide_transition(log.state, "fail", ("x",), POLICY).to == "quarantined"
 
 
-def test_after_a_new_tube_a_verified_device_learns_a_baseline_first():
+def test_verified_scanner_relearns_qa_baseline_after_tube_replacement():
     log = active()
     for step in ("quarantined", "maintenance"):
         record_transition(log, 4.0, LifecycleTransition(step, "test"))
@@ -132,7 +132,7 @@ def test_after_a_new_tube_a_verified_device_learns_a_baseline_first():
         ("baseline", "pass", 1.0),
     ],
 )
-def test_quality_follows_lifecycle_and_phantom(state, status, expected):
+def test_scanner_quality_score_depends_on_lifecycle_state_and_qa_status(state, status, expected):
     log = active()
     log.record("lifecycle", 4.0, "log", {"to": state, "reason": ""})
     phantom(log, 4.0, status)
@@ -140,7 +140,7 @@ def test_quality_follows_lifecycle_and_phantom(state, status, expected):
     assert compute_device_quality(log.state, stale=True) <= 0.5
 
 
-def test_who_just_rejoined_is_half_trusted_until_the_next_phantom():
+def test_reactivated_scanner_has_half_quality_score_until_next_phantom_scan():
     log = active()
     for step in ("quarantined", "maintenance", "verifying", "active"):
         record_transition(log, 4.0, LifecycleTransition(step, "test"))
@@ -149,7 +149,7 @@ def test_who_just_rejoined_is_half_trusted_until_the_next_phantom():
     assert compute_device_quality(log.state) == 1.0
 
 
-def test_services_are_recorded_in_order_and_only_known_ones():
+def test_record_maintenance_keeps_order_and_rejects_unknown_kind():
     log = active()
     for number, kind in enumerate(SERVICE_KINDS):
         record_maintenance(log, 4.0 + number, kind, by="service")
@@ -158,7 +158,7 @@ def test_services_are_recorded_in_order_and_only_known_ones():
         record_maintenance(log, 9.0, "exorcism")
 
 
-def test_health_is_missing_before_it_is_known_and_falls_to_zero_at_the_limits():
+def test_scanner_health_is_none_without_data_and_zero_at_qa_limits():
     log = DeviceLog.create("ct-01", 0.0)
     found = compute_health(log.state, 0.0, 1.0, POLICY)
     assert found["health.calibration"] is None
@@ -200,7 +200,7 @@ def reading(mean=0.0, sd=5.7):
     )
 
 
-def test_phantoms_of_a_real_device_lead_it_through_its_life():
+def test_record_phantom_activates_scanner_then_quarantines_on_failure():
     log = DeviceLog.create("ct-09", 0.0, source="log")
     for day in range(25):
         qa_update.record_phantom(log, reading(), day * SECONDS_PER_DAY, POLICY)
@@ -216,7 +216,7 @@ def test_phantoms_of_a_real_device_lead_it_through_its_life():
     assert log.state.quarantine[0]["since"] == 24 * SECONDS_PER_DAY
 
 
-def test_an_alarm_without_a_second_phantom_is_a_warning_and_with_one_it_is_decided():
+def test_control_chart_alarm_stays_warning_unless_repeat_scan_resolves_it():
     for again, expected in (
         (None, "warn"),
         (reading, "active"),
@@ -234,7 +234,7 @@ def test_an_alarm_without_a_second_phantom_is_a_warning_and_with_one_it_is_decid
         assert log.state.lifecycle == expected
 
 
-def test_staleness_is_recorded_once_and_only_of_trusted_devices():
+def test_overdue_phantom_scan_is_logged_once_and_sets_warning():
     log = active()
     log.record("observed", 3.0, "qa", {"values": {"sync.last_qa": 3.0}})
     assert not qa_update.record_overdue_phantom(log, 4.0, 1.0, POLICY)
@@ -245,7 +245,7 @@ def test_staleness_is_recorded_once_and_only_of_trusted_devices():
     assert (log.state.lifecycle, log.state.get("qa.status")) == ("warn", "stale")
 
 
-def test_a_load_needs_a_week_and_a_known_beginning():
+def test_daily_tube_wear_estimate_requires_install_date_and_week_of_data():
     log = active()
     assert compute_daily_tube_damage(log.state, 9e9, SECONDS_PER_DAY) == 0
     log.record("observed", 0.0, "log", {"values": {"tube.installed": 0.0}})
@@ -256,7 +256,7 @@ def test_a_load_needs_a_week_and_a_known_beginning():
     ) == pytest.approx(log.state.get("tube.damage") / 10)
 
 
-def test_peers_learn_four_things_and_no_others():
+def test_scanner_status_shared_with_peers_has_only_four_allowed_fields():
     log = active()
     log.record(
         "observed",

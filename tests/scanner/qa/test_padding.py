@@ -40,7 +40,7 @@ def outside_circle(side: int, radius: float, shift: float = 0) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("value", "marked"), PADDINGS)
-def test_a_phantom_is_measured_without_the_padding(
+def test_phantom_measurement_ignores_pixel_padding(
     tmp_path: Path, value: int, marked: bool
 ) -> None:
     drawing = Drawing(128, 320).water()

@@ -33,7 +33,7 @@ SCENES: dict[str, Draw] = {
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_water_measures_the_same_whatever_touches_it(scene: str) -> None:
+def test_water_phantom_measurement_is_unaffected_by_adjacent_objects(scene: str) -> None:
     drawing = SCENES[scene](Drawing(224, 330, (-22, -15)))
     found = analyse_phantom_image(drawing.scan(offset=3), drawing.pixel_mm)
     values = found["values"]
@@ -50,7 +50,7 @@ def test_water_measures_the_same_whatever_touches_it(scene: str) -> None:
 @pytest.mark.parametrize(
     ("fov", "centre", "air"), [(250, 0, True), (220, 25, True), (180, 0, False), (130, 0, False)]
 )
-def test_padding_is_no_air_and_no_rim(
+def test_phantom_analysis_does_not_mistake_padding_for_air_or_phantom_edge(
     fov: int, centre: int, air: bool, padding: int | None
 ) -> None:
     drawing = Drawing(128, fov, (0, centre)).water()
@@ -64,7 +64,7 @@ def test_padding_is_no_air_and_no_rim(
         assert math.isnan(values["mtf50"])
 
 
-def test_the_noise_of_a_sharp_kernel_is_neither_padding_nor_an_insert() -> None:
+def test_phantom_analysis_does_not_mistake_heavy_noise_for_padding_or_inserts() -> None:
     drawing = Drawing().couch().water()
     found = analyse_phantom_image(drawing.scan(noise=60, padding=-1024), drawing.pixel_mm)
     assert (found["kind"], found["make"]) == (UNIFORM, "")
@@ -85,7 +85,7 @@ FAULTS: dict[str, Callable[[Drawing], object]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_faulty_scanner_does_not_escape_as_another_phantom(fault: str) -> None:
+def test_water_phantom_with_scanner_artefacts_is_recognised_and_exceeds_limits(fault: str) -> None:
     drawing = Drawing().water()
     drawing.hu += FAULTS[fault](drawing)
     found = analyse_phantom_image(drawing.scan(), drawing.pixel_mm)
@@ -98,7 +98,7 @@ def test_a_faulty_scanner_does_not_escape_as_another_phantom(fault: str) -> None
     ("roll", "mirror", "offset", "fov"), [(0, 1, 0, 280), (7, -1, 30, 280), (183, 1, -10, 185)]
 )
 @pytest.mark.parametrize("model", ["504", "604", "acr"])
-def test_inserts_are_named_and_measured(
+def test_catphan_and_acr_inserts_are_identified_and_measured(
     model: str, roll: int, mirror: int, offset: int, fov: int
 ) -> None:
     drawing = Drawing(256, fov, (6, -9)).couch(99)
@@ -124,7 +124,7 @@ OTHERS: dict[str, Draw] = {
 
 
 @pytest.mark.parametrize("what", OTHERS)
-def test_other_test_objects_are_not_water(what: str) -> None:
+def test_phantom_analysis_does_not_classify_other_objects_as_water_phantom(what: str) -> None:
     drawing = OTHERS[what](Drawing(128))
     assert analyse_phantom_image(drawing.scan(), drawing.pixel_mm)["kind"] == OTHER
 
@@ -139,7 +139,7 @@ def test_other_test_objects_are_not_water(what: str) -> None:
         lambda d: d,
     ],
 )
-def test_what_is_not_round_or_too_small_is_refused(draw: Draw) -> None:
+def test_phantom_analysis_rejects_non_circular_or_small_objects(draw: Draw) -> None:
     with pytest.raises(DataError, match="E338"):
         analyse_phantom_image(draw(Drawing(128)).scan(), 250 / 128)
 
@@ -149,7 +149,7 @@ def find_phantoms(folder: Path) -> dict[str, str]:
     return {title.split(", ")[-1]: results[0].status for title, results in checks.items()}
 
 
-def test_a_uniformity_module_is_known_by_its_housing_or_by_its_study(tmp_path: Path) -> None:
+def test_phantom_uniformity_module_is_identified_by_housing_or_other_slices(tmp_path: Path) -> None:
     Drawing().catphan(12).write(tmp_path / "alone" / "1.dcm")
     assert find_phantoms(tmp_path / "alone") == {"CatPhan CTP486": "pass"}
     slices = [Drawing().ctp404(), Drawing().catphan(12, 12), Drawing().catphan(50)]
@@ -163,7 +163,7 @@ def test_a_uniformity_module_is_known_by_its_housing_or_by_its_study(tmp_path: P
     assert find_phantoms(tmp_path / "acr") == {ACR_MODULE_1: "pass", "ACR module 3": "pass"}
 
 
-def test_kernels_of_unknown_name_do_not_share_a_chart(tmp_path: Path) -> None:
+def test_unknown_reconstruction_kernels_get_separate_control_charts(tmp_path: Path) -> None:
     for number, kernel in enumerate(("SMITH", "JONES"), 1):
         Drawing(96).water().write(tmp_path / f"{number}.dcm", number, ConvolutionKernel=kernel)
     titles = check_phantom_files([tmp_path]).checks
@@ -171,7 +171,7 @@ def test_kernels_of_unknown_name_do_not_share_a_chart(tmp_path: Path) -> None:
     assert "SMITH" not in str(titles)
 
 
-def test_a_watched_catphan_is_measured_and_leaves_the_scanner_as_it_was(tmp_path: Path) -> None:
+def test_watcher_measures_catphan_inserts_without_changing_lifecycle_state(tmp_path: Path) -> None:
     Drawing().ctp404().write(tmp_path / "in" / "1.dcm", offset=30)
     Drawing().catphan(50).write(tmp_path / "in" / "2.dcm", 2)
     out = tmp_path / "out"
@@ -184,7 +184,7 @@ def test_a_watched_catphan_is_measured_and_leaves_the_scanner_as_it_was(tmp_path
     assert has_parts(history, "not judged: 1", "module")
 
 
-def test_commands_judge_by_the_limits_of_the_site_and_name_unused_ones(tmp_path: Path) -> None:
+def test_qa_commands_apply_site_limits_and_warn_about_unused_entries(tmp_path: Path) -> None:
     Drawing(96).water().write(tmp_path / "in" / "1.dcm", offset=8)
     limits = tmp_path / "limits.yaml"
     limits.write_text("scanners: {siemens-1: {limits: {mean_hu: 10}}, ct: {limits: {mean_hu: 1}}}")

@@ -54,7 +54,7 @@ def log() -> DeviceLog:
     return log
 
 
-def test_each_protocol_has_its_baseline_and_the_scanner_keeps_that_of_one(log: DeviceLog) -> None:
+def test_qa_keeps_baseline_per_protocol_and_tracks_one_primary_protocol(log: DeviceLog) -> None:
     noise = [chart.get("qa.baseline.sd") for chart in log.state.protocols.values()]
     assert noise == pytest.approx([4, 8])
     assert (log.state.get("qa.protocol"), log.state.get("qa.last.sd")) == (A.label, 4)
@@ -63,7 +63,9 @@ def test_each_protocol_has_its_baseline_and_the_scanner_keeps_that_of_one(log: D
     assert (log.state.get("qa.protocol"), log.state.get("qa.last.sd")) == (B.label, 8)
 
 
-def test_a_failure_names_its_protocol_and_reaches_back_to_its_last_pass(log: DeviceLog) -> None:
+def test_qa_failure_names_protocol_and_backdates_quarantine_to_its_last_pass(
+    log: DeviceLog,
+) -> None:
     scan(log, A, 9)
     data = scan(log, B, 9, sd=8, mean=15)  # of the same second as the other
     assert (data["protocol"], data["limits"]["mean_hu"]) == (B.label, 5)
@@ -75,7 +77,9 @@ def test_a_failure_names_its_protocol_and_reaches_back_to_its_last_pass(log: Dev
 
 
 @pytest.mark.parametrize("service", ["water_cal", "tube_replace"])
-def test_only_the_protocol_that_failed_ends_its_quarantine(log: DeviceLog, service: str) -> None:
+def test_quarantine_ends_only_when_failed_protocol_passes_again(
+    log: DeviceLog, service: str
+) -> None:
     scan(log, B, 4, sd=8, mean=15)
     scan(log, A, 4.1)
     assert (log.state.lifecycle, log.state.get("qa.status")) == ("quarantined", "fail")
@@ -91,7 +95,7 @@ def test_only_the_protocol_that_failed_ends_its_quarantine(log: DeviceLog, servi
     assert log.state.quarantine[0]["until"] == 12 * DAY
 
 
-def test_a_new_baseline_gives_up_a_protocol_that_is_no_longer_scanned(log: DeviceLog) -> None:
+def test_qa_baseline_reset_drops_failed_protocol_that_is_no_longer_scanned(log: DeviceLog) -> None:
     scan(log, B, 4, sd=8, mean=15)
     serve(log, 5, "baseline")
     for day in range(6, 9):
@@ -100,7 +104,9 @@ def test_a_new_baseline_gives_up_a_protocol_that_is_no_longer_scanned(log: Devic
 
 
 @pytest.mark.parametrize(("repeat", "state"), [(0, "active"), (4, "quarantined")])
-def test_only_the_same_protocol_decides_an_alarm(log: DeviceLog, repeat: int, state: str) -> None:
+def test_qa_alarm_is_resolved_only_by_repeat_scan_of_same_protocol(
+    log: DeviceLog, repeat: int, state: str
+) -> None:
     scan(log, B, 4.1, sd=8, mean=4)
     scan(log, A, 4.2)
     assert (log.state.lifecycle, log.state.get("qa.reason")) == (
@@ -111,7 +117,7 @@ def test_only_the_same_protocol_decides_an_alarm(log: DeviceLog, repeat: int, st
     assert log.state.lifecycle == state
 
 
-def test_the_warning_of_a_protocol_that_was_scanned_once_lapses(log: DeviceLog) -> None:
+def test_qa_warning_expires_when_its_protocol_is_not_scanned_again(log: DeviceLog) -> None:
     scan(log, BONE, 4, ring=3)
     scan(log, A, 5)
     assert log.state.lifecycle == "warn"
@@ -119,13 +125,15 @@ def test_the_warning_of_a_protocol_that_was_scanned_once_lapses(log: DeviceLog) 
     assert log.state.lifecycle == "active"
 
 
-def test_a_larger_phantom_has_its_own_chart_and_noise_is_no_ring(log: DeviceLog) -> None:
+def test_larger_phantom_gets_own_control_chart_and_no_false_ring_warning(log: DeviceLog) -> None:
     assert scan(log, replace(A, diameter_cm=22), 4)["protocol"] == A.label
     scan(log, replace(A, diameter_cm=32), 5, sd=25, ring=1.6)
     assert (len(log.state.protocols), log.state.get("qa.status")) == (3, "pass")
 
 
-def test_inserts_warn_by_published_ranges_and_fail_by_those_of_the_site(log: DeviceLog) -> None:
+def test_phantom_inserts_warn_outside_default_range_and_fail_outside_site_range(
+    log: DeviceLog,
+) -> None:
     assert scan(log, replace(MODULE, kvp=80), 4, teflon=1100)["ranges"] == {}
     scan(log, MODULE, 4, teflon=1100)
     assert log.state.lifecycle == "warn"
@@ -135,7 +143,7 @@ def test_inserts_warn_by_published_ranges_and_fail_by_those_of_the_site(log: Dev
     assert log.state.get("sync.last_qa") == 3.01 * DAY
 
 
-def test_the_most_particular_limit_wins_value_by_value(log: DeviceLog, tmp_path: Path) -> None:
+def test_most_specific_qa_limit_takes_precedence_per_field(log: DeviceLog, tmp_path: Path) -> None:
     (tmp_path / "limits.yaml").write_text("""
 scanners:
   ge-2: {limits: {mean_hu: 99}}
@@ -169,7 +177,9 @@ limits: {mean_hu: 4, unif_hu: 2}
         ("inserts: {teflon: [2, 1]}", re.escape("must be [lowest, highest]")),
     ],
 )
-def test_a_wrong_file_of_limits_says_where_and_why(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_qa_limits_file_raises_with_location_and_reason(
+    tmp_path: Path, text: str, message: str
+) -> None:
     (tmp_path / "limits.yaml").write_text(text)
     with pytest.raises(ScenarioError, match=message):
         load_limits(tmp_path / "limits.yaml")

@@ -46,7 +46,7 @@ print(json.dumps({name.lower(): roi.pixel_value for name, roi in rois.items()}))
 
 @pytest.mark.parametrize(("roll", "centre"), [(0, (0, 0)), (2, (8, -11))])
 @pytest.mark.parametrize("model", ["504", "604", "acr"])
-def test_values_agree_with_pylinac(
+def test_phantom_hu_measurements_match_pylinac(
     tmp_path: Path, model: str, roll: int, centre: tuple[int, int]
 ) -> None:
     for number in range(48):

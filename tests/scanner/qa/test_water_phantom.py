@@ -59,7 +59,7 @@ def status(reading):
     return judge_phantom(reading, KNOWN, ControlCharts(), POLICY).status
 
 
-def test_without_fault_water_is_zero_and_noise_is_what_the_model_says():
+def test_fault_free_water_phantom_measures_zero_hu_and_predicted_noise():
     mean, scatter = summarize_phantoms()
     assert abs(mean.mean) < 0.3
     assert mean.sd == pytest.approx(predict_phantom_noise(DAILY), rel=0.04)
@@ -70,7 +70,7 @@ def test_without_fault_water_is_zero_and_noise_is_what_the_model_says():
     assert status(mean) == "pass"
 
 
-def test_an_offset_moves_water_and_air_and_fails():
+def test_hu_offset_shifts_water_and_air_and_fails_qa():
     mean, _ = summarize_phantoms(HardwareCondition(offset=8))
     assert abs(mean.mean - 8) < 0.3
     assert mean.sd == pytest.approx(summarize_phantoms()[0].sd, rel=0.03)
@@ -78,13 +78,13 @@ def test_an_offset_moves_water_and_air_and_fails():
     assert status(mean) == "fail"
 
 
-def test_a_gain_error_moves_water_and_not_air():
+def test_gain_error_shifts_water_hu_but_not_air_hu():
     mean, _ = summarize_phantoms(HardwareCondition(gain=0.005))
     assert mean.mean == pytest.approx(5, abs=0.3)
     assert mean.air == pytest.approx(-1000, abs=0.3)
 
 
-def test_cupping_lowers_the_centre_by_its_depth_and_half_of_it_against_the_edge():
+def test_cupping_artefact_lowers_centre_hu_and_degrades_uniformity():
     mean, _ = summarize_phantoms(HardwareCondition(cupping=6))
     assert mean.mean == pytest.approx(-6, abs=0.3)
     assert 2.6 < mean.unif < 3.4
@@ -92,7 +92,7 @@ def test_cupping_lowers_the_centre_by_its_depth_and_half_of_it_against_the_edge(
 
 
 @pytest.mark.slow
-def test_rings_raise_the_noise_and_the_ring_index_and_leave_the_mean():
+def test_ring_artefacts_raise_noise_and_ring_index_but_not_mean_hu():
     strong, _ = summarize_phantoms(HardwareCondition(ring=6), FINE, images=10)
     assert strong.sd > 1.5 * summarize_phantoms()[0].sd
     assert abs(strong.mean) < 2
@@ -104,7 +104,7 @@ def test_rings_raise_the_noise_and_the_ring_index_and_leave_the_mean():
     )
 
 
-def test_a_fifth_less_output_passes_the_limit_of_a_day():
+def test_tube_output_loss_of_20_percent_passes_daily_qa_limit():
     mean, _ = summarize_phantoms(HardwareCondition(output=0.8))
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx(1.118, abs=0.03)
     assert status(mean) == "pass"
@@ -114,7 +114,7 @@ def test_a_fifth_less_output_passes_the_limit_of_a_day():
     ("condition", "protocol"),
     [(HardwareCondition(output=0.5), DAILY), (NO_FAULTS, PhantomProtocol(mas=100, size=256))],
 )
-def test_half_the_output_or_dose_fails_by_its_noise_alone(condition, protocol):
+def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
     mean, _ = summarize_phantoms(condition, protocol)
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx(1.414, abs=0.04)
     assert abs(mean.mean) < 0.3
@@ -125,7 +125,7 @@ def test_half_the_output_or_dose_fails_by_its_noise_alone(condition, protocol):
     ("kernel", "ratio", "frequency"),
     [("bone", 1.95, 0.492), ("soft", 0.65, 0.276), ("standard", 1.0, 0.350)],
 )
-def test_a_kernel_shows_in_noise_its_frequency_and_resolution(kernel, ratio, frequency):
+def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel, ratio, frequency):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(kernel=kernel), images=8)
     assert mean.sd / summarize_phantoms(protocol=FINE, images=8)[0].sd == pytest.approx(
         ratio, abs=0.04
@@ -139,7 +139,7 @@ def test_a_kernel_shows_in_noise_its_frequency_and_resolution(kernel, ratio, fre
 @pytest.mark.parametrize(
     ("thick", "sd"), [(1.5, 10.3), pytest.param(3.0, 7.42, marks=pytest.mark.slow)]
 )
-def test_thinner_slices_are_noisier_by_the_root(thick, sd):
+def test_phantom_noise_scales_with_inverse_square_root_of_slice_thickness(thick, sd):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(slice_mm=thick, size=256))
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx((5 / thick) ** 0.5, rel=0.03)
     assert mean.sd == pytest.approx(sd, rel=0.04)
@@ -153,7 +153,7 @@ def test_thinner_slices_are_noisier_by_the_root(thick, sd):
         pytest.param(140, 4.72, marks=pytest.mark.slow),
     ],
 )
-def test_the_tube_voltage_shows_in_the_noise(kvp, sd):
+def test_phantom_noise_varies_with_tube_voltage_as_predicted(kvp, sd):
     protocol = PhantomProtocol(kvp=kvp, size=256)
     mean, _ = summarize_phantoms(protocol=protocol)
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx(
@@ -163,7 +163,7 @@ def test_the_tube_voltage_shows_in_the_noise(kvp, sd):
 
 
 @pytest.mark.parametrize("size", [256, 512])
-def test_a_phantom_that_lies_off_centre_measures_the_same(size):
+def test_off_centre_phantom_gives_same_measurements(size):
     protocol = PhantomProtocol(size=size, fov_mm=260)
     image = scan_water_phantom(protocol, make_generator(6, "moved", size))[0].astype(float)
     moved = ndimage.shift(image, (4, -6), order=0, cval=-1000)
@@ -180,7 +180,7 @@ def test_a_phantom_that_lies_off_centre_measures_the_same(size):
     assert there.mtf50 == pytest.approx(here.mtf50, rel=0.05)
 
 
-def test_a_wall_of_acrylic_does_not_disturb_the_analysis():
+def test_water_phantom_measurement_is_unaffected_by_acrylic_wall():
     image = render_water_phantom(512, 0.5, 214.0)[0].double() + 1000
     inner = render_water_phantom(512, 0.5, 201.0)[0].double() + 1000
     walled = (image * 1.12 - inner * 0.12 - 1000).numpy()
@@ -190,7 +190,7 @@ def test_a_wall_of_acrylic_does_not_disturb_the_analysis():
 
 
 @pytest.mark.parametrize("what", ["air", "square", "bone", "flat", "stack", "hole"])
-def test_what_is_no_water_phantom_is_refused(what):
+def test_water_phantom_measurement_rejects_images_without_valid_phantom(what):
     image = np.full((128, 128), -1000.0)
     if what == "square":
         image[30:100, 20:110] = 0
@@ -222,7 +222,7 @@ CONDITIONS = {
     ],
 )
 @pytest.mark.slow_after_first
-def test_a_drawn_phantom_measures_like_a_scanned_one(kernel, condition):
+def test_sampled_phantom_readings_match_measurements_of_rendered_images(kernel, condition):
     protocol = PhantomProtocol(kernel=kernel)
     pixels, spread = averaged(
         [
@@ -255,7 +255,7 @@ def test_a_drawn_phantom_measures_like_a_scanned_one(kernel, condition):
     assert 0.4 < scatter.sd / spread.sd < 2.5
 
 
-def test_the_true_phantom_holds_no_frequency_beyond_the_grid_and_has_the_right_size():
+def test_rendered_water_phantom_has_correct_area_and_is_symmetric():
     image = render_water_phantom(256, 1.0, 200.0)[0].double()
     assert ((image + 1000).sum() / 1000).item() == pytest.approx(np.pi * 100**2, rel=1e-3)
     assert torch.allclose(image, image.T, atol=0.01)

@@ -17,7 +17,7 @@ from tests.data.hospital import draw_slice, make_slice, save
 from tests.scanner.monitor.test_phantoms import phantom
 
 
-def test_an_added_kernel_labels_and_chooses_series(tmp_path: Path) -> None:
+def test_user_defined_ct_kernel_is_used_for_labels_and_series_selection(tmp_path: Path) -> None:
     for study, kernel in enumerate(("BODY SHARP", "B30f", "B70f", "B70f", "Doe"), 1):
         for number in (1, 2, 3):
             hu = draw_slice(10 * study + number)
@@ -40,7 +40,7 @@ def test_an_added_kernel_labels_and_chooses_series(tmp_path: Path) -> None:
     assert len(by_name.list_samples({}, 0).samples) == 6
 
 
-def test_an_added_kernel_names_the_chart(tmp_path: Path) -> None:
+def test_user_defined_ct_kernel_appears_in_qa_protocol_name(tmp_path: Path) -> None:
     (file,) = phantom(tmp_path / "in", 0)
     data = dcmread(file)
     data.ConvolutionKernel = "BODY SHARP"

@@ -22,7 +22,7 @@ def without_meta(whole: bytes) -> bytes:
     return whole[whole.index(b"\x08\x00", whole.index(b"1.2.840.10008.1.2")) :]
 
 
-def test_everything_in_a_folder_is_read_or_counted_in_words(tmp_path: Path) -> None:
+def test_watcher_ingests_or_reports_every_file_of_messy_pacs_export(tmp_path: Path) -> None:
     folder = tmp_path / os.fsdecode(b"M\xfcnchen")
     drop(folder, os.fsdecode(b"\x93\x8c\x8b\x9e/\xff.dcm"), image(1))
     (folder / "no preamble").write_bytes(encode(image(2))[132:])
@@ -45,7 +45,7 @@ def test_everything_in_a_folder_is_read_or_counted_in_words(tmp_path: Path) -> N
         assert any(words in line for line in said)
 
 
-def test_an_error_that_nobody_foresaw_costs_one_file(
+def test_unexpected_parser_error_rejects_only_affected_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(headers, "parse_kernel", lambda *_: int(SECRET))
@@ -53,7 +53,7 @@ def test_an_error_that_nobody_foresaw_costs_one_file(
     assert [result.outcome for result in take(tmp_path / "out", files)] == ["E311", "report"]
 
 
-def test_a_deflated_bomb_is_refused(tmp_path: Path) -> None:
+def test_ingest_rejects_dicom_decompression_bomb(tmp_path: Path) -> None:
     meta = encode({}, DEFLATED).partition(DEFLATED.encode())
     (tmp_path / "a").write_bytes(meta[0] + meta[1] + zlib.compress(bytes(65 * 2**20), 1, -15))
     assert take(tmp_path / "out", [tmp_path / "a"])[0].outcome == "E323"
@@ -68,7 +68,7 @@ def group(**sequences: dict[str, object]) -> Dataset:
     return data
 
 
-def test_the_frames_of_an_enhanced_image_are_the_slices_of_a_series(tmp_path: Path) -> None:
+def test_ingest_treats_enhanced_ct_frames_as_slices_of_one_series(tmp_path: Path) -> None:
     moved = dict.fromkeys((CURRENT, SPEED, 0x00180060, 0x00189345, 0x00200032))
     path = drop(tmp_path, "a", image(tags=moved))
     data = pydicom.dcmread(path)

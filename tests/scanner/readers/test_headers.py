@@ -47,7 +47,7 @@ def read_file_header(path: Path, salt: Salt = SALT) -> AcquisitionParameters:
         return read_frames(file, "here", salt)[0]
 
 
-def test_a_header_becomes_configuration_and_dose(tmp_path: Path) -> None:
+def test_header_reader_extracts_scanner_configuration_and_dose(tmp_path: Path) -> None:
     found = read_file_header(drop(tmp_path, "a", image(z=3.0)))
     assert found.get("config.kvp") == 120
     assert found.get("config.ma") == 200
@@ -66,13 +66,15 @@ def test_a_header_becomes_configuration_and_dose(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("syntax", [EXPLICIT, IMPLICIT, DEFLATED])
-def test_the_transfer_syntax_makes_no_difference(tmp_path: Path, syntax: str) -> None:
+def test_header_reader_gives_same_result_across_transfer_syntaxes(
+    tmp_path: Path, syntax: str
+) -> None:
     path = tmp_path / "a"
     path.write_bytes(encode(image(), syntax))
     assert read_file_header(path) == read_file_header(drop(tmp_path, "b", image()))
 
 
-def test_big_endian_doubles_are_read(tmp_path: Path) -> None:
+def test_header_reader_parses_big_endian_doubles(tmp_path: Path) -> None:
     tags = image(tags={CTDI: ("FD", double(7.5)[::-1]), SPEED: None, 0x00189311: None})
     path = tmp_path / "a"
     path.write_bytes(encode(tags, BIG_ENDIAN))
@@ -83,7 +85,7 @@ def test_big_endian_doubles_are_read(tmp_path: Path) -> None:
     "tag",
     [KVP, CURRENT, TIME, EXPOSURE, CTDI, SPEED, KERNEL, SOFTWARE, MODEL, SERIAL, STATION, DATE],
 )
-def test_what_is_missing_is_none_and_never_zero(tmp_path: Path, tag: int) -> None:
+def test_header_reader_returns_none_not_zero_for_missing_tags(tmp_path: Path, tag: int) -> None:
     whole, without = (
         read_file_header(drop(tmp_path, "a", image())),
         read_file_header(drop(tmp_path, "b", image(tags={tag: None}))),
@@ -103,7 +105,9 @@ def test_what_is_missing_is_none_and_never_zero(tmp_path: Path, tag: int) -> Non
 
 @pytest.mark.parametrize("tag", [KVP, CURRENT, TIME, EXPOSURE])
 @pytest.mark.parametrize("zero", ["0", "0.0", "", " "])
-def test_a_zero_or_empty_value_stands_for_missing(tmp_path: Path, tag: int, zero: str) -> None:
+def test_header_reader_treats_zero_or_empty_value_as_missing(
+    tmp_path: Path, tag: int, zero: str
+) -> None:
     found = read_file_header(
         drop(tmp_path, "a", image(tags={tag: ("DS" if tag == KVP else "IS", text(zero))}))
     )
@@ -114,7 +118,7 @@ def test_a_zero_or_empty_value_stands_for_missing(tmp_path: Path, tag: int, zero
 @pytest.mark.parametrize(
     "nonsense", [SECRET, "-120", "1e9", "nan", "inf", "1_2_0", "120,5", "0x78", "१२०", "1e999"]
 )
-def test_nonsense_costs_its_value_and_is_said_without_its_text(
+def test_header_reader_drops_and_reports_invalid_numeric_value(
     tmp_path: Path, nonsense: str
 ) -> None:
     found = read_file_header(drop(tmp_path, "a", image(tags={KVP: ("DS", text(nonsense))})))
@@ -123,13 +127,15 @@ def test_nonsense_costs_its_value_and_is_said_without_its_text(
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -1.0, 1e300])
-def test_nonsense_doubles_are_left_out(tmp_path: Path, value: float) -> None:
+def test_header_reader_drops_non_finite_or_out_of_range_doubles(
+    tmp_path: Path, value: float
+) -> None:
     found = read_file_header(drop(tmp_path, "a", image(tags={CTDI: ("FD", double(value))})))
     assert found.get("config.ctdi_mGy") is None
     assert [has_parts(odd, "(0018,9345)", "0.001..5000 mGy") for odd in found.odd_values] == [True]
 
 
-def test_no_text_of_the_header_comes_through(tmp_path: Path) -> None:
+def test_header_reader_leaks_no_free_text(tmp_path: Path) -> None:
     every = {
         tag: ("LO", text(SECRET))
         for tag in (
@@ -162,7 +168,7 @@ def test_no_text_of_the_header_comes_through(tmp_path: Path) -> None:
     assert found.t is None
 
 
-def test_hashes_need_the_key(tmp_path: Path) -> None:
+def test_header_identifier_hashes_depend_on_secret_key(tmp_path: Path) -> None:
     path = drop(tmp_path, "a", image())
     one, other = read_file_header(path), read_file_header(path, Salt(b"q" * 32))
     for name in ("instance", "series", "study"):
@@ -171,7 +177,7 @@ def test_hashes_need_the_key(tmp_path: Path) -> None:
     assert "kkk" not in repr(SALT)
 
 
-def test_two_scanners_of_one_model_differ_by_serial_number_else_by_station(tmp_path: Path) -> None:
+def test_scanner_identity_uses_serial_number_then_station_name(tmp_path: Path) -> None:
     def key(**tags: object) -> str:
         return read_file_header(
             drop(
@@ -200,7 +206,7 @@ def test_two_scanners_of_one_model_differ_by_serial_number_else_by_station(tmp_p
 
 
 @pytest.mark.parametrize("vendor", VENDOR_PROFILES)
-def test_our_own_writer_is_read_back_with_its_vendors_oddities(tmp_path: Path, vendor: str) -> None:
+def test_synthetic_dicom_header_round_trips_for_each_vendor(tmp_path: Path, vendor: str) -> None:
     scanner = AcquisitionSettings(vendor=vendor, kernel="bone", kvp=100, mas=150, slice_mm=2)  # type: ignore[arg-type]
     write_slice(
         tmp_path / "a.dcm",
@@ -229,7 +235,7 @@ def test_our_own_writer_is_read_back_with_its_vendors_oddities(tmp_path: Path, v
     assert found.values["config.focal_mm"] == list(VENDOR_PROFILES[vendor].focal_spots)
 
 
-def test_toshibas_backward_table_is_as_fast_as_forward(tmp_path: Path) -> None:
+def test_negative_toshiba_table_feed_gives_positive_table_speed(tmp_path: Path) -> None:
     tags = {
         SPEED: None,
         ROTATION: ("FD", double(0.5)),
@@ -253,7 +259,9 @@ def test_toshibas_backward_table_is_as_fast_as_forward(tmp_path: Path) -> None:
         ("20240229256161", None),
     ],
 )
-def test_times_are_read_with_their_offset(stamp: str, t: float | None) -> None:
+def test_parse_dicom_datetime_applies_utc_offset_and_returns_none_if_invalid(
+    stamp: str, t: float | None
+) -> None:
     assert parse_dicom_datetime(stamp) == t
 
 
@@ -269,7 +277,7 @@ def test_times_are_read_with_their_offset(stamp: str, t: float | None) -> None:
         "16",
     ],
 )
-def test_a_model_name_passes_only_if_made_of_product_names(text: str) -> None:
+def test_unrecognised_scanner_model_name_is_pseudonymised(text: str) -> None:
     assert all(
         (clean_model_name(vendor, text, SALT) or "").startswith("unknown-")
         for vendor in ("SIEMENS", "GE", "PHILIPS", "TOSHIBA", "OTHER")
@@ -279,7 +287,7 @@ def test_a_model_name_passes_only_if_made_of_product_names(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["12.03.1950", "01.2.1950", "Doe", "V1.2 Doe", "syngo Jane", "vct_doe.4"]
 )
-def test_a_software_version_passes_only_if_it_looks_like_the_vendors(text: str) -> None:
+def test_unrecognised_scanner_software_version_is_pseudonymised(text: str) -> None:
     assert all(
         (clean_software_version(vendor, text, SALT) or "").startswith("unknown-")
         for vendor in ("SIEMENS", "GE", "PHILIPS", "TOSHIBA", "OTHER")
@@ -287,7 +295,7 @@ def test_a_software_version_passes_only_if_it_looks_like_the_vendors(text: str) 
 
 
 @pytest.mark.parametrize("attempts", [120, pytest.param(400, marks=pytest.mark.slow)])
-def test_mutated_headers_are_read_or_refused_without_a_word_of_them(
+def test_fuzzed_dicom_headers_are_parsed_or_rejected_without_leaking_text(
     attempts: int, tmp_path: Path
 ) -> None:
     whole, path, refused = encode(image()), tmp_path / "a", 0

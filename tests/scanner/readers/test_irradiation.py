@@ -27,7 +27,7 @@ from tests.scanner.ct_headers import (  # fmt: skip
 )
 
 
-def test_beam_on_is_estimated_from_length_and_table_speed(tmp_path: Path) -> None:
+def test_exposure_time_is_estimated_from_scan_length_and_table_speed(tmp_path: Path) -> None:
     take(tmp_path / "out", a_series(tmp_path / "a", 11))
     state = states(tmp_path / "out")["siemens-1"]
     assert state.get("tube.scan_s") == pytest.approx((20 + 1.5) / 40)
@@ -37,7 +37,7 @@ def test_beam_on_is_estimated_from_length_and_table_speed(tmp_path: Path) -> Non
     assert state.get("config.dlp_mGy_cm") == pytest.approx(7.5 * 2.15)
 
 
-def test_without_a_table_speed_the_times_of_the_slices_tell(tmp_path: Path) -> None:
+def test_exposure_time_falls_back_to_slice_timestamps_without_table_speed(tmp_path: Path) -> None:
     tags = {SPEED: None}
     files = [
         drop(tmp_path, f"{i}", image(i, z=2 * i, hour=f"1015{i:02d}", tags=tags)) for i in range(5)
@@ -47,7 +47,9 @@ def test_without_a_table_speed_the_times_of_the_slices_tell(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("tag", [KVP, CURRENT, SPEED])
-def test_a_beam_on_with_a_missing_value_is_counted_and_never_zero(tmp_path: Path, tag: int) -> None:
+def test_exposure_with_missing_parameter_has_unknown_rather_than_zero_tube_load(
+    tmp_path: Path, tag: int
+) -> None:
     with DicomIngest(tmp_path / "out") as intake:
         for path in a_series(tmp_path / "a", tags={tag: None}):
             intake.ingest_file(path, "a file", NOW)
@@ -57,7 +59,7 @@ def test_a_beam_on_with_a_missing_value_is_counted_and_never_zero(tmp_path: Path
         assert intake.logs["siemens-1"].state.get_record("tube.scan_s").recorded_value is None
 
 
-def test_reconstructions_of_one_scan_are_one_beam_on(tmp_path: Path) -> None:
+def test_reconstructions_of_one_scan_count_as_one_exposure(tmp_path: Path) -> None:
     files = [
         path
         for series in range(4)
@@ -72,7 +74,7 @@ def test_reconstructions_of_one_scan_are_one_beam_on(tmp_path: Path) -> None:
     assert states(tmp_path / "out")["siemens-1"].get("tube.exposures") == 1
 
 
-def test_reconstructions_without_times_are_one_beam_on_by_their_place(tmp_path: Path) -> None:
+def test_series_without_timestamps_are_grouped_into_exposures_by_position(tmp_path: Path) -> None:
     tags = {DATE: None, HOUR: None}
     files = a_series(tmp_path / "a", series=1, tags=tags) + a_series(
         tmp_path / "a", series=2, tags=tags
@@ -84,7 +86,7 @@ def test_reconstructions_without_times_are_one_beam_on_by_their_place(tmp_path: 
     assert states(tmp_path / "out")["siemens-1"].get("tube.exposures") == 2
 
 
-def test_series_with_one_event_uid_are_one_beam_on_and_with_two_are_two(tmp_path: Path) -> None:
+def test_series_are_grouped_into_exposures_by_irradiation_event_uid(tmp_path: Path) -> None:
     def shared(number: int) -> dict[int, object]:
         return {EVENT: ("UI", uid(f"1.2.9.{number}"))}
 
@@ -96,14 +98,14 @@ def test_series_with_one_event_uid_are_one_beam_on_and_with_two_are_two(tmp_path
     assert states(tmp_path / "out")["siemens-1"].get("tube.exposures") == 2
 
 
-def test_a_reconstruction_that_comes_a_day_later_is_no_second_beam_on(tmp_path: Path) -> None:
+def test_late_reconstruction_does_not_count_as_second_exposure(tmp_path: Path) -> None:
     take(tmp_path / "out", a_series(tmp_path / "a"))
     take(tmp_path / "out", a_series(tmp_path / "b", series=2))
     assert states(tmp_path / "out")["siemens-1"].get("tube.exposures") == 1
 
 
 @pytest.mark.parametrize("first", ["images", "report"])
-def test_a_dose_report_takes_the_place_of_the_estimate(tmp_path: Path, first: str) -> None:
+def test_dose_report_overrides_tube_load_estimated_from_headers(tmp_path: Path, first: str) -> None:
     files, dose = (
         a_series(tmp_path / "a"),
         [save(report([event(), event("1.2.9.2", seconds=2)], begun="20240229101500"), tmp_path)],
@@ -118,7 +120,7 @@ def test_a_dose_report_takes_the_place_of_the_estimate(tmp_path: Path, first: st
     assert state.get("sync.gaps") == 0
 
 
-def test_a_report_that_comes_after_the_estimate_was_told_replaces_it(
+def test_late_dose_report_replaces_committed_tube_load_estimate(
     tmp_path: Path,
 ) -> None:
     take(tmp_path / "out", a_series(tmp_path / "a"))
@@ -131,7 +133,7 @@ def test_a_report_that_comes_after_the_estimate_was_told_replaces_it(
         assert intake.logs["siemens-1"].state.get("tube.mAs") == 210 * 4
 
 
-def test_a_report_that_repeats_earlier_events_adds_the_new_ones_only(tmp_path: Path) -> None:
+def test_cumulative_dose_report_adds_only_new_exposures(tmp_path: Path) -> None:
     one = save(report([event()]), tmp_path, "1.dcm")
     two = save(
         report([event(), event("1.2.9.2", seconds=3)], instance="1.2.8.2"), tmp_path, "2.dcm"
@@ -141,7 +143,7 @@ def test_a_report_that_repeats_earlier_events_adds_the_new_ones_only(tmp_path: P
     assert (state.get("tube.exposures"), state.get("tube.scan_s")) == (2, 7)
 
 
-def test_a_scanner_with_two_sources_says_so_and_its_first_tube_wears(tmp_path: Path) -> None:
+def test_dual_source_scanner_is_detected_and_wear_is_tracked_for_first_tube(tmp_path: Path) -> None:
     take(
         tmp_path / "out",
         [save(report([event(sources=[source("A", 140, 80), source("B", 80, 300)])]), tmp_path)],
@@ -151,6 +153,6 @@ def test_a_scanner_with_two_sources_says_so_and_its_first_tube_wears(tmp_path: P
     assert state.get("tube.mAs") == 80 * 4
 
 
-def test_events_missing_in_a_report_are_gaps(tmp_path: Path) -> None:
+def test_ingest_counts_events_missing_from_dose_report_as_gaps(tmp_path: Path) -> None:
     take(tmp_path / "out", [save(report([event()], total=4), tmp_path)])
     assert states(tmp_path / "out")["siemens-1"].get("sync.gaps") == 3

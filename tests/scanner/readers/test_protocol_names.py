@@ -25,17 +25,19 @@ from p2pftl.scanner.readers.protocol_names import clean_protocol_name, label_pro
         ("1234567", ""),
     ],
 )
-def test_only_known_words_and_quantities_are_kept(text: str, name: str) -> None:
+def test_protocol_name_redaction_keeps_only_known_words_and_quantities(
+    text: str, name: str
+) -> None:
     assert clean_protocol_name(text) == name
 
 
-def test_a_site_can_allow_its_names() -> None:
+def test_protocol_name_redaction_honours_site_allowlist() -> None:
     assert clean_protocol_name("IH_KUB v2", ["ih_*"]) == "IH_KUB v2"
     assert clean_protocol_name("KUB Miller", ["ih_*"]) == "KUB *"
     assert clean_protocol_name("=cmd()\n", ["*"]) == "cmd()"
 
 
-def test_region_and_kind_of_scan_help_out_where_a_name_is_not_whole() -> None:
+def test_redacted_protocol_label_adds_body_region_and_scan_mode() -> None:
     assert label_protocol(["", "Chest"], "chest", "spiral") == "Chest"
     assert label_protocol(["Routine *"], "chest", "spiral") == "Routine * (chest, spiral)"
     assert label_protocol([""], "", None) == "unnamed"

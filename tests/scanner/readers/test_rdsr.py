@@ -39,7 +39,7 @@ def of_file(path: Path) -> DoseReport:
         )
 
 
-def test_a_report_becomes_irradiation_events(tmp_path: Path) -> None:
+def test_dose_report_parser_extracts_irradiation_events(tmp_path: Path) -> None:
     found = parse_report(
         report([event("1.2.9.1"), event("1.2.9.2", seconds=6.5, ctdi=11.0)]), tmp_path
     )
@@ -65,7 +65,7 @@ def test_a_report_becomes_irradiation_events(tmp_path: Path) -> None:
     assert SECRET not in f"{found}"
 
 
-def test_an_event_has_its_own_time_where_the_report_says_it(tmp_path: Path) -> None:
+def test_dose_event_uses_own_start_time_or_falls_back_to_report_time(tmp_path: Path) -> None:
     found = parse_report(
         report([event(started="20240229101530"), event("1.2.9.2")], begun=""), tmp_path
     )
@@ -76,20 +76,22 @@ def test_an_event_has_its_own_time_where_the_report_says_it(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("unit", "value"), [("s", 4.0), ("ms", 4000), ("min", "0.0666666667")],
 )  # fmt: skip
-def test_units_are_converted(tmp_path: Path, unit: str, value: float | str) -> None:
+def test_dose_report_parser_converts_time_units_to_seconds(
+    tmp_path: Path, unit: str, value: float | str
+) -> None:
     beam = event(seconds=None)
     beam.ContentSequence[2].ContentSequence[0] = number("113824", value, unit)
     assert parse_report(report([beam]), tmp_path).events[0].seconds == pytest.approx(4.0)
 
 
-def test_the_spellings_of_dose_length_product_mean_the_same(tmp_path: Path) -> None:
+def test_dose_report_parser_accepts_dlp_unit_variants(tmp_path: Path) -> None:
     for unit, value in (("mGy.cm", 280), ("mGycm", 280), ("mGy cm", 280), ("Gy.cm", 0.28)):
         beam = event()
         beam.ContentSequence[3].ContentSequence[1] = number("113838", value, unit)
         assert parse_report(report([beam]), tmp_path).events[0].dlp == pytest.approx(280)
 
 
-def test_a_unit_that_cannot_be_costs_its_value_and_is_said_without_its_text(tmp_path: Path) -> None:
+def test_dose_report_parser_drops_and_reports_value_with_unknown_unit(tmp_path: Path) -> None:
     beam = event(seconds=None)
     beam.ContentSequence[2].ContentSequence[0] = number("113824", 4.0, SECRET)
     found = parse_report(report([beam]), tmp_path)
@@ -98,7 +100,9 @@ def test_a_unit_that_cannot_be_costs_its_value_and_is_said_without_its_text(tmp_
 
 
 @pytest.mark.parametrize("value", [SECRET, "-4", "11912", "1e9", "nan", "1_0"])
-def test_nonsense_costs_its_value_and_is_said_without_its_text(tmp_path: Path, value: str) -> None:
+def test_dose_report_parser_drops_and_reports_invalid_numeric_value(
+    tmp_path: Path, value: str
+) -> None:
     bad = text(value)
     placeholder = "314159265358"[: len(bad)]
     beam = event(seconds=None)
@@ -113,7 +117,7 @@ def test_nonsense_costs_its_value_and_is_said_without_its_text(tmp_path: Path, v
     assert [has_parts(odd, "113824", "0.001..600 s") for odd in found.odd_values] == [True]
 
 
-def test_missing_items_are_missing(tmp_path: Path) -> None:
+def test_dose_report_parser_returns_none_for_missing_items(tmp_path: Path) -> None:
     bare = container("113819", [])
     beam = event("", seconds=None, sources=[], ctdi=None, dlp=None)
     found = parse_report(report([bare, beam]), tmp_path).events
@@ -124,11 +128,11 @@ def test_missing_items_are_missing(tmp_path: Path) -> None:
     assert found[0].key != found[1].key
 
 
-def test_zero_stands_for_missing(tmp_path: Path) -> None:
+def test_dose_report_parser_treats_zero_as_missing(tmp_path: Path) -> None:
     assert parse_report(report([event(seconds=0, ctdi=0)]), tmp_path).events[0].first_load is None
 
 
-def test_values_without_their_containers_are_found(tmp_path: Path) -> None:
+def test_dose_report_parser_finds_values_in_flat_or_nested_layout(tmp_path: Path) -> None:
     flat = container(
         "113819",
         [
@@ -166,7 +170,7 @@ def test_values_without_their_containers_are_found(tmp_path: Path) -> None:
         assert found.first_load == (100, 90, 2)
 
 
-def test_events_inside_another_container_count(tmp_path: Path) -> None:
+def test_dose_report_parser_finds_events_in_nested_container(tmp_path: Path) -> None:
     assert (
         len(
             parse_report(
@@ -177,7 +181,7 @@ def test_events_inside_another_container_count(tmp_path: Path) -> None:
     )
 
 
-def test_two_sources_are_two_loads_and_the_first_one_wears_the_tube(tmp_path: Path) -> None:
+def test_dose_report_parser_returns_one_tube_load_per_xray_source(tmp_path: Path) -> None:
     found = parse_report(
         report([event(sources=[source("A", 140, 80), source("B", 80, 300)])]), tmp_path
     ).events[0]
@@ -185,16 +189,16 @@ def test_two_sources_are_two_loads_and_the_first_one_wears_the_tube(tmp_path: Pa
     assert found.first_load == (140, 80, 4.0)
 
 
-def test_a_localizer_is_a_constant_angle_event(tmp_path: Path) -> None:
+def test_dose_report_parser_reads_localizer_as_constant_angle_mode(tmp_path: Path) -> None:
     assert parse_report(report([event(mode="113805")]), tmp_path).events[0].mode == "constant angle"
 
 
-def test_events_that_the_totals_name_and_that_are_not_there_are_gaps(tmp_path: Path) -> None:
+def test_dose_report_parser_counts_declared_but_missing_events(tmp_path: Path) -> None:
     assert parse_report(report([event()], total=3), tmp_path).missing_events == 2
     assert parse_report(report([event()], total=0), tmp_path).missing_events == 0
 
 
-def test_the_code_of_another_scheme_is_another_code(tmp_path: Path) -> None:
+def test_dose_report_parser_ignores_codes_of_private_coding_scheme(tmp_path: Path) -> None:
     beam = event()
     for item in beam.ContentSequence[2].ContentSequence:
         item.ConceptNameCodeSequence[0].CodingSchemeDesignator = "99JANE"
@@ -208,12 +212,14 @@ def test_the_code_of_another_scheme_is_another_code(tmp_path: Path) -> None:
         {"ContentSequence": []},
     ],
 )
-def test_what_is_no_ct_dose_report_is_refused(tmp_path: Path, changes: dict[str, object]) -> None:
+def test_dose_report_parser_rejects_report_without_title_or_content(
+    tmp_path: Path, changes: dict[str, object]
+) -> None:
     with pytest.raises(DataError, match="E319"):
         parse_report(report([event()], **changes), tmp_path)
 
 
-def test_an_enhanced_report_of_an_older_scanner_is_read(tmp_path: Path) -> None:
+def test_dose_report_parser_accepts_enhanced_sr_sop_class(tmp_path: Path) -> None:
     assert (
         len(
             parse_report(
@@ -224,7 +230,7 @@ def test_an_enhanced_report_of_an_older_scanner_is_read(tmp_path: Path) -> None:
     )
 
 
-def test_content_nested_too_deeply_is_refused(tmp_path: Path) -> None:
+def test_dose_report_parser_rejects_deeply_nested_content(tmp_path: Path) -> None:
     inner = event()
     for _ in range(30):
         inner = container("113822", [inner])
@@ -232,7 +238,7 @@ def test_content_nested_too_deeply_is_refused(tmp_path: Path) -> None:
         parse_report(report([inner]), tmp_path)
 
 
-def test_endless_nesting_is_refused_before_it_fills_the_stack(tmp_path: Path) -> None:
+def test_dose_report_parser_rejects_extreme_nesting_without_stack_overflow(tmp_path: Path) -> None:
     begin, end = b"\xfe\xff\x00\xe0" + b"\xff" * 4, b"\xfe\xff\x0d\xe0" + bytes(4)
     inner = b"\x40\x00\x30\xa7SQ\0\0" + b"\xff" * 4
     close = b"\xfe\xff\xdd\xe0" + bytes(4)
@@ -249,7 +255,7 @@ def test_endless_nesting_is_refused_before_it_fills_the_stack(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("undefined_length", [False, True])
-def test_no_part_of_a_report_passes_for_the_whole(tmp_path: Path, undefined_length: bool) -> None:
+def test_dose_report_parser_rejects_truncated_file(tmp_path: Path, undefined_length: bool) -> None:
     data = report([event()])
     for element in data.iterall():
         element.is_undefined_length = undefined_length and element.VR == "SQ"
@@ -262,26 +268,26 @@ def test_no_part_of_a_report_passes_for_the_whole(tmp_path: Path, undefined_leng
         assert SECRET not in repr(caught.value)
 
 
-def test_the_offset_of_the_header_holds_for_the_times_of_the_content(tmp_path: Path) -> None:
+def test_dose_report_parser_applies_header_timezone_offset(tmp_path: Path) -> None:
     found = parse_report(report([event()], TimezoneOffsetFromUTC="+0100"), tmp_path)
     assert found.t == 1709201700.0 - 3600
 
 
-def test_a_report_of_other_software_names_its_scanner_as_observer(tmp_path: Path) -> None:
+def test_third_party_dose_report_identifies_scanner_from_observer_fields(tmp_path: Path) -> None:
     data = report([event()], Manufacturer="PixelMed")
     data.ContentSequence += [text_item("121014", "Canon"), text_item("121015", "Aquilion ONE")]
     found = parse_report(data, tmp_path).device
     assert (found.vendor, found.model) == ("TOSHIBA", "Aquilion ONE")
 
 
-def test_comments_are_never_read(tmp_path: Path) -> None:
+def test_dose_report_parser_ignores_free_text_comments(tmp_path: Path) -> None:
     beam = event(extra=[text_item("121106", SECRET), text_item("113824", SECRET)])
     found = parse_report(report([beam]), tmp_path)
     assert SECRET not in f"{found}"
 
 
 @pytest.mark.parametrize("attempts", [50, pytest.param(250, marks=pytest.mark.slow)])
-def test_mutated_reports_are_read_or_refused_without_a_word_of_them(
+def test_fuzzed_dose_reports_are_parsed_or_rejected_without_leaking_text(
     attempts: int, tmp_path: Path
 ) -> None:
     path = save(report([event(), event("1.2.9.2")]), tmp_path)

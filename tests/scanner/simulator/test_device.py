@@ -66,7 +66,7 @@ def first(device, state):
     return next(day for day, to in states(device) if to == state)
 
 
-def test_a_new_scanner_learns_its_baseline_and_becomes_active():
+def test_new_simulated_scanner_becomes_active_after_learning_qa_baseline():
     device = simulate_device(30)
     assert [to for _, to in states(device)] == ["baseline", "active"]
     assert first(device, "active") == 19
@@ -74,18 +74,18 @@ def test_a_new_scanner_learns_its_baseline_and_becomes_active():
     assert compute_device_quality(device.log.state) == 1
 
 
-def test_the_same_seed_lives_the_same_life_and_another_name_another():
+def test_scanner_simulation_is_deterministic_per_seed_and_name():
     once, again, other = simulate_device(40), simulate_device(40), simulate_device(40, name="ct-04")
     assert once.log.lines() == again.log.lines()
     assert once.log.head_hash != other.log.head_hash
 
 
-def test_a_lived_log_replays_to_the_same_state_bit_for_bit():
+def test_simulated_scanner_log_replays_to_identical_state():
     device = simulate_device(60, ScheduledFault("hu_step", 30, params={"hu": 8.0}))
     assert DeviceLog.read(device.log.lines()).state == device.log.state
 
 
-def test_what_happens_later_does_not_change_the_days_before():
+def test_scheduled_fault_does_not_affect_earlier_simulated_days():
     calm, struck = (
         simulate_device(35),
         simulate_device(35, ScheduledFault("ring", 30, params={"hu": 3.0})),
@@ -95,7 +95,7 @@ def test_what_happens_later_does_not_change_the_days_before():
     ]
 
 
-def test_a_drift_is_found_quarantined_mended_and_verified():
+def test_simulated_hu_drift_triggers_quarantine_maintenance_and_verification():
     device = simulate_device(
         60,
         ScheduledFault("hu_drift", 30, params={"rate": 0.5}),
@@ -118,7 +118,7 @@ def test_a_drift_is_found_quarantined_mended_and_verified():
     assert not device.ongoing_faults
 
 
-def test_quality_is_zero_from_quarantine_to_verification():
+def test_scanner_quality_score_is_zero_from_quarantine_through_verification():
     device = SimulatedScanner.new(
         "ct-03",
         seed=1,
@@ -177,7 +177,7 @@ def test_quality_is_zero_from_quarantine_to_verification():
     ],
     ids=lambda value: f"{value.kind}" if isinstance(value, ScheduledFault) else str(value),
 )
-def test_an_incident_has_its_signature(trouble, path, shift, near):
+def test_simulated_fault_shifts_scanner_measurement_by_expected_amount(trouble, path, shift, near):
     rules = SimulationConfig(
         workload=PatientWorkload(exams=2), ageing=Ageing(day_hu=0.05, ring_hu=0.005)
     )
@@ -188,7 +188,7 @@ def test_an_incident_has_its_signature(trouble, path, shift, near):
     )
 
 
-def test_each_kind_of_incident_is_lived_through():
+def test_every_fault_kind_is_simulated_logged_and_replayable():
     needed = {
         "rate": 0.001,
         "hu": 6.0,
@@ -206,7 +206,7 @@ def test_each_kind_of_incident_is_lived_through():
         assert any(entry.fact.kind == "happened" for entry in device.log.entries), kind
 
 
-def test_a_failed_tube_is_replaced_and_a_new_baseline_is_learnt():
+def test_tube_failure_triggers_replacement_and_new_qa_baseline():
     device = simulate_device(90, ScheduledFault("tube_failure", 30))
     way = [to for _, to in states(device)]
     assert way == [
@@ -227,7 +227,7 @@ def test_a_failed_tube_is_replaced_and_a_new_baseline_is_learnt():
     assert state.get("qa.baseline.n") == 20
 
 
-def test_a_tube_wears_out_by_itself():
+def test_simulated_tube_fails_from_wear_without_scheduled_fault():
     rules = SimulationConfig(workload=PatientWorkload(exams=40), wear=TubeConstants(eta_s=8e3))
     device = simulate_device(120, rules=rules)
     assert device.tube_count > 2
@@ -237,7 +237,7 @@ def test_a_tube_wears_out_by_itself():
     )
 
 
-def test_missed_phantoms_make_a_device_stale_and_half_trusted():
+def test_missed_phantom_scans_mark_scanner_stale_and_halve_quality_score():
     device = simulate_device(36, ScheduledFault("missed_qa", 30))
     assert device.log.state.get("qa.status") == "stale"
     assert device.log.state.lifecycle == "warn"
@@ -245,17 +245,17 @@ def test_missed_phantoms_make_a_device_stale_and_half_trusted():
     assert device.log.state.get("health.data_freshness") == 0
 
 
-def test_phantoms_that_come_back_end_the_warning():
+def test_overdue_qa_warning_clears_when_phantom_scans_resume():
     assert simulate_device(40, ScheduledFault("missed_qa", 30, 34)).log.state.lifecycle == "active"
 
 
-def test_an_outage_is_offline_and_comes_back_by_verification():
+def test_scanner_goes_offline_during_outage_and_is_verified_afterwards():
     device = simulate_device(45, ScheduledFault("outage", 30, 33))
     assert [to for _, to in states(device)][2:] == ["offline", "verifying", "active"]
     assert not [day for day in daily(device, "qa.last.sd") if 30 <= day < 33]
 
 
-def test_new_software_needs_another_baseline_and_changes_the_kernel_of_patients():
+def test_software_upgrade_resets_qa_baseline_and_changes_clinical_kernel():
     device = simulate_device(
         32, ScheduledFault("software_upgrade", 30, params={"software": "2", "kernel": "bone"})
     )
@@ -264,7 +264,7 @@ def test_new_software_needs_another_baseline_and_changes_the_kernel_of_patients(
     assert device.log.state.get("config.software") == "2"
 
 
-def test_a_shorter_device_day_is_the_same_life_on_another_calendar():
+def test_simulated_day_length_only_rescales_timestamps():
     long, short = (
         simulate_device(40),
         simulate_device(
@@ -279,7 +279,7 @@ def test_a_shorter_device_day_is_the_same_life_on_another_calendar():
     assert long.log.state.get("tube.damage") == short.log.state.get("tube.damage")
 
 
-def test_phantoms_in_pixels_lead_the_same_life():
+def test_rendered_and_sampled_phantoms_give_same_lifecycle_transitions():
     rules = SimulationConfig(
         measure="image",
         protocol=PhantomProtocol(size=256),
@@ -292,7 +292,7 @@ def test_phantoms_in_pixels_lead_the_same_life():
     ]
 
 
-def test_twin_and_truth_are_apart():
+def test_twin_state_does_not_expose_simulator_ground_truth_offset():
     device = simulate_device(32, ScheduledFault("hu_step", 30, params={"hu": 3.0}))
     assert device.condition.offset == pytest.approx(3, abs=0.8)
     assert device.log.state.get("calibration.offset_hu") is None
@@ -306,7 +306,7 @@ def test_twin_and_truth_are_apart():
         ("kernel_change", {"kernel": "bone"}),
     ],
 )
-def test_a_changed_protocol_that_ends_is_the_usual_one_again(kind, params):
+def test_scanner_settings_revert_after_temporary_protocol_change(kind, params):
     during, after = (
         simulate_device(27, ScheduledFault(kind, 25, 28, params)),
         simulate_device(30, ScheduledFault(kind, 25, 28, params)),
@@ -316,7 +316,7 @@ def test_a_changed_protocol_that_ends_is_the_usual_one_again(kind, params):
     assert after.log.state.get("config.mas") == 100
 
 
-def test_images_acquired_after_an_incident_carry_it():
+def test_images_acquired_after_hu_step_fault_show_offset():
     device = SimulatedScanner.new(
         "ct-03",
         seed=1,
@@ -350,17 +350,17 @@ def test_images_acquired_after_an_incident_carry_it():
         (("tube_failure", 1.0, math.inf, {"downtime_h": -1.0}), "E118"),
     ],
 )
-def test_a_wrong_incident_is_refused(wrong, code):
+def test_scheduled_fault_rejects_invalid_kind_times_or_parameters(wrong, code):
     with pytest.raises(ScenarioError, match=code):
         ScheduledFault(*wrong)
 
 
-def test_an_incident_cannot_lead_out_of_the_model():
+def test_scanner_simulation_rejects_fault_with_out_of_range_voltage():
     with pytest.raises(ScenarioError, match="E118"):
         simulate_device(3, ScheduledFault("kvp_change", 1, params={"kvp": 200.0}))
 
 
-def test_a_rehearsal_finds_what_would_lead_out_of_the_model_before_a_day_is_lived():
+def test_validate_faults_rejects_cumulative_out_of_range_dose_changes():
     dose = [
         ScheduledFault("dose_change", day, params={"factor": 10.0, "qa": True}) for day in (1, 2)
     ]
@@ -376,7 +376,7 @@ def test_a_rehearsal_finds_what_would_lead_out_of_the_model_before_a_day_is_live
 # ---------------------------------------------------------------------- the calendar
 
 
-def test_days_before_the_run_are_the_same_life_at_negative_times():
+def test_scanner_warm_up_history_only_shifts_timestamps():
     plain = simulate_device(30)
     early = simulate_device(
         30,
@@ -400,7 +400,7 @@ def test_days_before_the_run_are_the_same_life_at_negative_times():
     assert DeviceLog.read(early.log.lines()).state == early.log.state
 
 
-def test_at_the_start_of_a_run_a_device_with_a_history_is_active():
+def test_scanner_with_warm_up_history_is_active_at_run_start():
     device = SimulatedScanner.new(
         "ct-03",
         seed=1,
@@ -414,7 +414,7 @@ def test_at_the_start_of_a_run_a_device_with_a_history_is_active():
     assert device.day == 26
 
 
-def test_a_service_takes_as_long_before_the_run_as_within_it():
+def test_maintenance_takes_same_time_in_warm_up_history_as_during_run():
     step = ScheduledFault("hu_step", 22, params={"hu": 9.0})
     plain, early = (
         simulate_device(40, step),
@@ -427,7 +427,7 @@ def test_a_service_takes_as_long_before_the_run_as_within_it():
     assert window["since"] < window["until"] < 0
 
 
-def test_an_incident_at_noon_is_in_the_images_of_the_afternoon_only():
+def test_scanner_fault_starts_and_ends_at_fractional_days():
     device = SimulatedScanner.new(
         "ct-03",
         seed=1,
@@ -441,7 +441,7 @@ def test_an_incident_at_noon_is_in_the_images_of_the_afternoon_only():
     assert seen == pytest.approx([0, 0, 20, 20, 0], abs=1.5)
 
 
-def test_a_drift_counts_from_its_moment_however_the_days_are_lived():
+def test_simulated_drift_is_independent_of_time_step():
     rules = SimulationConfig(
         workload=PatientWorkload(exams=0), ageing=Ageing(day_hu=0.0, walk_hu=0.0, ring_hu=0.0)
     )
@@ -460,7 +460,7 @@ def test_a_drift_counts_from_its_moment_however_the_days_are_lived():
 # ---------------------------------------------------------------------- what the phantom sees
 
 
-def test_new_software_reconstructs_the_phantom_with_its_kernel_as_well():
+def test_software_upgrade_changes_phantom_kernel_without_failing_qa():
     device = simulate_device(
         33, ScheduledFault("software_upgrade", 30, params={"software": "2", "kernel": "bone"})
     )
@@ -478,7 +478,7 @@ def test_new_software_reconstructs_the_phantom_with_its_kernel_as_well():
         ("kernel_change", {"kernel": "bone"}),
     ],
 )
-def test_a_phantom_that_follows_a_legitimate_change_passes_with_another_baseline(kind, params):
+def test_intended_protocol_change_relearns_qa_baseline_without_quarantine(kind, params):
     device = simulate_device(90, ScheduledFault(kind, 30, 60, {**params, "qa": True}))
     assert not device.log.state.quarantine
     noise = daily(device, "qa.baseline.sd")
@@ -487,7 +487,7 @@ def test_a_phantom_that_follows_a_legitimate_change_passes_with_another_baseline
     assert [to for _, to in states(device)] == ["baseline", "active"] * 3
 
 
-def test_the_calibration_error_of_a_scanner_shows_in_its_phantom_and_once_in_images():
+def test_initial_hu_offset_appears_in_phantom_and_images_until_recalibration():
     device = SimulatedScanner.new(
         "ct-03",
         seed=1,
@@ -505,7 +505,7 @@ def test_the_calibration_error_of_a_scanner_shows_in_its_phantom_and_once_in_ima
     assert scan(device, true).mean().item() == pytest.approx(0, abs=2.5)
 
 
-def test_a_sharp_thin_low_dose_scanner_is_no_finding_by_its_noise_alone():
+def test_noisy_low_dose_scanner_is_not_quarantined():
     scanner = AcquisitionSettings(kernel="bone", dose=0.5)
     device = SimulatedScanner.new(
         "ct-03",
@@ -522,7 +522,7 @@ def test_a_sharp_thin_low_dose_scanner_is_no_finding_by_its_noise_alone():
     assert device.log.state.get("qa.last.sd") > 30
 
 
-def test_a_phantom_is_scanned_with_the_clinical_settings_of_its_scanner():
+def test_phantom_protocol_copies_clinical_scanner_settings():
     assert PhantomProtocol.from_scanner(
         AcquisitionSettings(kernel="soft", kvp=100, mas=150, dose=2, slice_mm=3)
     ) == PhantomProtocol(kvp=100, mas=300, slice_mm=3, kernel="soft")
@@ -537,13 +537,13 @@ def test_a_phantom_is_scanned_with_the_clinical_settings_of_its_scanner():
         lambda: PhantomProtocol(kernel="sharp"),
     ],
 )
-def test_phantom_protocol_outside_the_model_is_refused(make):
+def test_phantom_protocol_rejects_out_of_range_settings(make):
     with pytest.raises(ScenarioError, match="E118"):
         make()
 
 
 @pytest.mark.parametrize("scanners", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_false_quarantines_of_sound_scanners_are_rare(scanners: int):
+def test_healthy_scanners_are_rarely_quarantined(scanners: int):
     days = [
         len(
             simulate_device(
@@ -556,7 +556,7 @@ def test_false_quarantines_of_sound_scanners_are_rare(scanners: int):
 
 
 @pytest.mark.slow
-def test_two_years_of_twenty_scanners_take_less_than_a_minute_on_two_cores():
+def test_simulating_20_scanners_for_two_years_takes_under_two_cpu_minutes():
     began = time.process_time()
     devices = [
         SimulatedScanner.new(f"ct-{number:02d}", seed=7, scanner=AcquisitionSettings())

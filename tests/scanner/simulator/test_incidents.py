@@ -312,11 +312,11 @@ SIGNATURES: dict[str, Callable[[], None]] = {
 }
 
 
-def test_each_kind_of_incident_has_a_signature() -> None:
+def test_every_scanner_fault_kind_has_test_case() -> None:
     assert set(SIGNATURES) == set(FAULT_KINDS)
 
 
 @pytest.mark.parametrize("kind", SIGNATURES)
 @pytest.mark.slow_after_first
-def test_an_incident_has_its_signature_in_the_phantoms(kind: str) -> None:
+def test_each_scanner_fault_has_expected_effect_on_phantom_qa(kind: str) -> None:
     SIGNATURES[kind]()

@@ -40,19 +40,19 @@ def check_local(kernel, side):
 
 @pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
 @pytest.mark.slow
-def test_local_noise_in_a_thorax_is_that_of_backprojected_rays(kernel):
+def test_thorax_noise_map_matches_filtered_backprojection(kernel):
     check_local(kernel, 96)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("side", [128, 256, 512])
-def test_local_noise_in_a_thorax_is_that_of_backprojected_rays_at_every_size(kernel, side):
+def test_thorax_noise_map_matches_filtered_backprojection_at_larger_sizes(kernel, side):
     check_local(kernel, side)
 
 
 @pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
-def test_radial_noise_power_has_the_shape_of_the_reference(kernel):
+def test_noise_power_spectrum_matches_filtered_backprojection(kernel):
     side, pixel = 128, 0.7
     line = (torch.arange(side) - (side - 1) / 2) * pixel
     water = torch.where(torch.hypot(line[:, None], line[None]) < 40, 0.0, -1000.0)
@@ -66,7 +66,7 @@ def test_radial_noise_power_has_the_shape_of_the_reference(kernel):
 
 
 @pytest.mark.slow
-def test_noise_in_a_thorax_is_as_large_as_that_of_a_reconstruction():
+def test_sampled_thorax_noise_has_same_std_as_reconstructed_noise():
     side, pixel = 256, 360 / 256
     image = projection.thorax(side, pixel)
     reference = projection.noise_images(image, pixel, protocol("standard"), GEOMETRY, 16, 3)
@@ -94,7 +94,7 @@ PUBLISHED = [
 @pytest.mark.parametrize(
     ("diameter", "kvp", "mas", "kernel", "photons", "published", "xcist"), PUBLISHED
 )
-def test_noise_of_every_validation_case_is_the_published_one(
+def test_ct_noise_model_matches_documented_values_and_xcist_simulator(
     diameter, kvp, mas, kernel, photons, published, xcist
 ):
     scanner = AcquisitionSettings(kvp=kvp, mas=mas, slice_mm=GEOMETRY.sample_mm)
@@ -114,6 +114,6 @@ def test_noise_of_every_validation_case_is_the_published_one(
 
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("radius", [15, 30, 50, 80, 120])
-def test_one_channel_out_of_gain_leaves_the_ring_of_the_reference(kernel, radius):
+def test_ring_artefact_from_detector_gain_error_matches_backprojection(kernel, radius):
     reference = projection.ring_peak(kernel, 120, acquisition.TYPICAL_GEOMETRY, 0.001, radius)
     assert ring_peak(0.001, kernel, radius) == pytest.approx(reference, rel=0.08)

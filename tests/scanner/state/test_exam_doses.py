@@ -13,7 +13,7 @@ from p2pftl.scanner.state.log import DeviceLog
 CHEST = ExamDose(10.0, "Chest", 290.0, 8.0, "body", estimated=False, exposures=2)
 
 
-def test_the_last_entry_of_an_exam_counts() -> None:
+def test_read_exam_doses_uses_latest_entry_per_exam() -> None:
     log = DeviceLog.create("ge-1", 0.0, source="header")
     earlier = replace(CHEST, t=5.0, notes=("a note",))
     estimate = replace(CHEST, dlp=20.0, estimated=True)
@@ -24,7 +24,7 @@ def test_the_last_entry_of_an_exam_counts() -> None:
     assert read_exam_doses(log) == [earlier, CHEST]
 
 
-def test_a_protocol_mixes_neither_estimates_nor_ctdi_phantoms_into_its_quartiles() -> None:
+def test_dose_quartiles_are_split_by_ctdi_phantom_and_estimated_flag() -> None:
     exams = [replace(CHEST, dlp=dlp) for dlp in (100.0, 200.0, None, 300.0, 1000.0)]
     exams += [replace(CHEST, estimated=True, ctdi=None), replace(CHEST, ctdi_phantom="head")]
     body, head, estimated = summarize_protocol_doses(exams)

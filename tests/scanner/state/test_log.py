@@ -41,7 +41,7 @@ def story():
     return log
 
 
-def test_reading_gives_the_same_state_bit_for_bit():
+def test_device_log_round_trip_is_exact():
     log = story()
     again = DeviceLog.read(log.lines())
     assert again.state == log.state
@@ -51,7 +51,7 @@ def test_reading_gives_the_same_state_bit_for_bit():
     assert again.state.get("qa.last.mean") == 0.1 + 0.2
 
 
-def test_entries_share_their_texts():
+def test_device_log_interns_repeated_strings():
     first, second = (log.entries[1].fact for log in (story(), DeviceLog.read(story().lines())))
     for one, other in zip(first.data["values"], second.data["values"], strict=True):
         assert one is other
@@ -59,7 +59,7 @@ def test_entries_share_their_texts():
 
 
 @pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.slow)])
-def test_every_changed_byte_is_refused_at_its_entry(stride: int):
+def test_device_log_detects_bit_flip_and_names_affected_entry(stride: int):
     data = story().lines()
     owner = [data[:place].count(b"\n") for place in range(len(data))]
     for place in range(0, len(data), stride):
@@ -74,7 +74,7 @@ def test_every_changed_byte_is_refused_at_its_entry(stride: int):
             )
 
 
-def test_entries_taken_out_swapped_or_cut_short_are_refused():
+def test_device_log_rejects_removed_reordered_or_truncated_entries():
     lines = story().lines().splitlines(keepends=True)
     for broken, entry in (
         (lines[:3] + lines[4:], 3),
@@ -87,7 +87,7 @@ def test_entries_taken_out_swapped_or_cut_short_are_refused():
             DeviceLog.read(b"".join(broken))
 
 
-def test_a_lost_end_shows_against_a_head_kept_elsewhere():
+def test_device_log_detects_missing_tail_given_expected_head_hash():
     log = story()
     shorter = b"".join(log.lines().splitlines(keepends=True)[:-1])
     assert len(DeviceLog.read(shorter)) == len(log) - 1
@@ -96,7 +96,7 @@ def test_a_lost_end_shows_against_a_head_kept_elsewhere():
     DeviceLog.read(log.lines(), expected=log.head_hash)
 
 
-def test_a_rehashed_entry_breaks_the_chain_at_the_next_one():
+def test_device_log_hash_chain_detects_edited_and_rehashed_entry():
     import hashlib
 
     lines = story().lines().splitlines()
@@ -110,7 +110,7 @@ def test_a_rehashed_entry_breaks_the_chain_at_the_next_one():
         DeviceLog.read(b"\n".join(lines) + b"\n")
 
 
-def test_missing_values_are_missing_and_not_zero():
+def test_device_state_marks_absent_values_as_missing_not_zero():
     state = story().state
     assert state.get_record("config.mas").quality == "missing"
     assert state.get_record("config.mas").source == "header"
@@ -127,7 +127,7 @@ def test_missing_values_are_missing_and_not_zero():
     )
 
 
-def test_exposures_heat_and_wear_the_tube_of_this_device():
+def test_logged_exposure_updates_tube_heat_and_wear():
     state = story().state
     expected = Tube(wear=state.wear, t=2.0).expose(120, 300, 7.5)
     assert state.tube == expected
@@ -135,7 +135,7 @@ def test_exposures_heat_and_wear_the_tube_of_this_device():
     assert state.get("tube.source") == "rdsr"
 
 
-def test_a_tube_cools_between_exposures_whatever_the_calendar_says():
+def test_tube_cools_between_exposures_even_with_pre_1970_timestamps():
     for begin in (-2.2e9, 0.0, 1.7e9):  # dates of de-identified files can lie before 1970
         log = DeviceLog.create("ct-01", begin)
         for hour in (0, 1):
@@ -159,7 +159,7 @@ def test_a_tube_cools_between_exposures_whatever_the_calendar_says():
         ("remembered", {}),
     ],
 )
-def test_what_is_not_a_fact_is_refused_and_leaves_the_log_as_it_was(kind, data):
+def test_device_log_rejects_invalid_entry_and_stays_unchanged(kind, data):
     log = DeviceLog.create("ct-03", 0.0)
     before = log.lines()
     with pytest.raises(CheckpointError, match="E505"):
@@ -168,7 +168,7 @@ def test_what_is_not_a_fact_is_refused_and_leaves_the_log_as_it_was(kind, data):
     assert log.state.revision == 1
 
 
-def test_a_log_of_another_format_is_named_as_such():
+def test_device_log_rejects_unknown_format_version():
     log = DeviceLog()
     log.record("created", 0.0, "sim", {"name": "ct-03", "format": 99})
     with pytest.raises(CheckpointError, match="E505"):
@@ -176,7 +176,7 @@ def test_a_log_of_another_format_is_named_as_such():
     assert DeviceLog().head_hash == GENESIS_HASH
 
 
-def test_a_file_grows_by_what_is_new(tmp_path):
+def test_append_log_entries_writes_only_new_entries(tmp_path):
     file, log = tmp_path / "ct-03.device.jsonl", story()
     written = append_log_entries(file, log, 0)
     log.record("happened", 9.0, "sim", {"kind": "ring", "text": "gone"})

@@ -38,13 +38,13 @@ def folder(device, tmp_path):
     return tmp_path
 
 
-def test_serial_numbers_and_dates_stay_in_the_twin(device):
+def test_device_state_text_hides_serial_number_by_default(device):
     assert SECRET not in text_view.format_device_state(device.log.state)
     assert SECRET in text_view.format_device_state(device.log.state, include_private=True)
     assert set(PRIVATE_PATHS) < STATE_SCHEMA.keys()
 
 
-def test_show_says_state_values_units_and_sources(device):
+def test_device_state_text_shows_values_units_and_sources(device):
     text = text_view.format_device_state(device.log.state)
     assert text.startswith("ct-03: ")
     assert re.search(r"last\.mean\s+-?[\d.]+ HU  \(sim, measured, day \d+\.0\)", text)
@@ -54,7 +54,7 @@ def test_show_says_state_values_units_and_sources(device):
     assert not re.search(r"\bnan\b", text)
 
 
-def test_simulated_times_are_days_of_its_life_and_real_ones_are_dates(device):
+def test_log_times_are_day_numbers_for_simulated_and_dates_for_real_scanners(device):
     simulated, real = (
         text_view.LogCalendar.from_log(device.log),
         DeviceLog.create("siemens-1", 1074515460.0, source="header"),
@@ -68,7 +68,7 @@ def test_simulated_times_are_days_of_its_life_and_real_ones_are_dates(device):
     assert re.search(r"day 0\.0 +created", text_view.format_device_history(device.log))
 
 
-def test_history_tells_the_story_in_order_and_can_be_narrowed(device):
+def test_device_history_is_chronological_and_filterable(device):
     lines = text_view.format_device_history(device.log).splitlines()
     assert len(lines) == len(device.log)
     story = text_view.format_device_history(
@@ -84,7 +84,7 @@ def test_history_tells_the_story_in_order_and_can_be_narrowed(device):
     assert "no entries" in text_view.format_device_history(device.log, kinds=("exam",))
 
 
-def test_a_log_in_a_folder_is_found_verified_and_exported(folder, device):
+def test_device_log_is_loaded_and_verified_by_twin_name(folder, device):
     log = text_view.load_twin_log(folder, "ct-03")
     assert log.state == device.log.state
     assert device.log.head_hash in text_view.verify_device_log(folder, "ct-03")
@@ -95,7 +95,7 @@ def test_a_log_in_a_folder_is_found_verified_and_exported(folder, device):
         text_view.load_twin_log(folder / "nowhere", "ct-03")
 
 
-def test_a_changed_log_is_named_by_its_entry(folder):
+def test_verify_device_log_names_tampered_entry(folder):
     file = folder / "twins" / f"ct-03{text_view.DEVICE_LOG_SUFFIX}"
     lines = file.read_bytes().split(b"\n")
     lines[7] = lines[7].replace(b"0", b"1", 1)

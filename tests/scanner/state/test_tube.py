@@ -26,7 +26,7 @@ from p2pftl.scanner.state.tube import (
 WEAR = TubeConstants()
 
 
-def test_constants_are_the_published_ones():
+def test_tube_heat_capacity_and_cooling_constant_match_documented_values():
     assert WEAR.heat_max == pytest.approx(5.68e6)
     assert 1 / WEAR.cooling == pytest.approx(8 * 60)
     assert 120 * 400 * 15 == 720e3
@@ -35,7 +35,7 @@ def test_constants_are_the_published_ones():
 
 @given(st.floats(60, 140), st.floats(10, 800), st.floats(0.1, 60), st.floats(0, 5e6))
 @settings(max_examples=25, deadline=None)
-def test_heat_solves_its_differential_equation(kvp, ma, seconds, heat):
+def test_tube_heat_matches_numerical_ode_solution(kvp, ma, seconds, heat):
     steps, h = 4000, heat
     for _ in range(steps):
         middle = h + 0.5 * seconds / steps * (kvp * ma - WEAR.cooling * h)
@@ -51,7 +51,7 @@ def required_cooling(tube, kvp, ma, seconds):
 
 @given(st.floats(80, 140), st.floats(100, 800), st.floats(1, 30), st.floats(0, 5.6e6))
 @settings(max_examples=50, deadline=None)
-def test_after_the_wait_an_exposure_ends_at_the_limit_and_never_above(kvp, ma, seconds, heat):
+def test_cooling_delay_keeps_tube_heat_at_or_below_limit(kvp, ma, seconds, heat):
     tube = Tube(heat_J=heat)
     pause = required_cooling(tube, kvp, ma, seconds)
     if pause is None:
@@ -62,7 +62,7 @@ def test_after_the_wait_an_exposure_ends_at_the_limit_and_never_above(kvp, ma, s
         assert after.heat_J == pytest.approx(0.9 * WEAR.heat_max, rel=1e-6)
 
 
-def test_stress_waits_first_before_the_eighth_scan():
+def test_tube_under_heavy_load_first_needs_cooling_delay_at_eighth_scan():
     tube, waits, began = Tube(), [], 0.0
     for _ in range(11):
         tube = tube.cool_until(began + 30) if waits else tube  # planned every 30 s, start to start
@@ -72,7 +72,7 @@ def test_stress_waits_first_before_the_eighth_scan():
     assert waits == pytest.approx([0] * 7 + [31, 55, 55, 55], abs=0.5)
 
 
-def test_a_day_in_one_loop_is_the_same_as_one_by_one():
+def test_batched_tube_exposures_match_sequential_exposures():
     generator = make_generator(1, "day")
     starts = np.cumsum(generator.uniform(5, 60, 60)).tolist()
     kvp, ma = (
@@ -92,11 +92,11 @@ def test_a_day_in_one_loop_is_the_same_as_one_by_one():
         assert getattr(shift.tube, name) == pytest.approx(getattr(tube, name)), name
 
 
-def test_an_exposure_that_no_cooling_allows_is_refused():
+def test_tube_rejects_exposure_exceeding_heat_capacity():
     assert simulate_exposures(Tube(), [0.0], [140.0], [800.0], [100.0]).refused == 1
 
 
-def test_remaining_life_grows_with_less_load():
+def test_remaining_tube_life_doubles_at_half_load():
     tube = replace(Tube(), damage=2e5)
     assert tube.remaining_life(330.0).p50 == pytest.approx(2 * tube.remaining_life(660.0).p50)
     with pytest.raises(ValueError, match="per_day"):
@@ -104,14 +104,14 @@ def test_remaining_life_grows_with_less_load():
 
 
 @pytest.mark.parametrize("exams", [0.1, 5, 25, 35])
-def test_a_tube_lives_as_long_as_in_the_field_however_little_it_scans(exams):
+def test_median_tube_life_is_4_to_7_years_across_workloads(exams):
     """Blue Star E&E, "Factors impacting the lifespan of a CT scanner tube", 2022: 4 to 7 years."""
     life = Tube().remaining_life(PatientWorkload(exams=exams).mean_daily_damage(WEAR))
     assert 4 <= round(life.p50 / 365, 6) <= 7
     assert life.p90 / 365 < 11
 
 
-def test_a_real_tube_that_hardly_scans_gets_older():
+def test_remaining_life_of_idle_tube_decreases_with_age():
     log, year = DeviceLog.create("ct-01", 0.0), 365 * SECONDS_PER_DAY
     log.record("observed", 0.0, "header", {"values": {"tube.installed": 0.0, "tube.damage": 1.0}})
     new, old = (
@@ -121,7 +121,7 @@ def test_a_real_tube_that_hardly_scans_gets_older():
     assert (new / 365, old / 365) == pytest.approx((7, 7 * (2 ** (1 / 3) - 1)), abs=0.01)
 
 
-def test_a_simulated_tube_fails_of_age_and_its_twin_expects_that():
+def test_simulated_tube_fails_from_age_after_short_remaining_life_forecast():
     wear = TubeConstants(calendar_years=10 / 365)
     config = SimulationConfig(day_s=2.0, workload=PatientWorkload(exams=0.1), wear=wear)
     device = SimulatedScanner.new("ct-01", seed=1, config=config)
@@ -134,12 +134,12 @@ def test_a_simulated_tube_fails_of_age_and_its_twin_expects_that():
     assert device.log.state.lifecycle == "offline"
 
 
-def test_lives_are_weibull_with_the_median_of_the_formula():
+def test_sampled_tube_lifetimes_match_weibull_median():
     lives = [draw_tube_lifetime(WEAR, make_generator(3, number)) for number in range(2000)]
     assert np.median(lives) == pytest.approx(WEAR.eta_s * math.log(2) ** (1 / 3), rel=0.03)
 
 
-def test_of_tubes_that_live_a_tenth_half_and_nine_tenths_fail_before_the_predicted_days():
+def test_remaining_tube_life_quantiles_are_calibrated():
     tube = replace(Tube(), damage=3e5)
     ends = np.array([draw_tube_lifetime(WEAR, make_generator(7, number)) for number in range(6000)])
     left = (ends[ends > tube.damage] - tube.damage) / 330.0
@@ -149,7 +149,7 @@ def test_of_tubes_that_live_a_tenth_half_and_nine_tenths_fail_before_the_predict
     )
 
 
-def test_output_falls_and_arcs_grow_with_damage():
+def test_tube_wear_lowers_output_and_raises_arc_rate():
     old = replace(Tube(), damage=WEAR.eta_s)
     assert old.output == pytest.approx(0.92)
     assert old.arc_rate() == pytest.approx(2e-5 * math.exp(5))
@@ -191,7 +191,7 @@ def lives_of(tubes):
 
 
 @pytest.mark.slow
-def test_tube_life_has_the_published_median_and_spread():
+def test_simulated_tube_life_matches_documented_median_and_quartiles():
     lives = lives_of(120)
     years, scan_s, megaas, gigajoule, arcs, peak = np.median(lives, 0)
     low, high = np.percentile(lives[:, 0], [25, 75])
@@ -204,7 +204,7 @@ def test_tube_life_has_the_published_median_and_spread():
     assert peak == pytest.approx(0.12, abs=0.02)
 
 
-def test_tube_life_by_the_formula_is_near_the_published_one():
+def test_analytic_tube_life_matches_documented_value():
     per_day = PatientWorkload().mean_daily_damage(WEAR)
     assert Tube().remaining_life(per_day).p50 / 365 == pytest.approx(3.7, abs=0.2)
     quarter = [
@@ -213,7 +213,7 @@ def test_tube_life_by_the_formula_is_near_the_published_one():
     assert quarter == pytest.approx([2.7, 4.6], abs=0.1)  # 4.3 on the page is a sample of 40 tubes
 
 
-def test_the_dosimeter_needs_a_week_and_follows_the_output():
+def test_tube_output_estimate_needs_seven_days_and_recovers_true_output():
     assert estimate_tube_output([5.7] * 6, [5.7] * 6) is None
     found = estimate_tube_output([5.7 / math.sqrt(0.8)] * 9, [5.7] * 9)
     assert found is not None

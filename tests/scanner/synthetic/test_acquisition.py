@@ -53,7 +53,7 @@ def roi_sd(scanner, copies=20, key="roi"):
 
 
 @pytest.mark.parametrize(("diameter", "kvp", "mas", "kernel", "measured"), XCIST)
-def test_noise_at_the_centre_of_water_agrees_with_xcist(diameter, kvp, mas, kernel, measured):
+def test_modelled_water_phantom_noise_matches_xcist_simulator(diameter, kvp, mas, kernel, measured):
     scanner = AcquisitionSettings(kvp=kvp, mas=mas, slice_mm=VALIDATION.sample_mm)
     photons = photons_in_air(scanner, VALIDATION) * math.exp(
         -water_mu(kvp) * (diameter + ACRYLIC_MM)
@@ -65,7 +65,7 @@ def test_noise_at_the_centre_of_water_agrees_with_xcist(diameter, kvp, mas, kern
 
 
 @pytest.mark.parametrize("kernel", ["soft", "standard", "bone"])
-def test_noise_map_of_an_image_agrees_with_the_closed_formula(kernel):
+def test_ct_noise_map_matches_closed_form_at_phantom_centre(kernel):
     scanner = AcquisitionSettings(kvp=120, mas=200, kernel=kernel, slice_mm=VALIDATION.sample_mm)
     photons = photons_in_air(scanner, VALIDATION) * math.exp(-water_mu(120) * 203)
     formula = image_noise(ray_variance(torch.tensor(photons), 120), 120, kernel, VALIDATION).item()
@@ -74,7 +74,7 @@ def test_noise_map_of_an_image_agrees_with_the_closed_formula(kernel):
     assert not starved.any()
 
 
-def test_starved_rays_count_as_thirty_photons_and_the_image_is_flagged():
+def test_photon_starvation_clamps_noise_and_flags_image():
     dark = AcquisitionSettings(kvp=80, mas=2, slice_mm=VALIDATION.sample_mm)
     image, _ = water(300, pixel=360 / 256)
     darker = AcquisitionSettings(kvp=80, mas=1, slice_mm=VALIDATION.sample_mm)
@@ -95,7 +95,7 @@ def test_starved_rays_count_as_thirty_photons_and_the_image_is_flagged():
     ("kernel", "frequency"),
     [("soft", 0.276), ("standard", 0.350), ("bone", 0.492), ("lung", 0.492)],
 )
-def test_noise_has_unit_variance_and_the_mean_frequency_of_its_kernel(kernel, frequency):
+def test_generated_ct_noise_has_unit_variance_and_kernel_specific_frequency(kernel, frequency):
     side, pixel = 256, 0.5
     grain = generate_noise((8, side, side), kernel, pixel, make_generator(2, "nps"))
     assert grain.var().item() == pytest.approx(1, rel=0.02)
@@ -109,7 +109,7 @@ def test_noise_has_unit_variance_and_the_mean_frequency_of_its_kernel(kernel, fr
     assert (centres * radial).sum() / radial.sum() == pytest.approx(frequency, abs=0.015)
 
 
-def test_reference_protocol_gives_the_published_water_noise():
+def test_reference_protocol_gives_documented_water_phantom_noise():
     image, radius = water(200, copies=20)
     scanner = AcquisitionSettings(kvp=120, mas=200, slice_mm=5)
     seen = simulate_acquisition(
@@ -119,7 +119,7 @@ def test_reference_protocol_gives_the_published_water_noise():
     assert seen[:, radius < 11.3].std(1).mean().item() == pytest.approx(5.71, rel=0.04)
 
 
-def test_kernel_slice_thickness_and_dose_change_the_noise_as_published():
+def test_ct_noise_scales_with_kernel_slice_thickness_dose_and_voltage():
     usual = roi_sd(AcquisitionSettings(mas=200, slice_mm=5))
     assert roi_sd(AcquisitionSettings(mas=200, slice_mm=5, kernel="bone")) / usual == pytest.approx(
         1.95, abs=0.04
@@ -138,7 +138,7 @@ def test_kernel_slice_thickness_and_dose_change_the_noise_as_published():
     )
 
 
-def test_calibration_error_moves_every_tissue_by_the_same_amount():
+def test_acquisition_shifts_image_by_scanner_hu_offset():
     image, radius = water(200, copies=4)
     straight, shifted = (
         simulate_acquisition(
@@ -149,7 +149,7 @@ def test_calibration_error_moves_every_tissue_by_the_same_amount():
     assert (shifted - straight)[:, radius < 90].mean().item() == pytest.approx(8, abs=0.01)
 
 
-def test_result_is_whole_hounsfield_units_within_twelve_bits():
+def test_acquisition_returns_int16_hu_clamped_to_12_bits():
     image = torch.full((1, 64, 64), 3000.0)
     image[:, ::2] = -1000
     seen = simulate_acquisition(
@@ -160,7 +160,7 @@ def test_result_is_whole_hounsfield_units_within_twelve_bits():
     assert seen.max() <= 3071
 
 
-def test_same_names_give_the_same_noise_and_images_of_a_batch_differ():
+def test_acquisition_noise_is_deterministic_per_seed_and_differs_within_batch():
     image, _ = water(200, side=64, pixel=4, copies=2)
     once, again, other = (
         simulate_acquisition(image, AcquisitionSettings(), 4.0, make_generator(4, name)).hu
@@ -172,7 +172,7 @@ def test_same_names_give_the_same_noise_and_images_of_a_batch_differ():
 
 
 @pytest.mark.parametrize("factor", [0.25, 0.5])
-def test_noise_added_to_acquired_images_makes_them_look_like_a_lower_dose(factor):
+def test_added_noise_matches_noise_of_low_dose_acquisition(factor):
     image, radius = water(200, copies=20)
     scanner = AcquisitionSettings(mas=200, slice_mm=5)
     full = simulate_acquisition(image, scanner, 250 / 256, make_generator(5, "full")).hu
@@ -190,7 +190,7 @@ def test_noise_added_to_acquired_images_makes_them_look_like_a_lower_dose(factor
     )
 
 
-def test_full_dose_adds_no_noise():
+def test_low_dose_simulation_adds_no_noise_at_full_dose():
     image, _ = water(200, side=64, pixel=4)
     assert not generate_added_noise(
         image.numpy().astype(np.int16), AcquisitionSettings(), 1.0, 4.0, make_generator(5, "none")
@@ -198,7 +198,7 @@ def test_full_dose_adds_no_noise():
 
 
 @pytest.mark.parametrize("factor", [0.0, -1.0, 1.5, math.nan])
-def test_dose_of_acquired_images_cannot_rise_or_vanish(factor):
+def test_low_dose_simulation_rejects_out_of_range_dose_factor(factor):
     with pytest.raises(ScenarioError, match="E118"):
         generate_added_noise(
             torch.zeros(1, 64, 64), AcquisitionSettings(), factor, 1.0, make_generator(5, "none")
@@ -216,7 +216,7 @@ def test_dose_of_acquired_images_cannot_rise_or_vanish(factor):
         {"kernel": "sharp"},
     ],
 )
-def test_settings_outside_the_model_are_refused(broken):
+def test_acquisition_rejects_out_of_range_scanner_settings(broken):
     with pytest.raises(ScenarioError, match="E118"):
         simulate_acquisition(
             torch.zeros(1, 64, 64), AcquisitionSettings(**broken), 1.0, make_generator(5, "none")

@@ -37,7 +37,7 @@ def difference(condition, key="same"):
     return faulty - sound, radius
 
 
-def test_a_scanner_without_fault_gives_the_bytes_it_always_gave():
+def test_fault_free_hardware_condition_leaves_image_unchanged():
     image, _ = water(copies=2)
     assert torch.equal(
         simulate_acquisition(image, AcquisitionSettings(), 4.0, make_generator(1, "a")).hu,
@@ -47,7 +47,7 @@ def test_a_scanner_without_fault_gives_the_bytes_it_always_gave():
     )
 
 
-def test_offset_moves_air_and_water_gain_moves_water_alone():
+def test_hu_offset_shifts_air_and_water_but_gain_error_shifts_only_water():
     shift, radius = difference(HardwareCondition(offset=8))
     assert shift[radius < 80].mean() == pytest.approx(8, abs=0.05)
     assert shift[radius > 115].mean() == pytest.approx(8, abs=0.3)
@@ -56,7 +56,7 @@ def test_offset_moves_air_and_water_gain_moves_water_alone():
     assert shift[radius > 115].mean() == pytest.approx(0, abs=0.1)
 
 
-def test_cupping_lowers_the_centre_and_ends_with_the_body():
+def test_cupping_artefact_lowers_centre_hu_and_vanishes_outside_body():
     shift, radius = difference(HardwareCondition(cupping=20))
     assert shift[radius < 8].mean() == pytest.approx(-20, abs=0.7)
     assert shift[(radius > 85) & (radius < 92)].mean() == pytest.approx(
@@ -66,7 +66,7 @@ def test_cupping_lowers_the_centre_and_ends_with_the_body():
     assert make_cupping_artefact(65, 4.0, 20.0)[32, 32].item() == pytest.approx(-20)
 
 
-def test_less_output_is_less_dose():
+def test_halved_tube_output_gives_same_image_as_halved_dose():
     image, _ = water()
     half = AcquisitionSettings(mas=100, dose=0.5, slice_mm=5)
     weak = simulate_acquisition(
@@ -79,7 +79,7 @@ def test_less_output_is_less_dose():
     assert torch.equal(weak, simulate_acquisition(image, half, 4.0, make_generator(1, "out")).hu)
 
 
-def test_rings_are_concentric_fall_with_the_root_of_the_radius_and_belong_to_their_scanner():
+def test_ring_artefacts_are_concentric_fade_with_radius_and_differ_per_scanner():
     spread = {}
     side, pixel = 512, 0.5
     line = (torch.arange(side) - (side - 1) / 2) * pixel
@@ -109,7 +109,7 @@ def test_rings_are_concentric_fall_with_the_root_of_the_radius_and_belong_to_the
     "wrong",
     [{"output": 0}, {"output": math.nan}, {"ring": -1}, {"gain": math.inf}, {"channels": -1}],
 )
-def test_impossible_conditions_are_refused(wrong):
+def test_acquisition_rejects_invalid_hardware_condition(wrong):
     with pytest.raises(ScenarioError, match="E118"):
         simulate_acquisition(
             water()[0],
@@ -120,7 +120,7 @@ def test_impossible_conditions_are_refused(wrong):
         )
 
 
-def test_curves_of_the_kernels_are_the_published_ones():
+def test_ct_kernel_mtf50_and_noise_frequency_match_documented_values():
     assert [compute_mtf50(kernel) for kernel in ("soft", "standard", "bone")] == pytest.approx(
         [0.366, 0.507, 0.809], abs=0.002
     )

@@ -65,7 +65,7 @@ def complaints(path):
 @dciodvfy
 @pytest.mark.parametrize("is_phantom", [True, False])
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
-def test_a_dicom_validator_finds_nothing_wrong(tmp_path, maker, is_phantom):
+def test_synthetic_dicom_passes_validator_for_each_vendor(tmp_path, maker, is_phantom):
     assert complaints(written(tmp_path, vendor=maker, quality_control=is_phantom)) == []
 
 
@@ -82,7 +82,7 @@ def anatomy(side):
 @pytest.mark.parametrize("side", [128, 256, 512])
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
 @pytest.mark.slow_after_first
-def test_acquired_slices_are_valid_images_whatever_ails_the_scanner(tmp_path, maker, side):
+def test_slices_from_faulty_scanner_pass_dicom_validator(tmp_path, maker, side):
     ailing = HardwareCondition(output=0.6, gain=0.01, offset=30, cupping=12, ring=8)
     for number, kernel_group in enumerate(("soft", "standard", "lung", "bone"), 1):
         scanner = AcquisitionSettings(
@@ -98,7 +98,7 @@ def test_acquired_slices_are_valid_images_whatever_ails_the_scanner(tmp_path, ma
 
 @dciodvfy
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
-def test_slices_of_the_water_phantom_are_valid_images(tmp_path, maker):
+def test_water_phantom_slices_pass_dicom_validator(tmp_path, maker):
     protocol = PhantomProtocol()
     image = water_phantom.scan_water_phantom(protocol, np.random.default_rng(1))[0]
     scanner, study = (
@@ -112,7 +112,7 @@ def test_slices_of_the_water_phantom_are_valid_images(tmp_path, maker):
 
 
 @dciodvfy
-def test_the_phantoms_of_simulated_scanners_are_valid_images_of_four_vendors(tmp_path):
+def test_simulated_fleet_phantom_files_pass_dicom_validator(tmp_path):
     simulate_fleet(tmp_path, scanners=4, days=2, seed=1, phantom_days=1, say=lambda line: None)
     paths = sorted(tmp_path.glob("phantoms/*/*.dcm"))
     assert len({pydicom.dcmread(path).Manufacturer for path in paths}) == 4
@@ -128,7 +128,7 @@ def test_the_phantoms_of_simulated_scanners_are_valid_images_of_four_vendors(tmp
 
 @dciodvfy
 @pytest.mark.slow
-def test_the_patients_of_a_run_are_valid_images_of_four_vendors(tmp_path):
+def test_synthetic_patient_files_pass_dicom_validator(tmp_path):
     source, scanners = (
         SyntheticCT(patients=4, slices=1, cache=str(tmp_path)),
         {maker: AcquisitionSettings(vendor=maker) for maker in VENDOR_PROFILES},
@@ -145,7 +145,7 @@ def test_the_patients_of_a_run_are_valid_images_of_four_vendors(tmp_path):
 
 
 @dciodvfy
-def test_the_validator_would_have_noticed(tmp_path):
+def test_dicom_validator_flags_deliberately_invalid_file(tmp_path):
     def spoil(data):
         del data.KVP
         data.ImageOrientationPatient = [1, 1, 0, 0, 1, 0]
@@ -153,7 +153,7 @@ def test_the_validator_would_have_noticed(tmp_path):
     assert len(complaints(written(tmp_path, spoil))) >= 2
 
 
-def test_pixels_come_back_as_the_same_hounsfield_units(tmp_path):
+def test_dicom_writer_round_trips_hounsfield_units(tmp_path):
     write_slice(tmp_path / "x.dcm", IMAGE, AcquisitionSettings(), STUDY, 1, 0.0, 2.5)
     data = pydicom.dcmread(tmp_path / "x.dcm")
     assert np.array_equal(
@@ -162,7 +162,7 @@ def test_pixels_come_back_as_the_same_hounsfield_units(tmp_path):
 
 
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
-def test_every_file_says_that_it_is_synthetic(tmp_path, maker):
+def test_dicom_writer_marks_files_as_synthetic(tmp_path, maker):
     data = pydicom.dcmread(written(tmp_path, vendor=maker))
     assert "synthetic" in data.InstitutionName.lower()
     assert "synthetic CT" in data.StudyDescription
@@ -171,12 +171,12 @@ def test_every_file_says_that_it_is_synthetic(tmp_path, maker):
     assert "QualityControlImage" not in data
 
 
-def test_the_same_image_is_the_same_file_to_the_byte(tmp_path):
+def test_dicom_writer_output_is_deterministic(tmp_path):
     once = written(tmp_path).read_bytes()
     assert written(tmp_path).read_bytes() == once
 
 
-def test_uids_are_name_based_and_tell_studies_series_and_images_apart():
+def test_dicom_uids_are_deterministic_and_unique_per_study_series_and_image():
     a = create_ct_slice(IMAGE, AcquisitionSettings(), STUDY, 1, 0.0, 2.5)
     b = create_ct_slice(IMAGE, AcquisitionSettings(), STUDY, 2, -5.0, 2.5)
     c = create_ct_slice(
@@ -192,13 +192,13 @@ def test_uids_are_name_based_and_tell_studies_series_and_images_apart():
 
 @pytest.mark.parametrize("group", ["soft", "standard", "lung", "bone"])
 @pytest.mark.parametrize("maker", VENDOR_PROFILES)
-def test_our_reader_knows_every_kernel_that_is_written(maker, group):
+def test_dicom_reader_recognises_every_written_kernel_name(maker, group):
     name = kernel_name(AcquisitionSettings(vendor=maker, kernel=group))
     assert parse_vendor(VENDOR_PROFILES[maker].manufacturer) == maker
     assert parse_kernel(maker, name) == (name, group)
 
 
-def test_odd_vendors_write_exposure_in_units_of_their_own():
+def test_dicom_writer_uses_vendor_specific_exposure_tags_and_units():
     def exposure(maker):
         return create_ct_slice(
             IMAGE, AcquisitionSettings(vendor=maker, mas=200), STUDY, 1, 0.0, 2.5

@@ -36,7 +36,7 @@ def measure_noise(water, scanner):
     return scan.hu.numpy()[:, np.hypot(X, Y) < 25].std()
 
 
-def test_noise_follows_the_effective_mas():
+def test_ct_noise_depends_on_mas_divided_by_pitch():
     """Primak et al., RadioGraphics 2006; 26: 1785: with many rows, noise follows mAs / pitch."""
     water = draw_water(200, 200)
     plain = measure_noise(water, AcquisitionSettings())
@@ -46,12 +46,12 @@ def test_noise_follows_the_effective_mas():
     assert measure_noise(water, AcquisitionSettings(pitch=0.5, mas=50)) == plain
 
 
-def test_water_diameter_of_an_ellipse_is_its_effective_diameter():
+def test_water_equivalent_diameter_of_ellipse_is_geometric_mean_of_axes():
     """AAPM Reports 204 and 220: for water, both are the root of depth times width."""
     assert measure_water_diameter(draw_water(300, 200), PIXEL) == pytest.approx([245], abs=1)
 
 
-def test_full_modulation_gives_all_sizes_the_same_noise():
+def test_full_tube_current_modulation_equalises_noise_across_body_sizes():
     """Schindera et al., AJR 2008; 190: W100: 13.9 to 14.8 HU in these three phantoms."""
     synthetic_cache = [draw_water(*mm) for mm in ((220, 180), (300, 260), (380, 340))]
     fixed = AcquisitionSettings(mas=200, slice_mm=5, reference_mm=280)
@@ -61,7 +61,9 @@ def test_full_modulation_gives_all_sizes_the_same_noise():
 
 
 @pytest.mark.parametrize(("strength", "doubling_mm"), [(1.0, 36), (0.5, 72)])
-def test_current_doubles_with_each_half_value_layer_up_to_the_limit(strength, doubling_mm):
+def test_modulated_tube_current_grows_exponentially_with_body_size_up_to_limit(
+    strength, doubling_mm
+):
     """Hubbell and Seltzer, NISTIR 5632: water at 70 keV halves a beam in 36 mm (0.193/cm)."""
     sizes = np.concatenate([draw_water(mm, mm) for mm in (100, 100 + doubling_mm, 400)])
     scanner = AcquisitionSettings(modulation=strength, reference_mm=100)
@@ -69,7 +71,7 @@ def test_current_doubles_with_each_half_value_layer_up_to_the_limit(strength, do
     assert scan.current.tolist() == pytest.approx([1, 2, 5], rel=0.05)
 
 
-def test_settings_that_are_not_set_change_neither_events_nor_cache():
+def test_optional_scanner_settings_enter_description_and_cache_key_only_if_set():
     assert [*AcquisitionSettings().describe()][-1] == "speed"
     assert AcquisitionSettings().cache_key == ("standard", 120.0, 100.0, 1.0, 1.5, 0.0)
     for setting in ({"pitch": 1.2}, {"modulation": 0.5}, {"reference_mm": 300}):
@@ -87,7 +89,7 @@ def scanned(tmp_path_factory):
     return source, source.prepare(shards, {"ct": scanner}, 1, lambda *_: None)["ct"].train, scanner
 
 
-def test_synthetic_files_say_how_they_were_scanned(scanned):
+def test_synthetic_dicom_records_pitch_modulation_kernel_and_dose(scanned):
     _, samples, _ = scanned
     file = pydicom.dcmread(samples[0].file)
     mas = 100 * math.exp(0.01984 * (file.WaterEquivalentDiameter - 200))
@@ -114,7 +116,7 @@ def tissues():
     return found
 
 
-def test_iodine_gains_contrast_at_a_lower_voltage(tissues):
+def test_iodine_contrast_increases_at_lower_tube_voltage(tissues):
     """Bae, Radiology 2010; 256: 32: about 26, 30 and 40 HU per mg/ml at 120, 100 and 80 kV."""
     enhancement = {kvp: hu[0] - 44 for kvp, hu in tissues.items()}
     assert enhancement[120] > 100
@@ -123,12 +125,12 @@ def test_iodine_gains_contrast_at_a_lower_voltage(tissues):
     assert tissues[80][2] == pytest.approx(tissues[140][2], abs=1)
 
 
-def test_bone_has_the_dual_energy_ratio_of_calcium(tissues):
+def test_synthetic_bone_has_dual_energy_ratio_of_calcium(tissues):
     """Eur Radiol Exp 2019, doi 10.1186/s41747-019-0125-2, table 1: 1.47 for 80 over 140 kV."""
     assert tissues[80][1] / tissues[140][1] == pytest.approx(1.47, abs=0.04)
 
 
-def test_a_study_after_a_change_of_the_voltage_has_its_contrast(scanned):
+def test_rescan_at_lower_tube_voltage_raises_bone_hu(scanned):
     source, samples, scanner = scanned
     stored, study = source.read(samples), AcquiredStudy(scanner=replace(scanner, kvp=80, mas=400))
     again = reacquire_patient(source, samples, stored, study, scanner, make_generator(1))
@@ -140,7 +142,7 @@ def test_a_study_after_a_change_of_the_voltage_has_its_contrast(scanned):
     ("mtf", "noise", "nps_f"),
     [(((0.366, 0.5), (0.66, 0.1)), 12.6 / 19.2, 0.28), (((0.507, 0.5), (0.8, 0.1)), 1.0, 0.36)],
 )
-def test_two_points_of_an_mtf_give_the_noise_of_the_kernel(mtf, noise, nps_f):
+def test_kernel_defined_by_two_mtf_points_reproduces_reference_noise(mtf, noise, nps_f):
     """Kernels soft and standard of XCIST (Wu et al., Phys Med Biol 2022; 67: 194002).
 
     Noise relative to standard, and its mean frequency, as measured in images of gecatsim 1.6.6.
@@ -153,7 +155,7 @@ def test_two_points_of_an_mtf_give_the_noise_of_the_kernel(mtf, noise, nps_f):
     assert compute_mean_nps_frequency(mtf) == pytest.approx(nps_f, abs=0.02)
 
 
-def test_an_added_kernel_shapes_images_and_their_cache():
+def test_user_defined_ct_kernel_changes_image_noise_and_cache_key():
     scanner, water = AcquisitionSettings(kernel="Body42", kernels=KERNELS), draw_water(200, 200)
     soft, standard = (
         measure_noise(water, AcquisitionSettings(kernel=name)) for name in ("soft", "standard")

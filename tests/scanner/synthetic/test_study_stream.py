@@ -104,7 +104,7 @@ def bytes_of(
 # ---------------------------------------------------------------- who comes, and when
 
 
-def test_nobody_comes_without_arrivals_and_the_studies_are_the_task_s_own() -> None:
+def test_study_archive_without_arrivals_keeps_initial_data() -> None:
     one = archive(arrivals=None)
     stock = one.select_studies()
     assert (one.next_arrival, stock.version, stock.quarantined_images, stock.training_images) == (
@@ -116,7 +116,7 @@ def test_nobody_comes_without_arrivals_and_the_studies_are_the_task_s_own() -> N
     assert all(stock.cohorts[part] is one.initial_cohorts[part] for part in stock.cohorts)
 
 
-def test_arrivals_are_a_poisson_process_of_the_given_rate() -> None:
+def test_study_arrivals_follow_poisson_process_with_given_rate() -> None:
     one, gaps, last = archive(arrivals=Arrivals(rate=1800)), [], 0.0
     for _ in range(2000):
         gaps.append(one.next_arrival - last)
@@ -128,14 +128,14 @@ def test_arrivals_are_a_poisson_process_of_the_given_rate() -> None:
 
 
 @pytest.mark.parametrize("start", [0.1, 0.5, 1.0])
-def test_that_share_of_every_class_is_there_at_the_start_and_at_least_one(start: float) -> None:
+def test_study_archive_starts_with_given_fraction_of_each_class(start: float) -> None:
     there = held(archive(arrivals=Arrivals(1, start)))
     for part, each in (("train", 5), ("validation", 2)):
         classes = Counter(int(key[1:]) % 2 for key in there[part])
         assert classes == dict.fromkeys((0, 1), max(1, round(start * each)))
 
 
-def test_first_come_those_who_never_came_then_everybody_again_and_again() -> None:
+def test_study_arrivals_cover_new_patients_first_then_cycle_through_all() -> None:
     one = archive()
     there = {key for keys in held(one).values() for key in keys}
     came = []
@@ -149,7 +149,7 @@ def test_first_come_those_who_never_came_then_everybody_again_and_again() -> Non
     assert came[new : new + 14] != came[new + 14 :]
 
 
-def test_a_patient_never_changes_sides() -> None:
+def test_arriving_studies_keep_patients_in_their_train_or_validation_split() -> None:
     one = archive()
     parts = Counter(one.acquire_study().part for _ in range(42))
     assert parts["train"] + parts["validation"] == 42
@@ -157,7 +157,7 @@ def test_a_patient_never_changes_sides() -> None:
     assert set(held(one)["validation"]) == {f"p{n:02d}" for n in range(10, 14)}
 
 
-def test_a_scanner_out_of_order_loses_the_appointment_not_the_patient() -> None:
+def test_scanner_downtime_postpones_patient_to_next_arrival() -> None:
     working, broken = archive(), archive()
     first = broken.acquire_study(scanner_works=False)
     assert (first.images, first.part, broken.arrival_count) == (0, "", 0)
@@ -172,7 +172,7 @@ def test_a_scanner_out_of_order_loses_the_appointment_not_the_patient() -> None:
 # ---------------------------------------------------------------- what is learnt from
 
 
-def test_the_same_calls_give_the_same_bytes_and_another_seed_or_twin_gives_others() -> None:
+def test_study_archive_is_deterministic_per_seed() -> None:
     def lived(one: StudyArchive) -> list[bytes]:
         for _ in range(6):
             one.acquire_study(replace(USUAL, dose=0.5), HardwareCondition(offset=3))
@@ -182,7 +182,7 @@ def test_the_same_calls_give_the_same_bytes_and_another_seed_or_twin_gives_other
     assert lived(archive()) != lived(archive(seed=8))
 
 
-def test_how_often_one_looks_changes_nothing() -> None:
+def test_select_studies_result_is_independent_of_call_frequency() -> None:
     often, once = archive(), archive()
     for _ in range(9):
         often.acquire_study()
@@ -191,7 +191,7 @@ def test_how_often_one_looks_changes_nothing() -> None:
     assert bytes_of(often) == bytes_of(once)
 
 
-def test_nothing_new_is_the_same_object_and_every_change_is_another_version() -> None:
+def test_study_selection_is_cached_until_new_study_increments_version() -> None:
     one = archive()
     first = one.select_studies()
     assert one.select_studies() is first
@@ -205,7 +205,7 @@ def test_nothing_new_is_the_same_object_and_every_change_is_another_version() ->
     assert one.select_studies() is second
 
 
-def test_the_newest_studies_of_every_patient_are_learnt_from() -> None:
+def test_study_archive_selects_newest_studies_per_patient() -> None:
     for keep in (1, 3):
         one = archive(arrivals=Arrivals(3600, 1.0, keep))
         for _ in range(28):
@@ -217,7 +217,7 @@ def test_the_newest_studies_of_every_patient_are_learnt_from() -> None:
             assert study in one.studies[key][-keep:]
 
 
-def test_quarantined_studies_leave_and_older_ones_of_the_same_patient_come_back() -> None:
+def test_quarantined_studies_are_replaced_by_older_studies_of_same_patient() -> None:
     one = archive(arrivals=Arrivals(3600, 1.0))
     own = bytes_of(one)
     times = [
@@ -240,9 +240,7 @@ def test_quarantined_studies_leave_and_older_ones_of_the_same_patient_come_back(
     assert one.quarantined_images == 0
 
 
-def test_patients_who_have_no_sound_study_are_not_learnt_from_but_never_the_last_of_a_class() -> (
-    None
-):
+def test_quarantining_all_new_studies_leaves_one_training_patient_per_class() -> None:
     one = archive(arrivals=Arrivals(3600, 0.01))
     for _ in range(10):
         one.acquire_study()
@@ -251,7 +249,7 @@ def test_patients_who_have_no_sound_study_are_not_learnt_from_but_never_the_last
     assert set(stock.cohorts["train"].labels) == {0, 1}
 
 
-def test_pixels_are_kept_once_and_only_of_what_is_learnt_from() -> None:
+def test_study_archive_keeps_single_pixel_copy_of_selected_studies_only() -> None:
     one = archive(arrivals=Arrivals(3600, 1.0))
     for _ in range(60):
         one.acquire_study()
@@ -268,7 +266,7 @@ def test_pixels_are_kept_once_and_only_of_what_is_learnt_from() -> None:
     )
 
 
-def test_images_follow_their_labels() -> None:
+def test_study_archive_keeps_labels_aligned_with_selected_studies() -> None:
     one = archive()
     for _ in range(20):
         one.acquire_study()
@@ -293,7 +291,7 @@ class Gaps(Cylinders):
         return super().read(good)
 
 
-def test_slices_that_could_not_be_read_have_no_place_in_the_cohort() -> None:
+def test_study_archive_excludes_unreadable_slices() -> None:
     one = archive(Gaps())
     assert "p03" not in one.patients
     assert [one.rows for one in one.patients.values()][:3] == [(0,), (1,), (2,)]
@@ -328,7 +326,7 @@ def noise(seen: np.ndarray) -> float:
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["anatomy", "stored"])
-def test_calibration_errors_move_the_mean_as_they_say(known: bool) -> None:
+def test_rescan_applies_offset_gain_and_cupping_errors(known: bool) -> None:
     plain = again(known)
     inside, outside = np.s_[:, 20:44, 20:44], np.s_[:, :6, :6]
     offset = again(known, condition=HardwareCondition(offset=8))
@@ -342,7 +340,7 @@ def test_calibration_errors_move_the_mean_as_they_say(known: bool) -> None:
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["anatomy", "stored"])
-def test_half_the_dose_or_half_the_output_is_noise_by_the_square_root_of_two(known: bool) -> None:
+def test_rescan_at_half_dose_or_output_raises_noise_by_sqrt_2(known: bool) -> None:
     plain = noise(again(known))
     for scanner, condition in (
         (replace(USUAL, dose=0.5), None),
@@ -355,7 +353,7 @@ def test_half_the_dose_or_half_the_output_is_noise_by_the_square_root_of_two(kno
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["anatomy", "stored"])
-def test_rings_are_there_and_the_mean_stays(known: bool) -> None:
+def test_rescan_adds_ring_artefacts_without_changing_mean_hu(known: bool) -> None:
     def rough(seen: np.ndarray) -> float:
         return float(np.std(seen.mean(0)[20:44, 20:44]))
 
@@ -365,7 +363,7 @@ def test_rings_are_there_and_the_mean_stays(known: bool) -> None:
     assert noise(ring) == pytest.approx(noise(plain), rel=0.05)
 
 
-def test_a_sound_scanner_shows_known_anatomy_anew_and_stored_images_as_they_are() -> None:
+def test_fault_free_rescan_redraws_noise_only_when_true_anatomy_is_known() -> None:
     stored = Cylinders().read(samples(0, 12)[::2]).pixels
     assert np.array_equal(again(False), stored)
     fresh = again(True)
@@ -373,7 +371,7 @@ def test_a_sound_scanner_shows_known_anatomy_anew_and_stored_images_as_they_are(
     assert noise(fresh) == pytest.approx(noise(stored.astype(float)), rel=0.06)
 
 
-def test_known_anatomy_takes_any_protocol_stored_images_only_less_dose() -> None:
+def test_rescan_without_true_anatomy_rejects_protocol_change_or_higher_dose() -> None:
     assert noise(again(True, replace(USUAL, kernel="bone"))) > 1.3 * noise(again(True))
     assert noise(again(True, replace(USUAL, dose=2.0))) == pytest.approx(
         noise(again(True)) / math.sqrt(2), rel=0.06
@@ -388,12 +386,12 @@ def test_known_anatomy_takes_any_protocol_stored_images_only_less_dose() -> None
             again(False, replace(USUAL, **change))
 
 
-def test_a_dose_changed_and_changed_back_is_the_usual_dose() -> None:
+def test_rescan_tolerates_float_rounding_in_restored_dose() -> None:
     back = replace(USUAL, dose=(USUAL.dose * 0.3 * 1.1) / 0.3 / 1.1 * (1 + 1e-15))
     assert np.array_equal(again(False, back), again(False))
 
 
-def test_grey_images_come_again_as_they_are_and_unknown_pixel_sizes_are_refused() -> None:
+def test_rescan_leaves_non_hu_images_unchanged_and_rejects_unknown_pixel_size() -> None:
     one = archive(Cylinders(False, "grey"))
     for _ in range(14):
         one.acquire_study(condition=HardwareCondition(output=0.9, offset=2))
@@ -417,7 +415,7 @@ def test_grey_images_come_again_as_they_are_and_unknown_pixel_sizes_are_refused(
 # ---------------------------------------------------------------- pictures
 
 
-def test_the_first_study_after_each_moment_is_pictured_beside_the_one_before(
+def test_study_archive_writes_before_after_preview_for_each_scanner_change(
     tmp_path: Path,
 ) -> None:
     first = archive().next_arrival
@@ -452,7 +450,7 @@ def test_the_first_study_after_each_moment_is_pictured_beside_the_one_before(
             assert change.std() > 10
 
 
-def test_the_archive_needs_no_torch() -> None:
+def test_study_stream_module_does_not_import_torch() -> None:
     code = "import sys, p2pftl.scanner.synthetic.study_stream, p2pftl.learning.interfaces\n"
     code += "print([m for m in ('torch', 'PIL', 'scipy') if m in sys.modules])"
     assert (
@@ -463,7 +461,7 @@ def test_the_archive_needs_no_torch() -> None:
     )
 
 
-def test_studies_that_arrive_keep_the_targets_of_their_patients() -> None:
+def test_arriving_studies_keep_regression_targets_of_their_patients() -> None:
     samples = tuple(Sample("", row, 0, f"p{row}") for row in range(8))
     rows = np.arange(8)
     cohort = replace(Grey().read(samples), labels=rows, targets=10.0 * rows[:, None])

@@ -1,4 +1,4 @@
-"""--set, --variant: what was changed, and who is blamed when the change is wrong."""
+"""Test --set and --variant, and the location that their errors report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VARIANTS = (
 )
 
 
-def test_an_override_replaces_a_value_and_adds_what_is_missing(write: Write) -> None:
+def test_cli_override_replaces_values_and_creates_missing_sections(write: Write) -> None:
     scenario = load_scenario(
         write(),
         [
@@ -44,7 +44,7 @@ def test_an_override_replaces_a_value_and_adds_what_is_missing(write: Write) -> 
     assert scenario.cloud.links.latency == 3.0
 
 
-def test_flow_syntax_sets_whole_lists_and_mappings(write: Write) -> None:
+def test_cli_override_accepts_yaml_flow_lists_and_mappings(write: Write) -> None:
     scenario = load_scenario(
         write(), ["topology={use: star, twins: 3}", "incidents=[{kind: leave, twin: ct-02, at: 4}]"]
     )
@@ -52,7 +52,7 @@ def test_flow_syntax_sets_whole_lists_and_mappings(write: Write) -> None:
     assert scenario.incidents[0].time_span()[0] == 4.0
 
 
-def test_later_overrides_win_and_lists_are_counted_from_zero(write: Write) -> None:
+def test_last_cli_override_wins_and_list_indices_are_zero_based(write: Write) -> None:
     path = write(incidents="[{kind: leave, twin: ct-02, at: 4}, {kind: crash, twin: ct-03, at: 5}]")
     scenario = load_scenario(
         path, ["incidents.1.at=6", "incidents.1.at=7", "incidents.0.twin=ct-01"]
@@ -61,14 +61,14 @@ def test_later_overrides_win_and_lists_are_counted_from_zero(write: Write) -> No
     assert scenario.incidents[0].participants() == ("ct-01",)
 
 
-def test_a_policy_written_short_can_be_given_its_keys(write: Write) -> None:
+def test_cli_override_sets_parameter_of_policy_given_in_shorthand(write: Write) -> None:
     assert (
         load_scenario(write(partners="random"), ["partners.k=3"]).partners
         == load_scenario(write(partners="{use: random, k: 3}")).partners
     )
 
 
-def test_an_empty_value_is_null(write: Write) -> None:
+def test_cli_override_with_empty_value_sets_null(write: Write) -> None:
     assert load_scenario(write(cloud="{use: fedavg}"), ["cloud="]).cloud is None
 
 
@@ -95,7 +95,7 @@ def test_an_empty_value_is_null(write: Write) -> None:
         ("twins.ct-77.dose=1", "E120", "no such twin"),
     ],
 )
-def test_a_bad_override_is_blamed_not_the_file(
+def test_invalid_cli_override_error_points_to_option_not_file(
     refusal: Refusal, override: str, code: str, says: str
 ) -> None:
     error = refusal(overrides=(override,), seeds="[1, 2]")
@@ -103,7 +103,7 @@ def test_a_bad_override_is_blamed_not_the_file(
     assert says in str(error)
 
 
-def test_a_variant_merges_but_a_named_policy_replaces(write: Write) -> None:
+def test_scenario_variant_merges_sections_but_replaces_named_policies(write: Write) -> None:
     path = write(
         variants=VARIANTS,
         cloud="{use: fedavg, every: 5, wait: 99}",
@@ -118,14 +118,14 @@ def test_a_variant_merges_but_a_named_policy_replaces(write: Write) -> None:
     assert (alone.name, alone.variants, alone.seeds) == ("small-alone", {}, ())
 
 
-def test_overrides_win_over_the_variant(write: Write) -> None:
+def test_cli_override_takes_precedence_over_scenario_variant(write: Write) -> None:
     assert (
         load_scenario(write(variants=VARIANTS), ["links.latency=1"], variant="slow").links.latency
         == 1.0
     )
 
 
-def test_an_override_does_not_bring_back_what_a_variant_switched_off(write: Write) -> None:
+def test_shared_cli_override_does_not_re_enable_section_disabled_by_variant(write: Write) -> None:
     path = write(privacy="{epsilon: 8}", variants="{same: {}, plain: {privacy: null}}")
     for change in ("privacy.randomness=system", "privacy.epsilon=4"):
         scenario, variants = load_with_variants(path, [change, "rounds=2"])
@@ -134,7 +134,7 @@ def test_an_override_does_not_bring_back_what_a_variant_switched_off(write: Writ
     assert load_scenario(path, ["privacy.epsilon=4"], variant="plain").privacy
 
 
-def test_a_variant_without_the_cloud_has_no_outage_of_it(write: Write) -> None:
+def test_scenario_variant_without_cloud_drops_cloud_incidents(write: Write) -> None:
     incidents = (
         "[{kind: outage, twin: cloud, at: 1}, {kind: leave, twin: ct-01, at: 2}, {kind: cut_link,"
         " link: [cloud, ct-02], at: 3}]"
@@ -149,12 +149,12 @@ def test_a_variant_without_the_cloud_has_no_outage_of_it(write: Write) -> None:
     assert caught.value.where.endswith(f":7:{f'incidents: {incidents}'.index('ct-01') + 1}")
 
 
-def test_an_empty_variant_changes_nothing_but_the_name(write: Write) -> None:
+def test_empty_scenario_variant_inherits_base_settings(write: Write) -> None:
     path = write(variants="{same: {}}")
     assert load_scenario(path, variant="same").rounds == load_scenario(path).rounds == 5
 
 
-def test_every_variant_is_checked_even_if_none_is_chosen(refusal: Refusal) -> None:
+def test_unselected_scenario_variants_are_validated(refusal: Refusal) -> None:
     error = refusal(variants="{a: {}, b: {rounds: 0}}")
     assert (error.code, error.where.rpartition("s.yaml:")[2]) == (
         "E118",
@@ -164,20 +164,22 @@ def test_every_variant_is_checked_even_if_none_is_chosen(refusal: Refusal) -> No
 
 
 @pytest.mark.parametrize("key", ["seeds", "variants", "version"])
-def test_a_variant_cannot_change_what_compares_it(refusal: Refusal, key: str) -> None:
+def test_scenario_variant_cannot_set_seeds_variants_or_version(refusal: Refusal, key: str) -> None:
     error = refusal(variants=f"{{a: {{{key}: 1}}}}")
     assert error.code == "E109"
     assert f"variants.a.{key}" in error.problem
 
 
-def test_an_unknown_variant_is_refused(write: Write) -> None:
+def test_load_scenario_rejects_unknown_variant(write: Write) -> None:
     with pytest.raises(ScenarioError, match=r"E109 .*slo\b.*slow"):
         load_scenario(write(variants=VARIANTS), variant="slo")
     with pytest.raises(ScenarioError, match="has no variants"):
         load_scenario(write(), variant="slow")
 
 
-def test_what_a_variant_breaks_elsewhere_names_the_variant(write: Write, tmp_path: Path) -> None:
+def test_error_names_variant_that_invalidates_base_scenario_key(
+    write: Write, tmp_path: Path
+) -> None:
     with pytest.raises(P2pftlError, match=r"E120 .*s\.yaml:6:\d+: variant few: .*ct-08"):
         load_scenario(
             write(

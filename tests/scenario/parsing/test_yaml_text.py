@@ -1,6 +1,4 @@
-"""The reader: YAML's traps are numbers where people mean numbers, text where they mean text,
-refusals where it is unclear.
-"""
+"""Test the strict YAML parser: scalar types, rejection of ambiguous input, and round trips."""
 
 from __future__ import annotations
 
@@ -63,7 +61,7 @@ from p2pftl.scenario.serialize import dump_yaml
         ("1e5.5", "1e5.5"),
     ],
 )
-def test_a_scalar_means_what_a_person_reads(written: str, meant: object) -> None:
+def test_yaml_parser_resolves_scalars_to_expected_types(written: str, meant: object) -> None:
     if written == "-":
         written, meant = "'-'", "-"
     found = parse_yaml(f"a: {written}", "f").value["a"]
@@ -125,14 +123,16 @@ def test_a_scalar_means_what_a_person_reads(written: str, meant: object) -> None
         ("a: " + "9" * 5000, "E118", "f:1:4", "5000 digits"),
     ],
 )
-def test_a_trap_is_refused_with_its_place(text: str, code: str, place: str, says: str) -> None:
+def test_yaml_parser_rejects_invalid_or_ambiguous_input_with_line_and_column(
+    text: str, code: str, place: str, says: str
+) -> None:
     with pytest.raises(ScenarioError) as caught:
         parse_yaml(text, "f")
     assert (caught.value.code, caught.value.where) == (code, place)
     assert says in str(caught.value)
 
 
-def test_an_alias_bomb_is_refused_before_it_expands() -> None:
+def test_yaml_parser_rejects_alias_bomb_before_expansion() -> None:
     levels = "a: &a [1,1,1,1,1,1,1,1,1]\n" + "".join(
         f"{chr(98 + i)}: &{chr(98 + i)} [{','.join([f'*{chr(97 + i)}'] * 9)}]\n" for i in range(8)
     )
@@ -142,7 +142,7 @@ def test_an_alias_bomb_is_refused_before_it_expands() -> None:
     assert time.perf_counter() - started < 1
 
 
-def test_merge_keys_fill_in_what_is_not_said() -> None:
+def test_yaml_merge_keys_do_not_override_explicit_keys() -> None:
     found = parse_yaml(
         "a: &x {p: 1, q: 2}\nb: {q: 3, <<: *x}\nc: {<<: [{r: 5}, *x], p: 0}", "f"
     ).value
@@ -150,14 +150,14 @@ def test_merge_keys_fill_in_what_is_not_said() -> None:
     assert found["c"] == {"r": 5, "p": 0, "q": 2}
 
 
-def test_every_value_knows_its_place() -> None:
+def test_yaml_parser_records_line_and_column_of_keys_and_values() -> None:
     document = parse_yaml("a:\n  b: [1, {c: 2}]\n", "f")
     assert document.place(("a", "b", 1, "c")) == "f:2:14"
     assert document.place(("a", "b", 1, "c"), key=True) == "f:2:11"
     assert document.place(("a", "nothing", "here")) == "f:2:3"
 
 
-def test_windows_line_ends_do_not_matter() -> None:
+def test_yaml_parser_accepts_crlf_line_endings() -> None:
     assert parse_yaml("a: 1\r\nb: [x]\r\n", "f").value == {"a": 1, "b": ["x"]}
 
 
@@ -177,12 +177,12 @@ _plain = st.recursive(
 
 
 @given(_plain)
-def test_what_we_write_we_read_back(value: object) -> None:
+def test_yaml_dump_and_parse_round_trip(value: object) -> None:
     assert parse_yaml(dump_yaml({"a": value}), "f").value == {"a": value}
 
 
 @given(st.text(max_size=60) | st.text("a: -[]{}&*!|>'\"%#,?\n\t019.e", max_size=60))
-def test_any_text_is_read_or_refused_never_anything_else(text: str) -> None:
+def test_yaml_parser_raises_only_scenario_error_on_fuzzed_input(text: str) -> None:
     try:
         found = parse_yaml(text, "f").value
     except ScenarioError as error:
@@ -215,11 +215,11 @@ _LOOKS = [
 @pytest.mark.parametrize(
     "text", [*_LOOKS, "", " x", "x ", "a: b", "# x", "a #b", "- a", "[a", "'", '"']
 )
-def test_text_that_looks_like_something_else_is_quoted(text: str) -> None:
+def test_yaml_dump_quotes_ambiguous_strings(text: str) -> None:
     assert parse_yaml(dump_yaml({"a": text}), "f").value == {"a": text}
 
 
-def test_ordinary_numbers_agree_with_yaml_itself() -> None:
+def test_yaml_parser_matches_pyyaml_on_plain_numbers() -> None:
     for text in ("1", "-5", "2.5", "1.0e-3", "100", "0.0"):
         assert parse_yaml(f"a: {text}", "f").value == yaml.safe_load(f"a: {text}")
 

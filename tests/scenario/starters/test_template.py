@@ -1,4 +1,4 @@
-"""`p2pftl new --data`: the starter for a folder can be planned as it is written."""
+"""Test that `p2pftl new --data` generates a valid starter scenario for a data folder."""
 
 import json
 import re
@@ -94,21 +94,21 @@ def count_patients(catalogue):
     ],
 )
 @pytest.mark.slow_after_first
-def test_pictures_are_labelled_by_their_folders(patterns, count, patients, twins):
+def test_starter_scenario_labels_images_by_class_folder(patterns, count, patients, twins):
     for pattern in patterns:
         write_pictures(pattern, count)
     _, catalogue, planned = plan_starter()
     assert (catalogue.classes, count_patients(catalogue), planned) == (CLASSES, patients, twins)
 
 
-def test_pictures_may_be_zipped_and_have_16_bits():
+def test_starter_scenario_supports_zipped_16_bit_images():
     write_pictures("{}/{}.png", kind=np.uint16, top=1000)
     source, catalogue, _ = plan_starter(Path(shutil.make_archive("all", "zip", DATA)))
     assert catalogue.classes == CLASSES
     assert source.window is not None
 
 
-def test_a_table_in_the_folder_gives_labels_and_patients():
+def test_starter_scenario_reads_labels_and_patients_from_csv_in_data_folder():
     write_pictures("{}-{}.png")
     lines = [f"{name}-{k}.png,{name},{name}{k // 2}" for name in CLASSES for k in range(8)]
     (DATA / "truth.csv").write_text("\n".join(["file,label,patient", *lines]))
@@ -117,7 +117,7 @@ def test_a_table_in_the_folder_gives_labels_and_patients():
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
 
 
-def test_tables_beside_the_folder_are_not_adopted():
+def test_starter_scenario_ignores_csv_outside_data_folder():
     write_pictures("train/{}/{}.png")
     write_pictures("test/{}/{}.png")
     write_starter("mine", data=DATA)
@@ -128,7 +128,7 @@ def test_tables_beside_the_folder_are_not_adopted():
         assert len(table.read_text().splitlines()) == 1 + 48
 
 
-def test_a_table_that_covers_a_part_says_how_many():
+def test_starter_scenario_reports_coverage_of_partial_label_csv():
     write_pictures("{}/{}.png")
     lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
     (DATA / f"{SECRET}.csv").write_text("\n".join(["file,label", *lines]))
@@ -143,7 +143,7 @@ def write_folders(folders):
         write_pictures(folder + "/{}{}.png", 3)
 
 
-def test_the_levels_of_sites_and_classes_are_told():
+def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
     write_folders("siteA/0 siteA/1 siteB/0 siteB/1")
     found = write_starter("mine", data=DATA).found
     assert "2 class folders (level 2) of 2 sites (level 1)" in found
@@ -165,7 +165,7 @@ def test_the_levels_of_sites_and_classes_are_told():
         "Smith Jones Miller Brown Davis",
     ],
 )
-def test_ambiguous_folders_are_not_taken_for_classes(folders):
+def test_starter_scenario_does_not_infer_classes_from_ambiguous_folders(folders):
     write_folders(folders)
     starter = write_starter("mine", data=DATA)
     assert "without labels" in starter.found
@@ -179,7 +179,7 @@ def test_ambiguous_folders_are_not_taken_for_classes(folders):
         ("east/a east/b west/a west/b", "split: scanner\n  folders: scanner/class", 2),
     ],
 )
-def test_ambiguous_folders_can_be_confirmed_as_the_to_do_says(folders, keys, classes):
+def test_starter_scenario_uses_ambiguous_folders_as_classes_after_user_edit(folders, keys, classes):
     write_folders(folders)
     path = write_starter("mine", data=DATA).path
     text = path.read_text().replace("manifest:", "#").replace("split: iid", keys)
@@ -190,7 +190,7 @@ def test_ambiguous_folders_can_be_confirmed_as_the_to_do_says(folders, keys, cla
 
 
 @pytest.mark.parametrize("count", [3, 8])
-def test_folders_with_the_same_volume_names_are_patients(count):
+def test_starter_scenario_does_not_mistake_patient_volume_folders_for_classes(count):
     write_volumes(SECRET + "{}/t1.nii.gz", SECRET + "{}/liver.nii.gz", count)
     starter = write_starter("mine", data=DATA)
     assert "without labels" in starter.found
@@ -198,7 +198,7 @@ def test_folders_with_the_same_volume_names_are_patients(count):
 
 
 @pytest.mark.parametrize("name", ["$HOME", "${X}y"])
-def test_a_path_like_an_environment_variable_is_refused_before_writing(name):
+def test_new_command_rejects_data_path_resembling_environment_variable(name):
     write_pictures("train/{}/{}.png")
     write_pictures("test/{}/{}.png")
     DATA.rename(name)
@@ -217,7 +217,7 @@ def test_a_path_like_an_environment_variable_is_refused_before_writing(name):
         (lambda: write_volumes("{1}/{0}.nii.gz", offset=1024), 0),
     ],
 )
-def test_a_classifier_is_pretrained_and_frozen_with_windows_for_ct_numbers(write, windows):
+def test_starter_classifier_uses_frozen_pretrained_backbone_and_windows_hu_data(write, windows):
     write()
     scenario, _ = load_with_variants(write_starter("mine", data=DATA).path)
     assert (scenario.model.backbone, len(scenario.model.windows)) == (BACKBONE, windows)
@@ -225,7 +225,7 @@ def test_a_classifier_is_pretrained_and_frozen_with_windows_for_ct_numbers(write
 
 
 @pytest.mark.parametrize("has_masks", [False, True])
-def test_new_names_the_packages_that_its_pretrained_model_lacks(monkeypatch, has_masks):
+def test_new_command_suggests_installing_timm_only_for_pretrained_model(monkeypatch, has_masks):
     if has_masks:
         write_volumes("images/{}.nii.gz", "masks/{}.nii.gz")
     else:
@@ -248,7 +248,7 @@ def test_new_names_the_packages_that_its_pretrained_model_lacks(monkeypatch, has
     ],
     ids=["pictures", "dicom", "volumes"],
 )
-def test_the_pretrained_starter_runs(write, alternative):
+def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alternative):
     require_hub_model(BACKBONE)
     write()
     path = write_starter("mine", data=DATA).path
@@ -262,7 +262,7 @@ def test_the_pretrained_starter_runs(write, alternative):
 
 
 @pytest.mark.slow
-def test_the_methods_of_its_header_are_compared():
+def test_compare_command_suggested_in_starter_scenario_runs():
     require_hub_model(BACKBONE)
     write_pictures("{}/{}.png")
     command = re.search("p2pftl (compare .*)", write_starter("mine", data=DATA).path.read_text())[1]
@@ -274,7 +274,7 @@ def test_the_methods_of_its_header_are_compared():
 
 
 @pytest.mark.slow
-def test_the_starter_learns_on_pictures_from_scratch():
+def test_starter_scenario_learns_separable_images_from_scratch():
     write_pictures("{}/{}.png")
     take_alternative(write_starter("mine", data=DATA).path, FROM_SCRATCH)
     changes = [word for key in ("rounds=3", "data.size=16") for word in ("--set", key)]
@@ -284,14 +284,14 @@ def test_the_starter_learns_on_pictures_from_scratch():
     assert "accuracy 1.000" in result.output
 
 
-def test_dicom_without_suffix_is_labelled_by_class_folders():
+def test_starter_scenario_labels_extensionless_dicom_by_class_folder():
     write_dicom(f"{{0}}/{SECRET}{{0}}{{1}}/study", suffix="")
     source, catalogue, _ = plan_starter()
     assert type(source).__name__ == "Dicom"
     assert (catalogue.classes, count_patients(catalogue)) == (CLASSES, 8)
 
 
-def test_a_bare_pacs_export_says_which_table_to_add():
+def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     write_dicom(f"{SECRET}{{}}{{}}")
     shutil.make_archive(str(DATA / "one"), "zip", DATA / f"{SECRET}spot0")
     shutil.rmtree(DATA / f"{SECRET}spot0")
@@ -318,14 +318,14 @@ def test_a_bare_pacs_export_says_which_table_to_add():
     ],
 )
 @pytest.mark.slow_after_first
-def test_volumes_with_masks_are_segmented(image, mask):
+def test_starter_scenario_uses_segmentation_for_volumes_with_masks(image, mask):
     write_volumes(image, mask, offset=1024)
     source, catalogue, _ = plan_starter()
     assert (catalogue.classes, source.window) == (("label 1", "label 2"), (1064, 400))
     assert source.read(catalogue.samples[:1]).contoured.all()
 
 
-def test_nnunet_folders_name_their_structures():
+def test_starter_scenario_reads_class_names_from_nnunet_dataset_json():
     write_volumes("imagesTr/a_{}_0000.nii.gz", "labelsTr/a_{}.nii.gz")
     labels = {"background": 0, "liver": 1, "tumour": 2}
     (DATA / "dataset.json").write_text(json.dumps({"labels": labels}))
@@ -334,7 +334,7 @@ def test_nnunet_folders_name_their_structures():
     assert source.window == (40, 400)
 
 
-def test_a_mask_file_for_each_structure_is_named_after_it():
+def test_starter_scenario_derives_class_names_from_mask_file_names():
     write_volumes("{}/ct.nii.gz", "{}/Left_lung.nii.gz")
     write_volumes("{}/ct.nii.gz", "{}/heart.nii.gz")
     source, catalogue, _ = plan_starter()
@@ -342,7 +342,7 @@ def test_a_mask_file_for_each_structure_is_named_after_it():
     assert source.read(catalogue.samples[:1]).contoured.all()
 
 
-def test_dicom_series_with_contours_are_segmented_without_names_of_one_patient():
+def test_starter_scenario_omits_rtstruct_names_unique_to_one_patient():
     pytest.importorskip("highdicom")
     for number in range(6):
         hu, mask = make_volume(number)
@@ -355,7 +355,7 @@ def test_dicom_series_with_contours_are_segmented_without_names_of_one_patient()
     assert source.read(catalogue.samples[:1]).masks[0].any()
 
 
-def test_volumes_in_class_folders_get_a_private_table_that_is_not_overwritten():
+def test_generated_label_csv_is_owner_only_and_not_overwritten():
     write_volumes("{1}/{0}.nii.gz")
     source, catalogue, _ = plan_starter()
     assert (type(source).__name__, catalogue.classes) == ("LabelledVolumes", CLASSES)
@@ -375,7 +375,7 @@ def test_volumes_in_class_folders_get_a_private_table_that_is_not_overwritten():
         (lambda: write_volumes("{}.nii.gz"), "labelled_volumes", "file,label"),
     ],
 )
-def test_what_is_missing_is_named(write, use, word):
+def test_starter_scenario_reports_missing_labels_or_too_few_patients(write, use, word):
     write()
     starter = write_starter("mine", data=DATA)
     assert f"use: {use}\n" in starter.path.read_text()
@@ -390,7 +390,7 @@ def test_what_is_missing_is_named(write, use, word):
         (lambda: (write_pictures("{}/{}.png"), write_dicom("{}{}")), "16 DICOM"),
     ],
 )
-def test_a_missing_empty_or_mixed_folder_is_one_error(write, word):
+def test_write_starter_rejects_missing_empty_or_mixed_format_folder(write, word):
     write()
     with pytest.raises(DataError) as caught:
         write_starter("scenarios/mine", data=DATA)
@@ -400,7 +400,7 @@ def test_a_missing_empty_or_mixed_folder_is_one_error(write, word):
 
 
 @pytest.mark.slow
-def test_a_folder_of_pictures_gives_a_table_of_methods_with_its_caveats(
+def test_readme_workflow_compares_methods_on_image_folder_with_warnings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The commands of the README, without the download."""
@@ -446,7 +446,7 @@ def test_a_folder_of_pictures_gives_a_table_of_methods_with_its_caveats(
         ("site", {f"{SECRET}{k}": 1 for k in range(12)}, None),
     ],
 )
-def test_sites_of_a_table_become_twins(columns, sizes, expected):
+def test_starter_scenario_creates_twins_from_site_column_of_label_csv(columns, sizes, expected):
     write_pictures("{}{}.png", 10)
     cells = [cell for cell, size in sizes.items() for _ in range(size)]
     lines = [f"{CLASSES[k % 2]}{k // 2}.png,{k % 2},p{k},{cell}" for k, cell in enumerate(cells)]

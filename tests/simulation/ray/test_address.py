@@ -7,7 +7,7 @@ import pytest
 from p2pftl.simulation.ray.address import check_address
 
 
-def test_private_cluster_does_not_inherit_disabled_authentication(
+def test_private_ray_cluster_does_not_inherit_disabled_authentication(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")  # as after a cluster without a token

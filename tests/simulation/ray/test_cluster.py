@@ -91,7 +91,7 @@ def where(executor: RayExecutor, run: Toy) -> dict[str, str]:
     return {name: executor.machine(name) for name in run.names}
 
 
-def test_workers_are_spread_over_the_machines_and_the_bytes_are_those_of_one_process(
+def test_multi_node_run_spreads_workers_evenly_and_matches_local_digest(
     cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=5, rate=0.2, pace=Asynchronous())
@@ -102,7 +102,7 @@ def test_workers_are_spread_over_the_machines_and_the_bytes_are_those_of_one_pro
     assert executor.cores == 6
 
 
-def test_who_has_data_on_a_machine_lives_there_and_shares_a_process_with_nobody_from_elsewhere(
+def test_twin_is_pinned_to_node_holding_its_data_in_separate_process(
     cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=2)
@@ -127,7 +127,7 @@ class Elsewhere:
         return self.toy(name)
 
 
-def test_studies_that_are_not_there_are_one_error_that_names_the_machine(
+def test_missing_data_on_cluster_node_raises_with_node_address(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     with pytest.raises(
@@ -138,7 +138,7 @@ def test_studies_that_are_not_there_are_one_error_that_names_the_machine(
     assert "DOE" not in str(caught.value)
 
 
-def test_a_run_by_address_ends_with_the_digest_of_a_local_one(
+def test_run_on_existing_ray_cluster_matches_local_digest(
     cluster: Cluster, synthetic_cache: Path, tmp_path: Path
 ) -> None:
     file = write_scenario(
@@ -173,7 +173,7 @@ MessageCipher.open = note_message
     ("security", "is_encrypted"),
     [({}, True), ({"encrypt": "off"}, False)],
 )
-def test_messages_between_actors_are_encrypted_by_default_and_the_digest_stays(
+def test_cluster_messages_are_encrypted_by_default_without_changing_digest(
     cluster: Cluster, security: dict[str, str], is_encrypted: bool, tmp_path: Path
 ) -> None:
     local = here(write_private_scenario(tmp_path / "plain"), out=tmp_path / "local")
@@ -189,7 +189,7 @@ def test_messages_between_actors_are_encrypted_by_default_and_the_digest_stays(
     assert set(encrypted) == {str(is_encrypted)}
 
 
-def test_a_lost_machine_is_survived_and_named(
+def test_twins_of_failed_node_restart_elsewhere_and_failure_is_reported(
     cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(SIX, rounds=LONG, rate=0.1, pace=Synchronous(4.0))
@@ -218,7 +218,7 @@ def test_a_lost_machine_is_survived_and_named(
     assert len({executor.process(name) for name in lost}) == 1
 
 
-def test_who_may_live_on_a_lost_machine_only_is_lost_and_the_others_finish(
+def test_twin_pinned_to_failed_node_is_lost_while_others_finish(
     cluster: Cluster, executor: RayExecutor, tmp_path: Path
 ) -> None:
     hospital = next(
@@ -241,7 +241,7 @@ def test_who_may_live_on_a_lost_machine_only_is_lost_and_the_others_finish(
     assert len(outcome.of(events.TwinDone)) == 5
 
 
-def test_a_command_that_loses_a_machine_ends_degraded_and_its_report_says_why(
+def test_run_command_exits_degraded_and_reports_reason_after_node_failure(
     cluster: Cluster, synthetic_cache: Path, tmp_path: Path
 ) -> None:
     large = cluster.add_node(num_cpus=30, object_store_memory=100_000_000)

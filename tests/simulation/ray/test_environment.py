@@ -14,7 +14,7 @@ from tests.runs import STORM, run_in_new_process, write_scenario
 
 
 @pytest.mark.parametrize("name", ["Jürgen", "a" * 30])
-def test_ray_gets_a_folder_elsewhere_if_it_could_not_use_the_usual_one(
+def test_ray_temp_folder_falls_back_to_tmp_for_long_or_non_ascii_path(
     name: str, short: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (short / name).mkdir()
@@ -24,7 +24,7 @@ def test_ray_gets_a_folder_elsewhere_if_it_could_not_use_the_usual_one(
     assert folder.parent == Path("/tmp")
 
 
-def test_a_temporary_folder_that_cannot_be_written_is_one_error(
+def test_unwritable_ray_temp_folder_raises_usage_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/proc/none")
@@ -32,7 +32,7 @@ def test_a_temporary_folder_that_cannot_be_written_is_one_error(
         create_private_folder()
 
 
-def test_a_token_is_chosen_only_where_ray_cannot_write_one(
+def test_ray_auth_token_is_generated_only_when_home_is_unwritable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
@@ -44,7 +44,7 @@ def test_a_token_is_chosen_only_where_ray_cannot_write_one(
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_a_run_needs_neither_a_home_nor_plain_letters(
+def test_ray_run_succeeds_without_home_and_with_non_ascii_tmpdir(
     tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     (short / "flü").mkdir()

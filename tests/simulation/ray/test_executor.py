@@ -109,7 +109,7 @@ def killer(
 @pytest.mark.parametrize(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
-def test_events_and_models_are_those_of_one_process(
+def test_ray_executor_gives_same_events_and_models_as_local_executor(
     pace: Any,
     executor: RayExecutor,
     crews: Callable[[Toy], list[tuple[str, ...]]],
@@ -123,7 +123,7 @@ def test_events_and_models_are_those_of_one_process(
     assert len({executor.process(name) for name in run.names} - {os.getpid()}) == processes
 
 
-def test_private_cluster_listens_on_loopback_only(executor: RayExecutor) -> None:
+def test_private_ray_cluster_listens_on_loopback_only(executor: RayExecutor) -> None:
     own = {os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True))}
     hosts = [
         ip_address(one.laddr.ip.removeprefix("::ffff:"))
@@ -134,7 +134,7 @@ def test_private_cluster_listens_on_loopback_only(executor: RayExecutor) -> None
     assert [host for host in hosts if not host.is_loopback] == []
 
 
-def test_dashboard_needs_the_token_that_its_line_names(executor: RayExecutor) -> None:
+def test_ray_dashboard_requires_auth_token(executor: RayExecutor) -> None:
     url, token = read_login(executor.cluster.dashboard)
     assert token not in executor.cluster.dashboard
     with pytest.raises(HTTPError) as refusal:
@@ -146,7 +146,7 @@ def test_dashboard_needs_the_token_that_its_line_names(executor: RayExecutor) ->
         assert page.status == 200
 
 
-def test_dashboard_shows_each_twin_and_its_rounds_in_a_browser(
+def test_ray_dashboard_shows_twins_and_rounds_in_browser(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     if BROWSER is None:
@@ -161,9 +161,7 @@ def test_dashboard_shows_each_twin_and_its_rounds_in_a_browser(
 
 
 @pytest.mark.slow
-def test_processes_that_were_warmed_up_are_those_that_run(
-    executor: RayExecutor, tmp_path: Path
-) -> None:
+def test_ray_executor_reuses_prewarmed_processes(executor: RayExecutor, tmp_path: Path) -> None:
     run = toy(FOUR, rounds=2)
     crews = [("ct-01", "ct-02"), ("ct-03", "ct-04")]
     executor.start_torch_import(crews)
@@ -177,7 +175,7 @@ def test_processes_that_were_warmed_up_are_those_that_run(
 
 
 @pytest.mark.slow
-def test_an_actor_knows_classes_of_a_file_that_is_not_there(
+def test_ray_actor_loads_custom_classes_without_source_files(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     examples = Path(__file__).parents[3] / "examples"
@@ -203,7 +201,7 @@ class TellsItsKeys(Toy):
         return twin
 
 
-def test_an_actor_gets_only_its_own_private_keys_and_encrypted_messages_give_the_same_result(
+def test_ray_actor_holds_only_own_private_keys_and_encryption_preserves_results(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     incidents = [Crash("ct-02", 1.57, 0.7)]
@@ -219,7 +217,7 @@ def test_an_actor_gets_only_its_own_private_keys_and_encrypted_messages_give_the
 
 
 @pytest.mark.slow
-def test_large_messages_survive_the_scripted_crash_of_their_sender(
+def test_large_ray_messages_are_delivered_after_sender_crashes(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(
@@ -245,7 +243,7 @@ def test_large_messages_survive_the_scripted_crash_of_their_sender(
     ids=["one, synchronous", "two, asynchronous"],
 )
 @pytest.mark.slow
-def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
+def test_killed_ray_actor_is_restarted_and_run_is_marked_degraded(
     executor: RayExecutor, pace: Any, names: list[str], tmp_path: Path
 ) -> None:
     run = toy(FOUR, rounds=8, rate=0.1, pace=pace)
@@ -265,9 +263,7 @@ def test_who_is_killed_unasked_is_revived_and_the_run_is_degraded(
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_killed_comes_back_member_by_member(
-    executor: RayExecutor, tmp_path: Path
-) -> None:
+def test_killed_ray_worker_restarts_all_its_twins(executor: RayExecutor, tmp_path: Path) -> None:
     run = toy(FOUR, rounds=6, rate=0.1, pace=Asynchronous())
     crews = [("ct-01", "ct-02"), ("ct-03", "ct-04")]
     outcome = conduct(run, executor, tmp_path, crews=crews, watch=killer(executor, ["ct-03"], 8))
@@ -276,7 +272,7 @@ def test_a_worker_that_is_killed_comes_back_member_by_member(
 
 
 @pytest.mark.slow
-def test_who_dies_again_and_again_is_lost_and_the_others_finish(
+def test_repeatedly_crashing_ray_actor_is_dropped_and_other_twins_finish(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     """It does not catch up, so it dies in the same round each time."""
@@ -288,7 +284,7 @@ def test_who_dies_again_and_again_is_lost_and_the_others_finish(
 
 
 @pytest.mark.slow
-def test_the_model_of_a_twin_that_died_after_its_end_is_its_last_saved_one(
+def test_final_model_is_read_from_checkpoint_when_actor_dies_after_finishing(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = toy(FOUR, rounds=3, rate=0.1)
@@ -299,7 +295,7 @@ def test_the_model_of_a_twin_that_died_after_its_end_is_its_last_saved_one(
 
 
 @pytest.mark.slow
-def test_a_process_that_dies_while_the_run_is_saved_is_revived(
+def test_ray_actor_that_dies_during_checkpointing_is_restarted(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run, reports = toy(FOUR, rounds=6, rate=0.1), iter(range(9))
@@ -321,7 +317,9 @@ def test_a_process_that_dies_while_the_run_is_saved_is_revived(
 
 
 @pytest.mark.slow
-def test_saving_does_not_wait_for_training(executor: RayExecutor, tmp_path: Path) -> None:
+def test_ray_checkpointing_does_not_block_on_running_training(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
     run = toy(FOUR, rounds=2, task=Sleepy)
     first = executor.start(run, apart(run), CheckpointStore(tmp_path))
     scheduler = Scheduler(run.simulated_network, executor, first, pause_requested=lambda: True)
@@ -335,7 +333,9 @@ def test_saving_does_not_wait_for_training(executor: RayExecutor, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_question_that_fails_or_kills_its_process_is_one_error(executor: RayExecutor) -> None:
+def test_remote_torch_call_raises_clean_error_on_exception_or_process_death(
+    executor: RayExecutor,
+) -> None:
     executor.start_torch_import([("ct-01",)])
     with pytest.raises(P2pftlError, match=r"E700 .*ValueError"):
         executor.run_with_torch(partial(int, "DOE"))
@@ -344,7 +344,7 @@ def test_a_question_that_fails_or_kills_its_process_is_one_error(executor: RayEx
 
 
 @pytest.mark.slow
-def test_a_process_that_dies_whenever_it_starts_is_e610(
+def test_ray_executor_raises_when_actor_dies_at_startup_three_times(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run = Stillborn(toy(FOUR))
@@ -353,7 +353,7 @@ def test_a_process_that_dies_whenever_it_starts_is_e610(
 
 
 @pytest.mark.slow
-def test_a_process_that_dies_while_it_starts_is_started_again(
+def test_ray_actor_that_dies_once_at_startup_is_retried(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     run, crews = toy(FOUR, rounds=3, rate=0.1), [("ct-01", "ct-02"), ("ct-03", "ct-04")]
@@ -368,7 +368,7 @@ def test_a_process_that_dies_while_it_starts_is_started_again(
 
 
 @pytest.mark.slow
-def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_training_is_not(
+def test_watchdog_restarts_frozen_actor_but_not_actor_in_long_training(
     executor: RayExecutor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "CHECK_INTERVAL", 0.3)
@@ -383,7 +383,9 @@ def test_a_process_that_is_frozen_is_ended_named_and_revived_and_a_long_training
 
 
 @pytest.mark.slow
-def test_no_round_is_missing_before_a_revival(executor: RayExecutor, tmp_path: Path) -> None:
+def test_actor_restart_loses_no_completed_round_events(
+    executor: RayExecutor, tmp_path: Path
+) -> None:
     """Its process dies after round 1 was computed, and before the driver has heard of it."""
     once = partial(MortalOnce, flag=tmp_path / "died")
     run = toy(FOUR, rounds=4, task=once, pace=Synchronous(3.0))
@@ -395,7 +397,7 @@ def test_no_round_is_missing_before_a_revival(executor: RayExecutor, tmp_path: P
     assert rounds[-1] == 3
 
 
-def test_an_error_inside_an_actor_names_the_twin_and_the_place_and_nothing_of_the_data(
+def test_ray_actor_error_reports_twin_and_location_without_patient_data(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
     """Keep this test last: the other actors fail too, and would report that to the next start."""

@@ -30,18 +30,18 @@ def by_machine(
     return Counter(one.machine for one in place_workers(crews, machines, **options))  # type: ignore[arg-type]
 
 
-def test_twins_are_spread_by_cores() -> None:
+def test_placement_spreads_twins_in_proportion_to_cores() -> None:
     assert by_machine(ALONE, [Machine("a", 8), Machine("b", 4), Machine("head", 0)]) == {
         "a": 8,
         "b": 4,
     }
 
 
-def test_a_machine_without_cores_is_used_where_there_is_no_other() -> None:
+def test_placement_uses_zero_core_machine_when_no_other_exists() -> None:
     assert by_machine(ALONE, [Machine("a", 0)]) == {"a": 12}
 
 
-def test_large_workers_count_by_their_members() -> None:
+def test_placement_weights_workers_by_twin_count() -> None:
     crews = [NAMES[:6], *((name,) for name in NAMES[6:])]
     found = place_workers(crews, [Machine("a", 2), Machine("b", 2)])
     assert Counter(one.machine for one in found[1:]) == {
@@ -49,7 +49,7 @@ def test_large_workers_count_by_their_members() -> None:
     }
 
 
-def test_who_has_data_on_a_machine_goes_there_whatever_it_costs() -> None:
+def test_placement_prefers_data_locality_over_load_balance() -> None:
     machines = [Machine("a", 64), Machine("b", 1, custom_resources=frozenset({"ct-03", "ct-07"}))]
     crews = split_by_data_location([NAMES], machines)
     assert sorted(map(len, crews)) == [2, 10]
@@ -59,7 +59,7 @@ def test_who_has_data_on_a_machine_goes_there_whatever_it_costs() -> None:
     }
 
 
-def test_data_on_two_machines_are_never_read_in_one_process() -> None:
+def test_placement_splits_worker_whose_data_is_on_two_machines() -> None:
     machines = [
         Machine("a", 1, custom_resources=frozenset({"ct-01"})),
         Machine("b", 1, custom_resources=frozenset({"ct-02"})),
@@ -68,7 +68,7 @@ def test_data_on_two_machines_are_never_read_in_one_process() -> None:
     assert split_by_data_location([NAMES], [Machine("a", 1)]) == [NAMES]
 
 
-def test_on_a_mixed_cluster_twins_live_where_the_gpus_are_unless_told_otherwise() -> None:
+def test_placement_prefers_gpu_machines_unless_cpu_is_requested() -> None:
     machines = [Machine("cpu", 64), Machine("gpu", 4, gpus=2)]
     assert by_machine(ALONE, machines) == {"gpu": 12}
     assert {one.gpu_share for one in place_workers(ALONE, machines)} == {compute_gpu_share(12, 2)}
@@ -76,18 +76,18 @@ def test_on_a_mixed_cluster_twins_live_where_the_gpus_are_unless_told_otherwise(
     assert by_machine(ALONE, machines, device="cpu")["cpu"] > 10
 
 
-def test_cuda_without_a_gpu_is_an_error() -> None:
+def test_placement_raises_when_cuda_is_requested_without_gpu() -> None:
     with pytest.raises(UsageError, match="E611"):
         place_workers(ALONE, [Machine("a", 2)], "cuda")
 
 
 @given(st.integers(1, 200), st.integers(1, 16))
-def test_all_workers_fit_on_the_gpus_and_none_asks_for_more_than_one(crews: int, gpus: int) -> None:
+def test_gpu_share_fits_all_workers_and_never_exceeds_one(crews: int, gpus: int) -> None:
     fraction = compute_gpu_share(crews, gpus)
     assert 0 < fraction <= 1
     assert math.floor(1 / fraction) * gpus >= crews
 
 
-def test_no_gpu_no_share() -> None:
+def test_gpu_share_handles_zero_and_fractional_gpu_counts() -> None:
     assert compute_gpu_share(4, 0) == 0
     assert compute_gpu_share(4, 0.5) == 0.125

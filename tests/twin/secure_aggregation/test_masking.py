@@ -44,7 +44,7 @@ def mask(name: str, roster: Roster, colluders: int = 1) -> np.ndarray:
     return mask_values(VALUES[name], roster, KEYS.get_keys(name), colluders)
 
 
-def test_masks_cancel_in_the_whole_sum_and_in_no_part_of_it() -> None:
+def test_pairwise_masks_cancel_in_full_sum_but_not_in_partial_sums() -> None:
     roster = make_roster(1, 2, 3, 4, 5)
     masked = {name: mask(name, roster) for name in NAMES}
     total = decode_total(np.sum([*masked.values()], 0, np.uint64))
@@ -62,14 +62,16 @@ def test_masks_cancel_in_the_whole_sum_and_in_no_part_of_it() -> None:
     [(make_roster(1, 2, 3, 4), 1), (make_roster(1, 2, 3, round=1), 1), (make_roster(1, 2, 3), 2)],
     ids=["members", "round", "noise"],
 )
-def test_members_who_were_told_different_things_give_no_sum(roster: Roster, colluders: int) -> None:
+def test_masked_sum_fails_when_members_disagree_on_participants_round_or_noise(
+    roster: Roster, colluders: int
+) -> None:
     agreed = make_roster(1, 2, 3)
     words = mask("ct-01", agreed) + mask("ct-02", agreed) + mask("ct-03", roster, colluders)
     assert decode_total(words) is None
 
 
 @given(st.lists(st.integers(1, 3), min_size=3, max_size=12), st.data())
-def test_noise_shares_of_the_sites_that_do_not_collude_are_the_whole_noise(
+def test_dp_noise_shares_of_non_colluding_sites_reach_full_noise(
     twins_by_site: list[int], data: st.DataObject
 ) -> None:
     sites = {f"{s}-{t}": str(s) for s, count in enumerate(twins_by_site) for t in range(count)}
@@ -109,7 +111,7 @@ def build_twin(run: Toy, name: str = "ct-03") -> Twin:
     return twin
 
 
-def test_a_twin_answers_one_roster_and_repeats_only_that_answer() -> None:
+def test_twin_sends_masked_update_for_only_one_participant_set() -> None:
     contributor = train(build_twin(make_run()))
     first = contributor.answer(0.0, make_roster(1, 2, 3, 4))
     assert first is not None
@@ -118,7 +120,7 @@ def test_a_twin_answers_one_roster_and_repeats_only_that_answer() -> None:
     np.testing.assert_array_equal(contributor.answer(0.0, make_roster(1, 2, 3, 4)), first)
 
 
-def test_a_revived_twin_does_not_give_the_same_model_to_another_roster() -> None:
+def test_restarted_twin_refuses_to_mask_same_model_for_other_participant_set() -> None:
     run = make_run()
     twin, revived, forgetful = (build_twin(run) for _ in range(3))
     saved = bytes(twin.snapshot())
@@ -130,7 +132,7 @@ def test_a_revived_twin_does_not_give_the_same_model_to_another_roster() -> None
     assert train(forgetful).answer(0.0, make_roster(1, 2, 3)) is not None  # the ledger decides
 
 
-def test_two_twins_of_one_site_count_once() -> None:
+def test_secure_aggregation_minimum_group_size_counts_sites_not_twins() -> None:
     twin = build_twin(make_run())
     twin.keys.ring = replace(twin.keys.ring, sites={"ct-01": "north", "ct-02": "north"})
     contributor = train(twin)
@@ -140,7 +142,9 @@ def test_two_twins_of_one_site_count_once() -> None:
     assert contributor.answer(0.0, make_roster(1, 2, 3, 4)) is not None
 
 
-def test_a_removal_of_members_does_not_lower_the_noise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_federation_member_does_not_lower_dp_noise_share(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     twin = build_twin(make_run(twins=6))
     left = {name: keys for name, keys in twin.keys.ring.public.items() if name != "ct-06"}
     twin.keys.ring = replace(twin.keys.ring, public=left)
@@ -156,7 +160,7 @@ def test_a_removal_of_members_does_not_lower_the_noise(monkeypatch: pytest.Monke
     assert shares == [1.0]  # two of six sites may collude, and both may be in this roster
 
 
-def test_a_twin_that_has_not_trained_offers_nothing() -> None:
+def test_untrained_twin_does_not_contribute_to_secure_sum() -> None:
     twin = build_twin(make_run())
     for event in (io.Start(), io.RoundDue(), io.TrainingEnded(None)):
         twin.handle(0.0, event)
@@ -173,14 +177,14 @@ STATUS = Status(
 )  # fmt: skip
 
 
-def test_a_status_and_its_values_survive_the_wire() -> None:
+def test_secure_aggregation_status_message_round_trips() -> None:
     words = np.arange(5, dtype=np.uint64)
     status, body = Wire(NAMES).read_status(Wire(NAMES).pack_status(STATUS, words))
     assert (status, body.view("<u8").tolist()) == (STATUS, words.tolist())
 
 
 @given(st.data())
-def test_a_damaged_status_is_refused_or_names_only_twins(data: st.DataObject) -> None:
+def test_fuzzed_secure_aggregation_status_is_rejected_or_well_formed(data: st.DataObject) -> None:
     payload = Wire(NAMES).pack_status(STATUS).copy()
     payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     try:

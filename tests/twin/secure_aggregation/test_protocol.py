@@ -64,7 +64,9 @@ def list_sums(outcome: Outcome, twin: str = "ct-02") -> list[object]:
     [("tree", Line(twins=5)), ("tree", Exponential(twins=8)), ("cloud", None)],
     ids=["line", "exponential", "cloud"],
 )
-def test_models_are_those_of_a_plain_run(method: str, topology: Any, tmp_path: Path) -> None:
+def test_secure_aggregation_gives_same_models_as_plain_aggregation(
+    method: str, topology: Any, tmp_path: Path
+) -> None:
     secure, plain = (
         play(replace(make_run(method, topology, secure=on), coordinator=FedAvgM()), tmp_path)
         for on in (True, False)
@@ -76,7 +78,7 @@ def test_models_are_those_of_a_plain_run(method: str, topology: Any, tmp_path: P
 
 
 @with_each_method
-def test_no_message_shows_a_single_model_and_bytes_grow_by_half(
+def test_secure_aggregation_hides_individual_models_at_50_percent_more_traffic(
     method: str, tmp_path: Path
 ) -> None:
     sizes = []
@@ -92,7 +94,7 @@ def test_no_message_shows_a_single_model_and_bytes_grow_by_half(
 
 
 @with_each_method
-def test_the_others_finish_without_a_twin_that_left_before_the_roster(
+def test_secure_sum_completes_when_twin_leaves_before_participants_are_fixed(
     method: str, tmp_path: Path
 ) -> None:
     outcome = play(make_run(method, incidents=[Leave("ct-04", 0.1)]), tmp_path)
@@ -100,7 +102,7 @@ def test_the_others_finish_without_a_twin_that_left_before_the_roster(
 
 
 @with_each_method
-def test_a_dropout_after_the_roster_aborts_that_sum_and_is_named(
+def test_secure_sum_aborts_and_names_twin_that_drops_out_mid_protocol(
     method: str, tmp_path: Path
 ) -> None:
     has_offered = {"tree": 0.75, "cloud": 0.7}[method]
@@ -109,7 +111,9 @@ def test_a_dropout_after_the_roster_aborts_that_sum_and_is_named(
 
 
 @with_each_method
-def test_two_sites_get_no_sum_and_keep_their_models(method: str, tmp_path: Path) -> None:
+def test_secure_sum_aborts_without_merging_when_only_two_sites_remain(
+    method: str, tmp_path: Path
+) -> None:
     incidents = [Leave("ct-03", 0.1), Leave("ct-04", 0.1)]
     outcome = play(make_run(method, incidents=incidents), tmp_path)
     assert list_sums(outcome) == [(FEW_SITES,)] * 3
@@ -120,7 +124,7 @@ def test_two_sites_get_no_sum_and_keep_their_models(method: str, tmp_path: Path)
 @pytest.mark.parametrize(
     "incident", [Crash("ct-04", 1.5, 5.0), Outage("ct-04", 1.5, 7.0)], ids=type
 )
-def test_a_twin_that_returns_ends_with_the_common_model(
+def test_twin_rejoining_secure_aggregation_ends_with_global_model(
     method: str, incident: Any, tmp_path: Path
 ) -> None:
     outcome = play(make_run(method, incidents=[incident], rounds=12), tmp_path)
@@ -133,7 +137,7 @@ def test_a_twin_that_returns_ends_with_the_common_model(
     [{"ct-04": 0}, *({"ct-01": 0, "ct-02": 0, "ct-03": 0, "ct-04": late} for late in (2, 999))],
     ids=["too small", "the last round", "no round of the run"],
 )
-def test_a_false_open_roster_makes_nobody_skip_a_round_or_suspect_another(
+def test_forged_participant_list_does_not_disrupt_secure_sums_of_honest_twins(
     members: dict[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pack_status = wire.Wire.pack_status

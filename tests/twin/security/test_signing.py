@@ -24,7 +24,7 @@ def signer(name: str, keys: KeyStore = KEYS) -> MessageSigner:
     return MessageSigner(keys.get_keys(name), TWINS)
 
 
-def test_a_pairwise_key_is_known_to_its_pair_alone_for_one_purpose_and_run() -> None:
+def test_pairwise_key_is_symmetric_and_unique_per_pair_context_and_run() -> None:
     def derive(me: str, peer: str, context: bytes = b"a", keys: KeyStore = KEYS) -> bytes:
         return keys.get_keys(me).derive_pairwise_key(peer, context)
 
@@ -38,7 +38,7 @@ def test_a_pairwise_key_is_known_to_its_pair_alone_for_one_purpose_and_run() -> 
     assert repr(KEYS.private["ct-01"].signing) not in repr(KEYS)
 
 
-def test_a_signature_holds_for_one_signer_header_and_run() -> None:
+def test_message_signature_is_bound_to_signer_header_and_run() -> None:
     message = signer("ct-02").sign(header(), PAYLOAD)
     assert signer("ct-01").verify(message, "ct-02") == header().round
     changes = [{"receiver": "ct-03"}, {"kind": "upload"}, {"round": 4}, {"incarnation": 2}]
@@ -53,7 +53,7 @@ def test_a_signature_holds_for_one_signer_header_and_run() -> None:
             signer("ct-01").verify(false, "ct-02")
 
 
-def test_a_witness_confirms_a_round_unless_it_is_the_sender_the_cloud_or_forged() -> None:
+def test_claimed_round_is_confirmed_only_by_valid_signature_of_another_twin() -> None:
     def confirm(witness: bytes) -> int:
         message, receiver = signer("ct-02").sign_head(b"head", PAYLOAD, 9, witness), signer("ct-01")
         receiver.verify(message, "ct-02")
@@ -73,7 +73,7 @@ def test_a_witness_confirms_a_round_unless_it_is_the_sender_the_cloud_or_forged(
             confirm(false)
 
 
-def test_only_its_receiver_opens_an_encrypted_message() -> None:
+def test_only_intended_receiver_can_decrypt_message() -> None:
     message = signer("ct-02").sign(header(), PAYLOAD)
     encrypted = signer("ct-02").cipher.encrypt(message, "ct-01")
     wire = encrypted.head + encrypted.payload.tobytes() + encrypted.signature
@@ -95,7 +95,7 @@ def test_only_its_receiver_opens_an_encrypted_message() -> None:
             )
 
 
-def test_a_payload_is_encrypted_once_and_a_restart_repeats_no_key_stream() -> None:
+def test_broadcast_payload_is_encrypted_once_and_restart_does_not_reuse_keystream() -> None:
     message, cipher = Message(b"head", PAYLOAD), signer("ct-02").cipher
     first, second = cipher.encrypt(message, "ct-01"), cipher.encrypt(message, "ct-03")
     assert first.payload is second.payload

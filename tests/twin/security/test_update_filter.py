@@ -50,14 +50,14 @@ def scale_tensor(name: str, factor: float) -> Vector:
     [-OWN, draw(9), 0 * OWN, 30 * OWN, 1e37 * OWN, scale_tensor("variance", 1e4)],
     ids=["inverted", "noise", "zero", "large", "overflowing", "statistics"],
 )
-def test_two_attackers_of_six_are_refused_by_a_twin_and_by_the_cloud(
+def test_update_filter_rejects_two_attackers_of_six_at_twin_and_cloud(
     forged: Vector, own: Vector | None
 ) -> None:
     reasons = update_filter(*HONEST, forged, forged, own=own, initial=None)
     assert [bool(reason) for reason in reasons] == [False] * 4 + [True] * 2
 
 
-def test_each_kind_of_attack_has_its_reason_in_any_order() -> None:
+def test_update_filter_gives_attack_specific_reason_regardless_of_order() -> None:
     expected = {0: INVERTED, 1: OUTLYING, 2: TOO_LARGE}
     models = [-OWN, draw(9), 30 * OWN, *HONEST]
     for order in itertools.islice(itertools.permutations(range(7)), 0, None, 211):
@@ -66,13 +66,13 @@ def test_each_kind_of_attack_has_its_reason_in_any_order() -> None:
         ]
 
 
-def test_an_inverted_or_huge_model_is_refused_without_any_honest_neighbour() -> None:
+def test_update_filter_rejects_sign_flipped_or_huge_model_without_honest_peers() -> None:
     assert update_filter(-OWN) == [INVERTED]
     assert update_filter(-OWN, -OWN, -OWN) == [INVERTED] * 3
     assert update_filter(1e6 * OWN) == [TOO_LARGE]
 
 
-def test_a_twin_that_joins_late_accepts_models_that_have_gone_far() -> None:
+def test_update_filter_of_late_joiner_accepts_distant_trained_models() -> None:
     trained = draw(7, 50.0)
     others = [trained + draw(seed) for seed in range(10, 14)]
     assert update_filter(*others, own=INITIAL) == [""] * 4
@@ -80,22 +80,22 @@ def test_a_twin_that_joins_late_accepts_models_that_have_gone_far() -> None:
     assert update_filter(*others, own=0 * INITIAL, initial=0 * INITIAL) == [""] * 4
 
 
-def test_a_twin_with_more_images_may_go_further_and_have_larger_sums() -> None:
+def test_update_filter_accepts_moderately_larger_weights_and_large_counts() -> None:
     assert update_filter(*HONEST, 5 * OWN, scale_tensor("counts", 1e6)) == [""] * 6
 
 
-def test_nobody_is_an_outlier_without_a_majority() -> None:
+def test_update_filter_flags_no_outlier_without_clear_majority() -> None:
     other = draw(8)
     assert update_filter(HONEST[0], other) == ["", ""]
     assert update_filter(*HONEST[:2], other, other) == [""] * 4
 
 
-def test_a_cloud_that_forms_clusters_accepts_a_minority() -> None:
+def test_update_filter_accepts_dissenting_minority_in_clustered_mode() -> None:
     options = {"own": None, "initial": None, "may_disagree": True}
     assert update_filter(*HONEST, -OWN, 30 * OWN, **options) == [""] * 5 + [TOO_LARGE]
 
 
-def test_kinds_are_found_among_the_shared_elements() -> None:
+def test_update_filter_distinguishes_tensor_kinds_in_partially_shared_model() -> None:
     ranges = LAYOUT.ranges(["gain", "head", "counts"])
     models = [*HONEST, scale_tensor("counts", -1e6), scale_tensor("head", -1)]
     shared = [gather_ranges(model, ranges) for model in models]

@@ -13,7 +13,7 @@ from p2pftl.twin.transport.buffer_pool import MIN_POOLED_BYTES, BufferPool
 @pytest.mark.parametrize(
     "make_view", [lambda array: array[8:], lambda array: np.frombuffer(array.data, np.float32)[2:]]
 )
-def test_a_buffer_is_lent_again_only_after_its_last_view_is_gone(make_view: Any) -> None:
+def test_buffer_pool_reuses_buffer_only_after_last_view_is_released(make_view: Any) -> None:
     pool = BufferPool(capacity=2)
     view = make_view(pool.allocate(MIN_POOLED_BYTES))
     view[0] = 7
@@ -24,7 +24,7 @@ def test_a_buffer_is_lent_again_only_after_its_last_view_is_gone(make_view: Any)
     assert pool.allocate(MIN_POOLED_BYTES + 16)[8 : 8 + len(mark)].tobytes() == mark
 
 
-def test_a_free_buffer_that_is_too_small_is_not_lent() -> None:
+def test_buffer_pool_does_not_reuse_too_small_buffer() -> None:
     pool = BufferPool(capacity=2)
     pool.allocate(MIN_POOLED_BYTES)
     assert pool.allocate(2 * MIN_POOLED_BYTES).size == 2 * MIN_POOLED_BYTES

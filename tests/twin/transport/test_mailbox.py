@@ -32,7 +32,7 @@ def get_refusal_code(box: Mailbox, part=PART, **changes: object) -> str:
     return caught.value.code
 
 
-def test_a_message_is_accepted_once() -> None:
+def test_mailbox_rejects_duplicate_sequence_number() -> None:
     box = mailbox()
     box.accept(*message(seq=3), 5.0)
     assert get_refusal_code(box, seq=3) == "E407"
@@ -41,13 +41,13 @@ def test_a_message_is_accepted_once() -> None:
     box.accept(*message(seq=3, sender="ct-03"), 5.0)
 
 
-def test_overtaken_messages_are_accepted() -> None:
+def test_mailbox_accepts_out_of_order_messages() -> None:
     box = mailbox()
     for seq in (9, 2, 5):
         box.accept(*message(seq=seq), 5.0)
 
 
-def test_messages_from_before_a_revival_are_refused_and_numbers_start_again() -> None:
+def test_mailbox_resets_sequence_and_rejects_old_messages_after_sender_restart() -> None:
     box = mailbox()
     box.accept(*message(seq=3), 5.0)
     box.accept(*message(seq=3, incarnation=2), 5.0)
@@ -55,7 +55,7 @@ def test_messages_from_before_a_revival_are_refused_and_numbers_start_again() ->
     assert get_refusal_code(box, seq=3, incarnation=2) == "E407"
 
 
-def test_a_refused_message_leaves_no_trace() -> None:
+def test_rejected_message_leaves_mailbox_state_unchanged() -> None:
     box = mailbox()
     box.accept(*message(seq=1), 5.0)
     assert get_refusal_code(box, POISON, seq=2, incarnation=5) == "E415"
@@ -64,7 +64,7 @@ def test_a_refused_message_leaves_no_trace() -> None:
     box.accept(*message(seq=2), 5.0)
 
 
-def test_an_old_message_is_refused_however_much_came_since() -> None:
+def test_mailbox_rejects_replay_older_than_deduplication_window() -> None:
     box = mailbox()
     for seq in range(2 * DUPLICATE_WINDOW + 10):
         box.accept(*message(seq=seq), 5.0)
@@ -91,7 +91,7 @@ updates = st.builds(
 @given(
     waiting=st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key), data=st.data()
 )
-def test_taking_empties_in_one_order_whatever_order_they_came_in(
+def test_mailbox_returns_updates_sorted_regardless_of_arrival_order(
     waiting: list[ReceivedUpdate], data: st.DataObject
 ) -> None:
     taken = []
@@ -107,7 +107,7 @@ def test_taking_empties_in_one_order_whatever_order_they_came_in(
 
 @settings(max_examples=40)
 @given(st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key))
-def test_keeping_only_the_newest_of_each_sender_is_keeping_all_and_taking_the_newest(
+def test_mailbox_keeps_same_latest_updates_whether_pruned_on_store_or_on_read(
     came: list[ReceivedUpdate],
 ) -> None:
     one, all_ = mailbox(), mailbox()
@@ -123,7 +123,9 @@ def test_keeping_only_the_newest_of_each_sender_is_keeping_all_and_taking_the_ne
 
 @settings(max_examples=40)
 @given(st.lists(updates, max_size=8, unique_by=lambda update: update.sort_key))
-def test_newest_keeps_each_senders_last(waiting: list[ReceivedUpdate]) -> None:
+def test_keep_latest_updates_returns_newest_update_per_sender(
+    waiting: list[ReceivedUpdate],
+) -> None:
     kept = keep_latest_updates(waiting)
     assert [update.header.sender for update in kept] == sorted(
         {update.header.sender for update in waiting}

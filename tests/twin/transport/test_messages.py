@@ -53,12 +53,12 @@ def with_(**changes: Any) -> str:
     return code(*altered(lambda plain: {**plain, **changes}))
 
 
-def test_a_good_message_says_what_was_sent() -> None:
+def test_valid_message_round_trips_header_and_payload() -> None:
     assert read_message_header(HEAD, PAYLOAD, EXPECTED) == header()
     assert (mailbox().accept(HEAD, PAYLOAD, 5.0).payload.values == PART).all()
 
 
-def test_short_cut_and_lengthened_messages_are_e401() -> None:
+def test_truncated_or_padded_message_is_rejected() -> None:
     for end in range(len(HEAD)):
         assert code(HEAD[:end]) == "E401"
     assert code(b"") == "E401"
@@ -67,29 +67,29 @@ def test_short_cut_and_lengthened_messages_are_e401() -> None:
     assert code(HEAD, bytes(PAYLOAD) + b"\0") == "E401"
 
 
-def test_anything_but_our_magic_is_e402_pickle_too() -> None:
+def test_message_with_wrong_magic_bytes_or_pickle_data_is_rejected() -> None:
     assert code(b"P2PG" + HEAD[4:]) == "E402"
     for protocol in range(pickle.HIGHEST_PROTOCOL + 1):
         assert code(pickle.dumps([PART] * 3, protocol)) == "E402"
 
 
-def test_another_version_is_e403() -> None:
+def test_message_with_other_protocol_version_is_rejected() -> None:
     assert code(wrapped(BODY, SIZE, version=MESSAGE_VERSION + 1)) == "E403"
     assert code(wrapped(BODY, SIZE, version=MESSAGE_VERSION - 1)) == "E403"
 
 
-def test_what_claims_to_be_too_long_is_e404_before_it_is_read() -> None:
+def test_message_with_oversized_declared_length_is_rejected() -> None:
     assert code(wrapped(BODY, SIZE, said=MAX_HEADER_BYTES + 1)) == "E404"
     assert code(wrapped(BODY, 2**63)) == "E404"
     with pytest.raises(MessageError, match="E404"):
         pack_message_header(header(run="r" * 5000), np.zeros(0, np.uint8))
 
 
-def test_an_unknown_sender_is_e405_also_oneself() -> None:
+def test_message_from_unknown_sender_or_self_is_rejected() -> None:
     assert with_(sender="ct-09") == with_(sender="ct-01") == with_(sender="") == "E405"
 
 
-def test_one_flipped_bit_of_the_payload_is_e406() -> None:
+def test_message_with_flipped_payload_bit_fails_checksum() -> None:
     for bit in range(0, 8 * SIZE, 5):
         flipped = bytearray(PAYLOAD)
         flipped[bit // 8] ^= 1 << bit % 8
@@ -97,12 +97,12 @@ def test_one_flipped_bit_of_the_payload_is_e406() -> None:
     assert with_(sha256=b"") == with_(sha256=bytes(32)) == "E406"
 
 
-def test_another_run_or_receiver_is_e410() -> None:
+def test_message_for_other_run_or_receiver_is_rejected() -> None:
     assert with_(run="other") == with_(receiver="ct-03") == "E410"
 
 
 @pytest.mark.parametrize("key", list(MessageHeader.__dataclass_fields__))
-def test_a_missing_key_and_one_of_another_type_are_e412(key: str) -> None:
+def test_message_header_with_missing_or_mistyped_field_is_rejected(key: str) -> None:
     assert (
         code(*altered(lambda plain: {name: value for name, value in plain.items() if name != key}))
         == "E412"
@@ -117,13 +117,13 @@ def test_a_missing_key_and_one_of_another_type_are_e412(key: str) -> None:
         assert with_(**{key: wrong}) in {"E412", "E413"}
 
 
-def test_an_unknown_key_and_a_key_that_is_no_text_are_e412() -> None:
+def test_message_header_with_unknown_or_non_string_key_is_rejected() -> None:
     assert with_(extra=1) == "E412"
     assert code(*altered(lambda plain: {1: 2, **plain})) == "E412"
     assert code(*altered(lambda plain: {b"run": 2, **plain})) == "E412"
 
 
-def test_a_duplicate_key_is_e412() -> None:
+def test_message_header_with_duplicate_key_is_rejected() -> None:
     pairs = msgpack.unpackb(BODY, object_pairs_hook=list)
     packer = msgpack.Packer()
     doubled = packer.pack_map_header(len(pairs) + 1) + b"".join(
@@ -164,11 +164,11 @@ def test_a_duplicate_key_is_e412() -> None:
         pickle.dumps({"run": 1}),
     ],
 )
-def test_a_header_that_is_not_one_map_of_plain_values_is_e412(body: bytes) -> None:
+def test_malformed_msgpack_message_header_is_rejected(body: bytes) -> None:
     assert code(wrapped(body, SIZE)) == "E412"
 
 
-def test_impossible_values_are_e412() -> None:
+def test_message_header_with_out_of_range_values_is_rejected() -> None:
     assert (
         with_(kind="order")
         == with_(round=-1)
@@ -190,7 +190,7 @@ def test_impossible_values_are_e412() -> None:
     assert with_(closes=math.inf) == ""
 
 
-def test_other_tensors_are_e413() -> None:
+def test_message_with_wrong_parameter_layout_or_ranges_is_rejected() -> None:
     n = LAYOUT.size
     assert with_(layout="0" * 16) == "E413"
     for ranges in (
@@ -208,13 +208,13 @@ def test_other_tensors_are_e413() -> None:
         assert with_(ranges=ranges) == "E413"
 
 
-def test_another_codec_or_payload_size_is_e414() -> None:
+def test_message_with_wrong_codec_or_payload_size_is_rejected() -> None:
     assert with_(codec="Half") == "E414"
     assert with_(ranges=((0, 3),)) == with_(ranges=((0, LAYOUT.size - 1),)) == "E414"
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_a_number_that_is_not_finite_is_e415(bad: float) -> None:
+def test_message_with_nan_or_inf_parameters_is_rejected(bad: float) -> None:
     part = PART.copy()
     part[5] = bad
     assert code(*message(part)) == "E415"
@@ -223,7 +223,7 @@ def test_a_number_that_is_not_finite_is_e415(bad: float) -> None:
 
 
 @pytest.mark.parametrize("samples", [0, -1, 10**18])
-def test_an_impossible_number_of_samples_is_e417(samples: int) -> None:
+def test_message_with_invalid_sample_count_is_rejected(samples: int) -> None:
     assert with_(samples=samples) == "E417"
 
 
@@ -263,17 +263,17 @@ GOOD = (MARKS, 0.5, "warn", "standard")
         (*GOOD[:3], 7),
     ],
 )
-def test_signs_are_four_values_of_known_kinds_and_nothing_else_is_e412(device_status: Any) -> None:
+def test_message_with_malformed_scanner_status_is_rejected(device_status: Any) -> None:
     assert with_(device_status=device_status) == "E412"
 
 
-def test_an_unknown_fingerprint_and_all_ways_of_a_devices_life_are_good_signs() -> None:
+def test_message_accepts_empty_scanner_fingerprint_and_every_lifecycle_state() -> None:
     assert with_(device_status=GOOD) == with_(device_status=((), *GOOD[1:])) == ""
     assert all(with_(device_status=(MARKS, 0.0, now, "unknown")) == "" for now in LIFECYCLES)
     assert set(LIFECYCLES) == {"unknown", *LIFECYCLE_TRANSITIONS}
 
 
-def test_a_message_without_an_update_is_believed_with_quality_0_only() -> None:
+def test_empty_update_is_accepted_only_when_scanner_quality_is_zero() -> None:
     nothing, silent = np.zeros(0, np.uint8), ((), 0.0, "quarantined", "soft")
     about = {"ranges": (), "sha256": hash_payload(nothing)}
 
@@ -299,7 +299,7 @@ def test_a_message_without_an_update_is_believed_with_quality_0_only() -> None:
     assert len(received.payload.values) == 0
 
 
-def test_part_of_the_tensors_can_travel() -> None:
+def test_message_can_carry_subset_of_parameters() -> None:
     part = PART[2:7]
     assert read_message_header(*message(part, ranges=((2, 4), (6, 9))), EXPECTED).ranges == (
         (2, 4),
@@ -307,7 +307,7 @@ def test_part_of_the_tensors_can_travel() -> None:
     )
 
 
-def test_refusals_tell_nothing_of_what_was_sent() -> None:
+def test_message_rejection_errors_do_not_leak_message_content() -> None:
     secret = "PATIENT-0815"
     for head, payload in (
         altered(lambda plain: {**plain, "sender": secret}),
@@ -337,7 +337,7 @@ plain_values = st.recursive(
 @settings(deadline=None, max_examples=150)
 @given(at=st.integers(0, len(HEAD) - 1), cut=st.integers(0, 12), put=chunks)
 @example(at=0, cut=0, put=b"")
-def test_heads_with_bytes_changed_anywhere_are_accepted_or_refused_nothing_else(
+def test_mutated_message_header_bytes_raise_no_unexpected_exception(
     at: int, cut: int, put: bytes
 ) -> None:
     code(HEAD[:at] + put + HEAD[at + cut :])
@@ -353,19 +353,19 @@ def test_heads_with_bytes_changed_anywhere_are_accepted_or_refused_nothing_else(
     ).map(msgpack.packb)
 )
 @pytest.mark.slow
-def test_any_header_bytes_are_refused(body: bytes) -> None:
+def test_random_message_headers_are_rejected(body: bytes) -> None:
     assert code(wrapped(body, SIZE)) in {"E404", "E412"}
 
 
 @settings(deadline=None, max_examples=150)
 @given(key=st.sampled_from(list(MessageHeader.__dataclass_fields__)), value=plain_values)
-def test_any_value_of_any_key_is_accepted_or_refused_nothing_else(key: str, value: Any) -> None:
+def test_fuzzed_message_header_fields_raise_no_unexpected_exception(key: str, value: Any) -> None:
     with_(**{key: value})
 
 
 @settings(deadline=None, max_examples=40)
 @given(head=st.binary(max_size=200), payload=st.binary(max_size=200))
-def test_noise_is_refused(head: bytes, payload: bytes) -> None:
+def test_message_of_random_bytes_is_rejected(head: bytes, payload: bytes) -> None:
     assert code(head, payload).startswith("E4")
 
 
@@ -389,7 +389,7 @@ class Effort:
         self.calls += event.endswith("call")
 
 
-def test_the_dearest_headers_cost_a_bounded_effort() -> None:
+def test_worst_case_message_headers_are_rejected_with_bounded_work() -> None:
     """As long as allowed, wrong at their very end: nested, many keys, many ranges, all in
     descending order at last.
     """
@@ -414,7 +414,7 @@ def altered_body(**changes: Any) -> bytes:
 @pytest.mark.slow
 @settings(deadline=None, max_examples=50_000)
 @given(data=st.data())
-def test_fifty_thousand_mutated_messages_are_refused_with_little_effort_and_memory(
+def test_parsing_mutated_messages_uses_bounded_work_and_memory(
     data: st.DataObject,
 ) -> None:
     mutated = bytearray(HEAD)
@@ -429,18 +429,18 @@ def test_fifty_thousand_mutated_messages_are_refused_with_little_effort_and_memo
     assert peak < 64e6
 
 
-def test_a_header_too_long_to_be_accepted_is_not_sent() -> None:
+def test_packing_oversized_message_header_raises() -> None:
     many = tuple((2 * k, 2 * k + 1) for k in range(2000))
     with pytest.raises(MessageError, match="E404"):
         pack_message_header(header(ranges=many), np.zeros(0, np.uint8))
 
 
-def test_the_hash_is_that_of_the_payload() -> None:
+def test_message_header_hash_matches_payload() -> None:
     assert header().sha256 == hash_payload(np.frombuffer(PAYLOAD, np.uint8))
     assert ((0, PART.size),) == WHOLE
 
 
-def test_a_payload_hashed_in_this_process_is_not_hashed_again_and_any_other_is() -> None:
+def test_cached_payload_hash_is_dropped_on_pickling_or_payload_replacement() -> None:
     run = toy(Ring(names=("a", "b")).build(1), rounds=1)
     sender = run.simulate("a")
     sender.begin(0.0)

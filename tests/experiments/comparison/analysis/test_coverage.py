@@ -1,4 +1,4 @@
-"""How often intervals hold the truth, and how often equal methods are found to differ."""
+"""Test the coverage of confidence intervals and the false positive rate of comparisons."""
 
 from __future__ import annotations
 
@@ -74,14 +74,16 @@ def measure_rates(simulate, seeds: int, is_shared: bool, trials: int = TRIALS) -
 
 @pytest.mark.parametrize("is_shared", [True, False], ids=["shared test set", "new patients"])
 @pytest.mark.parametrize("seeds", [3, 5, 10])
-def test_intervals_hold_the_truth_in_95_of_100_comparisons(seeds: int, is_shared: bool) -> None:
+def test_comparison_confidence_intervals_have_95_percent_coverage(
+    seeds: int, is_shared: bool
+) -> None:
     mean, difference, false_verdicts = measure_rates(simulate_scores, seeds, is_shared)
     assert 0.92 <= mean <= 0.99
     assert 0.92 <= difference <= 0.99
     assert false_verdicts <= 0.075
 
 
-def test_intervals_of_classifiers_hold_the_truth() -> None:
+def test_classifier_accuracy_confidence_intervals_have_nominal_coverage() -> None:
     mean, difference, false_verdicts = measure_rates(simulate_answers, 3, True, 200)
     assert min(mean, difference) >= 0.92
     assert false_verdicts <= 0.075

@@ -57,7 +57,9 @@ def compare_equal_methods(trial: int, seeds: int, *, new_patients: bool) -> Comp
 @pytest.mark.parametrize("new_patients", [True, False], ids=["new patients", "same patients"])
 @pytest.mark.parametrize("seeds", [5, 12])
 @pytest.mark.slow_after_first
-def test_equal_methods_are_rarely_found_to_differ(seeds: int, new_patients: bool) -> None:
+def test_comparison_of_equivalent_methods_has_low_false_positive_rate(
+    seeds: int, new_patients: bool
+) -> None:
     claims = [
         compare_equal_methods(trial, seeds, new_patients=new_patients)
         .tables["accuracy"][1]

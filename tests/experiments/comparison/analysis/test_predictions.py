@@ -1,4 +1,4 @@
-"""Single answers: joined with whose images they are, judged by image and by patient."""
+"""Test metrics and confidence intervals from recorded predictions, per image and per patient."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def cell(seed: int, right: np.ndarray, patients: np.ndarray, variant: str = "bas
 
 
 @pytest.mark.parametrize("classes", [2, 3, 5])
-def test_the_measures_are_those_that_the_score_gives(classes: int) -> None:
+def test_metrics_from_recorded_predictions_match_direct_computation(classes: int) -> None:
     for _ in range(5):
         truth = RNG.integers(0, classes - (classes > 2), 30)
         logits = torch.from_numpy(RNG.normal(size=(30, classes)))
@@ -111,13 +111,13 @@ def test_the_measures_are_those_that_the_score_gives(classes: int) -> None:
             assert found.estimate(name).value == pytest.approx(expected[name], abs=1e-6)
 
 
-def test_recorded_logits_rank_nearly_certain_answers_and_broken_ones_are_zero() -> None:
+def test_recorded_logits_keep_ranking_when_saturated_and_replace_nan_with_zero() -> None:
     assert joined([[1e-12, 1.0], [1e-14, 1.0]], [0, 1], [0, 1]).estimate("auroc").value == 1
     assert set(encode_predictions(torch.full((2, 2), float("nan")))["logits"]) == {0}
 
 
 @pytest.mark.parametrize("metric", [*PREDICTION_METRICS, "auroc"])
-def test_standard_error_is_that_of_the_jackknife_over_patients(metric: str) -> None:
+def test_metric_standard_error_matches_leave_one_patient_out_jackknife(metric: str) -> None:
     patients = np.arange(120) // 2
     truth, chances = patients % 3, RNG.dirichlet([1, 1, 1], 120)
     values = [
@@ -128,7 +128,7 @@ def test_standard_error_is_that_of_the_jackknife_over_patients(metric: str) -> N
     assert found.standard_error == pytest.approx(np.std(values) * np.sqrt(59), rel=0.1)
 
 
-def test_a_patient_is_what_its_images_say_on_the_mean() -> None:
+def test_patient_level_prediction_averages_image_outputs() -> None:
     # two of three images of patient 0 say 1, the mean says 0
     chances = [[0.45, 0.55], [0.45, 0.55], [0.95, 0.05], [0.2, 0.8]]
     found = joined(chances, [0, 0, 0, 1], [0, 0, 0, 1])
@@ -137,12 +137,12 @@ def test_a_patient_is_what_its_images_say_on_the_mean() -> None:
     assert joined(chances, [0, 1, 2, 3], [0, 0, 0, 1]).estimate("patient_accuracy") is None
 
 
-def test_a_patient_with_images_of_several_classes_is_left_out() -> None:
+def test_patient_level_accuracy_excludes_patients_with_mixed_labels() -> None:
     found = joined([[0.9, 0.1], [0.2, 0.8], [0.3, 0.7]], [0, 0, 1], [0, 1, 1])
     assert (found.mixed_patients, found.estimate("patient_accuracy").patients) == (1, 1)
 
 
-def test_answers_that_do_not_fit_the_scores_are_none() -> None:
+def test_join_predictions_returns_none_for_missing_or_inconsistent_records() -> None:
     data: dict[str, Any] = {"test_patients": [0, 1], "test_labels": [0, 1], "test_sites": [0, 0]}
     one = make_predictions_event([[0.9, 0.1], [0.1, 0.9]])
     fits = [[1, 0], [0, 1]]
@@ -155,13 +155,13 @@ def test_answers_that_do_not_fit_the_scores_are_none() -> None:
     assert join_predictions(data, 2, {"a": one}, {}) is None
 
 
-def test_a_run_too_large_tells_no_answers() -> None:
+def test_prediction_recording_size_limit_excludes_large_runs() -> None:
     one: Any = encode_predictions(torch.zeros(1000, 2))
     assert fits_prediction_limit(one, 1000)
     assert not fits_prediction_limit(one, MAX_PREDICTION_BYTES // 9000 + 1)
 
 
-def test_a_course_counts_the_chosen_twins_only() -> None:
+def test_run_result_aggregates_only_selected_twins() -> None:
     chances = {"ct-01": [[0.9, 0.1]] * 4, "ct-02": [[0.9, 0.1], [0.9, 0.1], [0.1, 0.9], [0.1, 0.9]]}
     facts = {
         "data": {"test_patients": [0, 0, 1, 1], "test_labels": [0, 0, 1, 1], "test_sites": [0] * 4}
@@ -216,7 +216,7 @@ def test_a_course_counts_the_chosen_twins_only() -> None:
     assert {old.values[metric] for metric in PATIENT_METRICS} == {None}
 
 
-def test_choosing_twins_is_said_in_words() -> None:
+def test_twin_selection_formats_as_readable_text() -> None:
     assert [
         str(TwinSelection()),
         str(TwinSelection(("a", "b"))),
@@ -229,7 +229,7 @@ def test_choosing_twins_is_said_in_words() -> None:
     assert "pool" in TwinSelection(("a",))
 
 
-def test_the_plan_tells_whose_the_images_are_by_numbers_alone(tmp_path: Path) -> None:
+def test_plan_records_test_patients_as_anonymous_indices(tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
     file.write_text(
         "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 4}\ndata: {use: synthetic_ct, patients:"
@@ -256,13 +256,13 @@ def estimate(*runs: RunResult) -> SeedEstimate:
     return estimate_runs("accuracy", [runs])[0]
 
 
-def test_the_interval_of_one_seed_is_that_of_its_patients() -> None:
+def test_single_seed_accuracy_interval_equals_wilson_interval() -> None:
     right = RNG.random(60) < 0.7
     wilson = stats.binomtest(right.sum(), 60).proportion_ci(method="wilson")
     assert estimate(cell(1, right, np.arange(60))).interval == pytest.approx(wilson, abs=1e-6)
 
 
-def test_images_of_a_patient_are_drawn_together() -> None:
+def test_confidence_interval_widens_when_images_are_clustered_by_patient() -> None:
     right = np.repeat(RNG.random(20) < 0.6, 5)
     together, apart = (
         estimate(cell(1, right, patients)).compute_half_width()
@@ -271,7 +271,7 @@ def test_images_of_a_patient_are_drawn_together() -> None:
     assert together > 1.8 * apart
 
 
-def test_a_difference_is_taken_on_the_same_patients() -> None:
+def test_pairing_by_patient_narrows_confidence_interval_of_difference() -> None:
     right = RNG.random(40) < 0.5
     better = right.copy()
     better[np.flatnonzero(~right)[:4]] = True
@@ -283,7 +283,7 @@ def test_a_difference_is_taken_on_the_same_patients() -> None:
     assert 0.08 < (second - first).compute_half_width() < 0.11 < first.compute_half_width()
 
 
-def test_more_seeds_do_not_make_their_shared_patients_more() -> None:
+def test_identical_results_across_seeds_do_not_narrow_patient_level_interval() -> None:
     right = RNG.random(50) < 0.7
     runs = [cell(seed, right, np.arange(50)) for seed in range(6)]
     assert estimate(*runs).compute_half_width() == pytest.approx(
@@ -291,14 +291,14 @@ def test_more_seeds_do_not_make_their_shared_patients_more() -> None:
     )
 
 
-def test_interval_is_over_seeds_only_where_answers_lack_or_images_differ() -> None:
+def test_patient_level_interval_requires_predictions_on_shared_test_set() -> None:
     one, two = (cell(seed, np.arange(8) < 5, np.arange(8) // seed) for seed in (1, 2))
     assert estimate(one).by_patient
     assert not estimate(one, two).by_patient
     assert not estimate(replace(one, predictions=None)).by_patient
 
 
-def test_a_twin_is_judged_on_the_patients_of_its_own_site() -> None:
+def test_local_accuracy_scores_each_twin_on_patients_of_its_site() -> None:
     found = replace(
         joined([[0.9, 0.1]] * 4, range(4), [0, 0, 1, 1]),
         own_classes=np.array([[0, 0, 0, 0], [0, 0, 1, 0]]),

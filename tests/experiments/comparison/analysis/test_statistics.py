@@ -33,21 +33,21 @@ def compare_paired(values, baseline, test_train_ratio: float = 0.0) -> SeedEstim
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=len)
-def test_paired_t_and_its_interval_are_scipys(sample: np.ndarray) -> None:
+def test_paired_t_test_p_value_and_interval_match_scipy(sample: np.ndarray) -> None:
     found, expected = compare_paired(sample, np.zeros(len(sample))), stats.ttest_1samp(sample, 0.0)
     assert found.p_value == pytest.approx(expected.pvalue, rel=1e-9)
     assert found.interval == pytest.approx(tuple(expected.confidence_interval(0.95)), rel=1e-9)
     assert (found.seed_count, found.mean) == (len(sample), pytest.approx(sample.mean()))
 
 
-def test_holm_is_the_example_of_the_textbook_and_leaves_what_is_unknown() -> None:
+def test_holm_correction_matches_textbook_example_and_skips_none() -> None:
     assert correct_p_values([0.01, 0.04, 0.03, 0.005]) == pytest.approx([0.03, 0.06, 0.06, 0.02])
     assert correct_p_values([0.04, None, 0.01]) == [pytest.approx(0.04), None, pytest.approx(0.02)]
     assert correct_p_values([0.9, 0.8]) == [1.0, 1.0]
     assert correct_p_values([]) == []
 
 
-def test_holm_is_never_below_nor_beyond_bonferroni_and_keeps_the_order() -> None:
+def test_holm_p_values_are_monotone_and_between_raw_and_bonferroni() -> None:
     chances = list(make_generator(2, "holm").random(9) * 0.02)
     adjusted = correct_p_values(chances)
     assert all(
@@ -56,14 +56,14 @@ def test_holm_is_never_below_nor_beyond_bonferroni_and_keeps_the_order() -> None
     assert np.all(np.diff(np.array(adjusted, float)[np.argsort(chances)]) >= 0)
 
 
-def test_equal_differences_have_no_interval_and_are_judged_by_their_signs() -> None:
+def test_zero_variance_differences_use_sign_test_and_have_no_interval() -> None:
     assert estimate(0.1, 0.1, 0.1).interval is estimate(0.3).interval is None
     assert estimate(0.1, 0.1, 0.1).p_value == 0.25
     assert estimate(0.0, 0.0).p_value == 1.0
     assert estimate(0.3).p_value is None
 
 
-def test_shared_patients_widen_the_interval_and_p_agrees_with_it() -> None:
+def test_interval_combines_seed_and_patient_variance_and_agrees_with_p_value() -> None:
     values = np.array([0.10, 0.11, 0.12])
     patients = make_generator(1, "patients").normal(0, 0.05, 4000) / np.sqrt(4000)
     found = SeedEstimate(values, 0.0, tuple(Estimate(value, patients, 4000) for value in values))
@@ -72,7 +72,7 @@ def test_shared_patients_widen_the_interval_and_p_agrees_with_it() -> None:
     assert found.compute_half_width(found.p_value) == pytest.approx(found.mean)
 
 
-def test_the_interval_of_a_ratio_ends_where_the_t_test_rejects_it() -> None:
+def test_ratio_confidence_limits_match_paired_t_test_rejection_boundary() -> None:
     part, whole = estimate(0.1, 0.16, 0.12, 0.2), estimate(0.3, 0.35, 0.4, 0.38)
     found = compute_ratio(part, whole)
     assert found.interval[0] < found.share == pytest.approx(0.58 / 1.43)
@@ -81,13 +81,13 @@ def test_the_interval_of_a_ratio_ends_where_the_t_test_rejects_it() -> None:
         assert stats.ttest_rel(part.values, limit * whole.values).pvalue == pytest.approx(0.05)
 
 
-def test_a_ratio_needs_a_whole_that_is_shown_to_be_above_zero() -> None:
+def test_ratio_interval_requires_significantly_positive_denominator() -> None:
     assert compute_ratio(estimate(0.1), estimate(-0.1)) == Ratio(None)
     assert compute_ratio(estimate(0.1), estimate(0.2)) == Ratio(0.5)
     assert compute_ratio(estimate(0.1, 0.1, 0.1), estimate(0.1, 0.2, 0.3)).interval is None
 
 
-def test_a_verdict_says_better_or_worse_when_the_test_does() -> None:
+def test_comparison_verdict_follows_significance_and_metric_direction() -> None:
     up = compare_paired([0.9, 0.91, 0.93], [0.5, 0.5, 0.52])
     down = compare_paired([0.5, 0.5, 0.52], [0.9, 0.91, 0.93])
     assert decide_verdict(up, up.p_value).claim == "better"
@@ -97,7 +97,7 @@ def test_a_verdict_says_better_or_worse_when_the_test_does() -> None:
     assert decide_verdict(mixed, mixed.p_value) == PairedTestResult("undecided")
 
 
-def test_one_seed_and_equal_results_are_undecided() -> None:
+def test_comparison_verdict_is_undecided_for_single_seed_or_equal_results() -> None:
     one = compare_paired([0.9], [0.1])
     assert decide_verdict(one, one.p_value) == PairedTestResult(
         "undecided", "1 seed cannot show it"
@@ -106,7 +106,7 @@ def test_one_seed_and_equal_results_are_undecided() -> None:
     assert decide_verdict(same, 1.0) == PairedTestResult("undecided", "equal on 3 seeds")
 
 
-def test_overlapping_training_sets_widen_the_interval_as_nadeau_and_bengio_say() -> None:
+def test_nadeau_bengio_correction_widens_interval_for_overlapping_training_sets() -> None:
     values = SAMPLES[3]
     plain, corrected = (compare_paired(values, np.zeros(5), ratio) for ratio in (0.0, 0.25))
     widths = [np.ptp(found.interval) for found in (plain, corrected) if found.interval]

@@ -1,4 +1,4 @@
-"""Courses, tables and the page, of runs that were never trained."""
+"""Test the tables and the HTML report of a comparison, with fabricated run results."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ ABOUT = ComparisonInfo(
 # ------------------------------------------------------------------ a course
 
 
-def test_a_course_is_the_fold_of_a_runs_events_and_summary() -> None:
+def test_run_result_is_built_from_events_and_summary() -> None:
     events = staged(twins=4, rounds=6)
     whole = RunSummary()
     for event in events:
@@ -159,7 +159,7 @@ def test_a_course_is_the_fold_of_a_runs_events_and_summary() -> None:
     assert sum(map(sum, found.confusion)) == pytest.approx(sum(cells) / 4)  # each image once
 
 
-def test_a_target_is_reached_when_it_is_held_and_not_by_one_lucky_evaluation() -> None:
+def test_target_score_counts_as_reached_only_when_sustained() -> None:
     line = [
         Evaluation(k, float(k), 0.0, value)
         for k, value in enumerate([0.1, 0.8, 0.3, 0.8, 0.9, 0.95], 1)
@@ -175,7 +175,7 @@ def test_a_target_is_reached_when_it_is_held_and_not_by_one_lucky_evaluation() -
 # ------------------------------------------------------------------ the table
 
 
-def test_differences_are_paired_by_seed_and_the_interval_of_means_is_not(
+def test_comparison_table_pairs_differences_by_seed(
     scenario: Scenario,
 ) -> None:
     table = {row.variant: row for row in results(scenario).tables["accuracy"]}
@@ -189,7 +189,9 @@ def test_differences_are_paired_by_seed_and_the_interval_of_means_is_not(
     assert table["base"].difference is None
 
 
-def test_with_eight_seeds_of_one_sign_three_rows_are_decided(scenario: Scenario) -> None:
+def test_eight_same_sign_differences_are_significant_after_holm_correction(
+    scenario: Scenario,
+) -> None:
     table = {row.variant: row for row in results(scenario).tables["accuracy"]}
     assert [table[name].verdict.claim for name in ("fedavg", "local", "pooled")] == [
         "worse",
@@ -199,18 +201,20 @@ def test_with_eight_seeds_of_one_sign_three_rows_are_decided(scenario: Scenario)
     assert table["pooled"].p_value == pytest.approx(3 * 2 / 2**8)
 
 
-def test_five_equal_differences_decide_nothing(scenario: Scenario) -> None:
+def test_five_equal_differences_are_not_significant_after_holm_correction(
+    scenario: Scenario,
+) -> None:
     for row in results(scenario, range(1, 6)).tables["accuracy"]:
         assert (row.verdict, row.p_value) in ((None, None), (PairedTestResult("undecided"), 0.1875))
 
 
-def test_less_of_a_cost_is_better(scenario: Scenario) -> None:
+def test_comparison_ranks_fewer_bytes_sent_as_better(scenario: Scenario) -> None:
     table = {row.variant: row for row in results(scenario).tables["bytes_sent"]}
     assert table["local"].verdict is not None
     assert table["local"].verdict.claim == "better"
 
 
-def test_the_gap_is_that_between_the_bounds(scenario: Scenario) -> None:
+def test_gap_closed_is_measured_between_local_and_pooled_baselines(scenario: Scenario) -> None:
     found = results(scenario)
     assert {name: gap.share for name, gap in found.compute_gaps().items()} == {
         "base": pytest.approx(2 / 3),
@@ -219,7 +223,7 @@ def test_the_gap_is_that_between_the_bounds(scenario: Scenario) -> None:
     assert results(scenario, bounds=False).compute_gaps() == {}
 
 
-def test_a_missing_run_leaves_its_seed_out_of_the_pairs_only(scenario: Scenario) -> None:
+def test_missing_run_drops_its_seed_only_from_paired_differences(scenario: Scenario) -> None:
     whole = results(scenario)
     rest = [one for one in whole.runs if (one.variant, one.seed) != ("fedavg", 8)]
     table = {
@@ -231,7 +235,7 @@ def test_a_missing_run_leaves_its_seed_out_of_the_pairs_only(scenario: Scenario)
     assert table["fedavg"].difference.seed_count == 7
 
 
-def test_arrivals_count_who_did_not_arrive(scenario: Scenario) -> None:
+def test_time_to_target_accounts_for_runs_that_never_reach_target(scenario: Scenario) -> None:
     found = {
         (one.variant, one.target): one
         for one in measure_target_times(results(scenario), "accuracy", 0.74)
@@ -243,11 +247,11 @@ def test_arrivals_count_who_did_not_arrive(scenario: Scenario) -> None:
     assert len(found) == 8
 
 
-def test_images_seen_are_told_as_a_share(scenario: Scenario) -> None:
+def test_images_seen_ratio_is_one_for_equal_training_budgets(scenario: Scenario) -> None:
     assert set(results(scenario).compare_images_seen().values()) == {1.0}
 
 
-def test_csv_is_tidy_and_complete(scenario: Scenario) -> None:
+def test_comparison_csv_files_contain_all_runs_and_summary_statistics(scenario: Scenario) -> None:
     found = results(scenario)
     rows = list(csv.DictReader(io.StringIO(format_runs_csv(found))))
     assert len(rows) == 4 * 8 * len((*TABLED, *COST_METRICS))
@@ -275,12 +279,14 @@ def test_csv_is_tidy_and_complete(scenario: Scenario) -> None:
     ("text", "expected"),
     [(None, ("accuracy", None)), ("f1=0.9", ("f1", 0.9)), ("auroc", ("auroc", None))],
 )
-def test_targets_are_read(text: str | None, expected: tuple[str, float | None]) -> None:
+def test_target_option_parses_metric_and_threshold(
+    text: str | None, expected: tuple[str, float | None]
+) -> None:
     assert parse_target(text, CLASSIFICATION_METRICS) == expected
 
 
 @pytest.mark.parametrize("text", ["acc=0.9", "accuracy=x", "accuracy=90", "accuracy=nan", "=0.9"])
-def test_targets_that_are_none_are_refused(text: str) -> None:
+def test_target_option_rejects_unknown_metric_or_invalid_threshold(text: str) -> None:
     with pytest.raises(UsageError, match="E613"):
         parse_target(text, CLASSIFICATION_METRICS)
 
@@ -288,7 +294,9 @@ def test_targets_that_are_none_are_refused(text: str) -> None:
 # ------------------------------------------------------------------ the page
 
 
-def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
+def test_comparison_report_is_valid_html_with_verdicts_charts_and_caveats(
+    scenario: Scenario,
+) -> None:
     text = sound(render_comparison_page(results(scenario), ABOUT))
     assert "night &lt;shift&gt;" in text
     for said in (
@@ -313,13 +321,13 @@ def test_the_page_is_sound_and_says_what_matters(scenario: Scenario) -> None:
 
 @pytest.mark.slow
 @pytest.mark.charts
-def test_the_charts_of_the_page_are_drawn(scenario: Scenario) -> None:
+def test_comparison_report_renders_charts_with_labels(scenario: Scenario) -> None:
     page = render_comparison_page(results(scenario, (1, 2, 3)), ABOUT)
     texts = {text.strip() for text in re.findall("<text[^>]*>([^<]*)", page)}
     assert texts >= {"95 % interval", "lowest to highest seed", "predicted class", *LEVELS}
 
 
-def test_the_page_says_who_attacked_and_who_was_suspected(scenario: Scenario) -> None:
+def test_comparison_report_lists_attackers_suspects_and_privacy_budget(scenario: Scenario) -> None:
     assert "Attackers and privacy" not in render_comparison_page(results(scenario, [1]), ABOUT)
     noisy = "{update_filter: false, attacks: [{use: noise, twins: [ct-01]}]}"
     variants = f"variants={{base: {{}}, noisy: {noisy}}}"
@@ -338,7 +346,7 @@ def test_the_page_says_who_attacked_and_who_was_suspected(scenario: Scenario) ->
     assert "|update_filter: false, attacks: [noise (twins [ct-01])]|" in text
 
 
-def test_the_page_stands_with_one_seed_without_bounds_and_with_failures(scenario: Scenario) -> None:
+def test_comparison_report_renders_with_single_seed_and_failed_runs(scenario: Scenario) -> None:
     text = sound(
         render_comparison_page(
             results(scenario, [1], bounds=False),
@@ -376,7 +384,7 @@ def answered(variant: str, seed: int, share: float) -> RunResult:
     )
 
 
-def test_patients_and_chosen_twins_are_on_the_page_and_in_the_table(
+def test_comparison_report_shows_patient_level_intervals_and_twin_selection(
     scenario: Scenario,
 ) -> None:
     rows = [Variant(name, scenario) for name in ("base", "unguarded", "calm")]
@@ -414,7 +422,7 @@ def test_patients_and_chosen_twins_are_on_the_page_and_in_the_table(
     assert lines["auroc", "base"]["resampled"] == "seeds and patients"
 
 
-def test_undefined_metrics_leave_a_page(scenario: Scenario) -> None:
+def test_comparison_report_renders_with_undefined_metric(scenario: Scenario) -> None:
     whole = results(scenario)
     bare = [
         replace(one, values={**one.values, "auroc": None}, evaluations={"accuracy": ()})
@@ -425,7 +433,7 @@ def test_undefined_metrics_leave_a_page(scenario: Scenario) -> None:
     )
 
 
-def test_a_bundle_holds_the_last_value_of_every_seed() -> None:
+def test_combined_learning_curve_carries_last_value_of_each_seed_forward() -> None:
     one, two = make_run_result("base", 1, 0.5), make_run_result("base", 2, 0.5)
     later = replace(
         two,
@@ -438,19 +446,21 @@ def test_a_bundle_holds_the_last_value_of_every_seed() -> None:
     assert combine_curves([], "accuracy", lambda at: at.t) == []
 
 
-def test_who_sends_nothing_is_a_level_line_at_its_end(scenario: Scenario) -> None:
+def test_accuracy_by_bytes_chart_draws_local_training_as_horizontal_line(
+    scenario: Scenario,
+) -> None:
     figure = build_charts(results(scenario, [1]), "accuracy").curves["accuracy_by_bytes"]
     (line,) = [line for line in figure.draw().axes[0].lines if line.get_label() == " local"]
     assert line.get_ydata() == pytest.approx([0.61, 0.61])
 
 
-def test_three_seeds_have_students_interval_which_ends_at_1(scenario: Scenario) -> None:
+def test_three_seed_accuracy_uses_t_interval_clipped_at_1(scenario: Scenario) -> None:
     runs = [make_run_result("base", seed, level) for seed, level in enumerate((0.8, 0.89, 0.98))]
     found = ComparisonResults([Variant("base", scenario)], runs, "base")
     assert found.tables["accuracy"][0].interval == pytest.approx((0.9 - 0.24841, 1.0), abs=1e-5)
 
 
-def test_the_interval_of_a_difference_of_shares_ends_at_1(scenario: Scenario) -> None:
+def test_accuracy_difference_interval_is_clipped_to_plus_minus_1(scenario: Scenario) -> None:
     levels = {"base": (0.2, 0.6), "other": (0.7, 0.5)}
     runs = [make_run_result(name, seed, levels[name][seed]) for name in levels for seed in (0, 1)]
     found = ComparisonResults([Variant(name, scenario) for name in levels], runs, "base")

@@ -25,7 +25,7 @@ def write(compared, folder):
     return (folder / HTML_FILE).read_text("utf-8"), list_comparison_figures(folder)
 
 
-def test_every_chart_of_the_page_is_a_figure_with_the_numbers_of_the_runs(scenario, tmp_path):
+def test_comparison_charts_are_exportable_as_figures_with_correct_data(scenario, tmp_path):
     compared = results(scenario, (1, 2, 3))
     compared.unequal_variants = frozenset({"pooled"})
     page, figures = write(compared, tmp_path)
@@ -41,7 +41,7 @@ def test_every_chart_of_the_page_is_a_figure_with_the_numbers_of_the_runs(scenar
         assert_readable(figures[name])
 
 
-def test_every_chart_of_a_large_grid_is_a_figure(tmp_path):
+def test_all_charts_of_large_sweep_are_exportable_as_figures(tmp_path):
     page, figures = write(swept(tmp_path, AXES)[1], tmp_path)
     assert_every_chart_is_a_figure(page, figures)
     assert page.count('role="img"') == len(figures) > 2
@@ -52,12 +52,12 @@ def test_every_chart_of_a_large_grid_is_a_figure(tmp_path):
     ("axis", "scale"),
     [("training.lr=0.001,0.01,0.1", "log"), ("twins.ct-01.hu_offset=-4,0,4", "linear")],
 )
-def test_powers_of_ten_and_negative_values_lie_evenly_on_the_axis(tmp_path, axis, scale):
+def test_sweep_chart_picks_log_or_linear_axis_from_swept_values(tmp_path, axis, scale):
     _, figures = write(swept(tmp_path, [axis])[1], tmp_path)
     assert figures["grid"].draw().axes[0].get_xscale() == scale
 
 
-def test_the_command_writes_them_and_they_go_when_the_results_change(scenario, tmp_path):
+def test_exported_figures_are_deleted_when_comparison_results_change(scenario, tmp_path):
     def run():
         return CliRunner().invoke(app, ["figures", str(tmp_path), "--format=csv"])
 

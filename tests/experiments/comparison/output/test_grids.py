@@ -50,7 +50,7 @@ def swept(folder: Path, axes: list[str]) -> tuple[list[Variant], ComparisonResul
     return rows, ComparisonResults(rows, courses, rows[0].name)
 
 
-def test_every_point_stands_in_its_row_and_column(tmp_path: Path) -> None:
+def test_sweep_table_places_each_result_in_correct_row_and_column(tmp_path: Path) -> None:
     rows, results = swept(tmp_path, AXES)
     cells = [[cell.text for cell in line] for line in build_grid_table(results).iterate_cells()]
     assert [line[:2] for line in cells] == [
@@ -60,7 +60,7 @@ def test_every_point_stands_in_its_row_and_column(tmp_path: Path) -> None:
     assert shown == [f"{0.5 + at / 100 + 0.002:.3f}" for at in range(len(rows))]
 
 
-def test_each_value_of_the_first_axis_has_a_drawing_of_its_own(tmp_path: Path) -> None:
+def test_large_sweep_gets_one_chart_per_value_of_first_axis(tmp_path: Path) -> None:
     rows, results = swept(tmp_path, AXES)
     assert len(rows) > MAX_CURVES
     curves = build_charts(results, "accuracy").curves
@@ -70,7 +70,7 @@ def test_each_value_of_the_first_axis_has_a_drawing_of_its_own(tmp_path: Path) -
     assert first[0] == (0, "rounds and training.epochs 4 and 1, topology.twins 3")
 
 
-def test_results_are_drawn_over_the_size_of_a_fault(tmp_path: Path) -> None:
+def test_sweep_chart_plots_accuracy_against_link_loss_rate(tmp_path: Path) -> None:
     _, results = swept(tmp_path, ["transfer=full,head", "links.loss=0,0.1,0.3"])
     figure = build_charts(results, "accuracy").grid
     assert figure.title == "Test accuracy by links.loss"
@@ -79,7 +79,7 @@ def test_results_are_drawn_over_the_size_of_a_fault(tmp_path: Path) -> None:
     )
 
 
-def test_one_axis_is_no_grid(tmp_path: Path) -> None:
+def test_single_axis_sweep_has_no_grid_table_or_grid_chart(tmp_path: Path) -> None:
     _, results = swept(tmp_path, AXES[:1])
     assert not build_grid_table(results)
     assert build_charts(results, "accuracy").grid is None

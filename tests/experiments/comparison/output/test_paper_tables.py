@@ -30,7 +30,7 @@ def compare(seeds=range(1, 6), synthetic=True):
     return ComparisonResults(variants, runs, "base", unequal_variants=frozenset({ODD}))
 
 
-def test_the_tables_have_the_numbers_of_the_csv():
+def test_markdown_and_latex_tables_match_summary_csv():
     results = compare()
     row = next(
         row
@@ -46,14 +46,14 @@ def test_the_tables_have_the_numbers_of_the_csv():
     assert f"{in_latex} \\\\\n" in format_latex_tables(results)
 
 
-def test_names_are_escaped_and_unequal_conditions_marked():
+def test_markdown_and_latex_tables_escape_names_and_mark_unequal_conditions():
     markdown, latex = format_markdown_tables(compare()), format_latex_tables(compare())
     assert r"| [a\_b]\|50% & \$x^2 #1 \* |" in markdown
     assert r"{}[a\_b]$|$50\% \& \$x\textasciicircum{}2 \#1 * &" in latex
     assert latex.count("not under the same conditions as base") == latex.count(r"\caption")
 
 
-def test_captions_claim_no_more_than_was_done():
+def test_table_captions_mention_synthetic_data_and_intervals_only_when_applicable():
     latex = format_latex_tables(compare())
     assert latex.count("on synthetic data") == latex.count(r"\caption") > 1
     one_seed = format_markdown_tables(compare([1], synthetic=False))
@@ -64,7 +64,7 @@ def test_captions_claim_no_more_than_was_done():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs pdflatex")
-def test_latex_sets_the_tables(tmp_path):
+def test_latex_tables_compile_without_overfull_boxes(tmp_path):
     head = r"\documentclass[twocolumn]{article}\usepackage{booktabs}\begin{document}"
     (tmp_path / "x.tex").write_text(f"{head}\n{format_latex_tables(compare())}\\end{{document}}")
     command = ["pdflatex", "-interaction=nonstopmode", "x.tex"]

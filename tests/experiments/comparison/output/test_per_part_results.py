@@ -64,7 +64,7 @@ def results(tmp_path: Path) -> ComparisonResults:
     )
 
 
-def test_patients_without_a_structure_do_not_count_for_it() -> None:
+def test_per_structure_mean_excludes_patients_without_that_structure() -> None:
     scores = PartialScores(
         ("liver", "tumour"), np.array([LIVER, TUMOUR], float), np.arange(len(LIVER))
     )
@@ -72,7 +72,9 @@ def test_patients_without_a_structure_do_not_count_for_it() -> None:
     assert scores.estimate().value == pytest.approx((0.775 + 0.4) / 2)
 
 
-def test_each_structure_has_an_interval_over_patients(results: ComparisonResults) -> None:
+def test_per_structure_dice_has_confidence_interval_over_patients(
+    results: ComparisonResults,
+) -> None:
     rows = {
         (row["part"], row["variant"]): row
         for row in csv.DictReader(io.StringIO(format_parts_csv(results)))
@@ -88,7 +90,7 @@ def test_each_structure_has_an_interval_over_patients(results: ComparisonResults
     assert liver["low_difference"] == rows["liver", "alone"]["low_difference"] == ""
 
 
-def test_the_page_shows_them_and_the_mean_is_drawn_over_patients_too(
+def test_comparison_report_shows_per_structure_dice(
     results: ComparisonResults,
 ) -> None:
     info = ComparisonInfo(
@@ -100,7 +102,7 @@ def test_the_page_shows_them_and_the_mean_is_drawn_over_patients_too(
     assert all(row.varied == "seeds and patients" for row in results.tables["dice"])
 
 
-def test_the_page_names_variants_with_degraded_runs(results: ComparisonResults) -> None:
+def test_comparison_report_names_variants_with_degraded_runs(results: ComparisonResults) -> None:
     info = ComparisonInfo("organs", "comparison", "dice", None, {}, {}, "")
     assert "degraded" not in render_comparison_page(results, info)
     runs = [*results.runs[:-1], replace(results.runs[-1], status="degraded")]

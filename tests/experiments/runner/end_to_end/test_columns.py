@@ -49,7 +49,7 @@ def run(table, tmp_path_factory):
     return train(table, tmp_path_factory.mktemp("run"), evaluate={"subgroups": ["sex", "name"]})
 
 
-def test_covariates_are_learnt_and_stand_alone_as_baselines(run):
+def test_model_learns_from_covariates_and_summary_has_covariate_only_baselines(run):
     classifier = studies.read_summary(run)["evaluation"]["classifier"]
     test, own = restore_plan(run.path).test_samples, classifier["by_image"]["auroc"][0]
     by_age = roc_auc_score([s.label for s in test], [s.covariates[0] for s in test])
@@ -61,13 +61,13 @@ def test_covariates_are_learnt_and_stand_alone_as_baselines(run):
     assert alone["sex"]["difference"][1] > 0
 
 
-def test_subgroups_are_reported_and_no_file_names_a_patient(run):
+def test_subgroup_evaluation_leaks_no_patient_names(run):
     groups = studies.read_summary(run)["evaluation"]["classifier"]["subgroups"]["sex"]
     assert groups["F"]["images"] + groups["M"]["images"] == 48
     assert not any(b"Jane Doe" in f.read_bytes() for f in run.path.rglob("*") if f.is_file())
 
 
-def test_predict_answers_as_the_run_did_and_needs_a_line_for_each_image(run, table, tmp_path):
+def test_predict_with_covariates_matches_run_and_requires_table_row_per_image(run, table, tmp_path):
     test, model = restore_plan(run.path).test_samples, run.twin("ct-01")
     answers = model.predict([s.file for s in test], table=table)["p(1)"]
     brier = np.mean((answers - [s.label for s in test]) ** 2)
@@ -78,7 +78,7 @@ def test_predict_answers_as_the_run_did_and_needs_a_line_for_each_image(run, tab
             model.predict(test[0].file, table=given)
 
 
-def test_exported_model_takes_covariates_and_ignores_the_border(run, tmp_path):
+def test_exported_model_uses_covariates_and_applies_center_crop(run, tmp_path):
     network = torch.export.load(run.twin("ct-01").export(out=tmp_path)).module()
     images = torch.rand(3, 1, 16, 16)
     images[..., 4:12, 4:12] = 0
@@ -88,7 +88,7 @@ def test_exported_model_takes_covariates_and_ignores_the_border(run, tmp_path):
 
 
 @pytest.mark.parametrize("slices", [0, 4])
-def test_crops_do_not_share_cached_features(tmp_path, slices):
+def test_feature_cache_is_keyed_by_crop_fraction(tmp_path, slices):
     spec, found = ModelSpec(image_size=16, volume_slices=slices), []
     images = torch.rand(2, *spec.get_input_shape(16))
     for crop in (1, 0.5):
@@ -98,7 +98,7 @@ def test_crops_do_not_share_cached_features(tmp_path, slices):
     assert not torch.allclose(*found)
 
 
-def test_starter_suggests_the_columns_of_the_table(table, tmp_path):
+def test_generated_scenario_suggests_covariates_and_subgroups_from_manifest(table, tmp_path):
     text = write_starter(str(tmp_path / "s"), data=table.parent).path.read_text()
     assert "covariates: {age: {range: [20, 90]}}" in text
     assert "subgroups: [age, sex, ill]" in text
@@ -113,13 +113,13 @@ def test_starter_suggests_the_columns_of_the_table(table, tmp_path):
         ({"model": {"covariates": {"age": {}}}}, "E118"),
     ],
 )
-def test_unusable_columns_are_refused(table, tmp_path, settings, code):
+def test_invalid_covariate_or_subgroup_column_is_rejected(table, tmp_path, settings, code):
     with pytest.raises(P2pftlError, match=code):
         train(table, tmp_path, **settings)
 
 
 @pytest.mark.slow
-def test_other_formats_and_saliency_maps_take_covariates(run, tmp_path):
+def test_covariate_model_supports_export_and_saliency_report(run, tmp_path):
     assert CliRunner().invoke(app, ["report", str(run.path), "--images"]).exit_code == 0
     for format in ("torchscript", "safetensors", "onnx"):  # each is checked against the run
         run.twin("ct-01").export(format, tmp_path)
@@ -144,7 +144,7 @@ def test_other_formats_and_saliency_maps_take_covariates(run, tmp_path):
     ],
     ids=json.dumps,
 )
-def test_covariates_serve_every_way_of_learning(table, tmp_path, settings):
+def test_covariates_are_learned_with_each_training_method(table, tmp_path, settings):
     run = train(table, tmp_path, **settings)
     model = run.twin("ct-01")
     assert model.card["answers"]
@@ -155,7 +155,7 @@ def test_covariates_serve_every_way_of_learning(table, tmp_path, settings):
 
 
 @pytest.mark.slow
-def test_whole_studies_get_covariates_by_their_uid(tmp_path):
+def test_covariates_are_matched_to_studies_by_study_uid(tmp_path):
     data = studies.write_archive(tmp_path, ("normal", "finding"))
     model = {"embedding": "all", "covariates": {"slices": {"range": [0, 1]}}}
     run = studies.train(tmp_path / "run", data, model=model, evaluate={"subgroups": ["slices"]})

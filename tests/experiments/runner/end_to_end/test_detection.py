@@ -48,7 +48,7 @@ def run(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
-def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_what_it_found(
+def test_gossip_detection_run_is_deterministic_and_reports_detection_metrics(
     run: Run,
 ) -> None:
     first = run("first")
@@ -110,7 +110,7 @@ def test_a_detector_learns_under_gossip_the_same_each_time_and_its_report_shows_
         ("training={views: 2}", "classifiers"),
     ],
 )
-def test_what_is_built_for_classifiers_is_refused_beside_a_detector(
+def test_detection_scenario_rejects_classifier_only_settings(
     change: str, problem: str, tmp_path: Path
 ) -> None:
     file = tmp_path / "finding.yaml"
@@ -121,7 +121,7 @@ def test_what_is_built_for_classifiers_is_refused_beside_a_detector(
     assert problem in caught.value.problem
 
 
-def test_weights_of_a_detector_are_checked_before_anything_is_read(tmp_path: Path) -> None:
+def test_detection_scenario_rejects_invalid_weights_file_at_load(tmp_path: Path) -> None:
     file = tmp_path / "finding.yaml"
     file.write_text(SCENARIO)
     with pytest.raises(P2pftlError) as caught:
@@ -129,7 +129,7 @@ def test_weights_of_a_detector_are_checked_before_anything_is_read(tmp_path: Pat
     assert caught.value.code == "E127"
 
 
-def test_features_that_are_switched_off_are_no_contradiction(tmp_path: Path) -> None:
+def test_detection_scenario_accepts_disabled_feature_cache(tmp_path: Path) -> None:
     file = tmp_path / "finding.yaml"
     file.write_text(SCENARIO)
     assert load_scenario(file, ("feature_cache={cache: false}",)).task.stages == 3

@@ -82,7 +82,7 @@ def make_distilling_run(
 @pytest.mark.parametrize("knowledge", [Mutual(), Mutual(keep="own"), Distil()], ids=repr)
 @pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Head()), ids=repr)
 @pytest.mark.slow_after_first
-def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_others(
+def test_distillation_is_independent_of_execution_order_and_affects_every_twin(
     knowledge: DistillationPolicy, transfer: Transfer, tmp_path: Path
 ) -> None:
     run = make_distilling_run(knowledge, transfer)
@@ -93,7 +93,7 @@ def test_a_run_is_the_same_whatever_the_order_and_every_twin_learns_from_the_oth
     assert all((one.vectors[name] != alone.vectors[name]).any() for name in NAMES)
 
 
-def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path) -> None:
+def test_distillation_run_matches_manual_training_with_peers_as_teachers(tmp_path: Path) -> None:
     """Round 0 alone, round 1 with the three others as tutors: written out with learn_from."""
     knowledge = Distil()
     tasks = {name: Teach(knowledge)(name, 1, 0.0) for name in NAMES}
@@ -135,7 +135,7 @@ def test_the_training_after_hearing_is_the_lesson_from_the_tutors(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_without_weight_it_is_learning_without_tutors_bit_for_bit(tmp_path: Path) -> None:
+def test_distillation_with_zero_weight_is_bit_identical_to_plain_training(tmp_path: Path) -> None:
     for aggregator in (KeepOwn(), WeightedMean()):
         with_tutors, without = (
             play(make_distilling_run(known, aggregator=aggregator), tmp_path)
@@ -147,7 +147,7 @@ def test_without_weight_it_is_learning_without_tutors_bit_for_bit(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_learning_from_tutors_takes_its_time(tmp_path: Path) -> None:
+def test_distillation_increases_simulated_training_time(tmp_path: Path) -> None:
     times = [
         play(make_distilling_run(knowledge), tmp_path).of(events.TrainingFinished)[-1].t
         for knowledge in (None, Distil(), Mutual())
@@ -157,7 +157,9 @@ def test_learning_from_tutors_takes_its_time(tmp_path: Path) -> None:
     assert times[2] - times[0] == pytest.approx(2 * 0.8 * 1.0, abs=link)
 
 
-def test_def_kt_pairs_teach_one_half_and_influence_is_told_as_none(tmp_path: Path) -> None:
+def test_pairwise_mutual_learning_updates_half_of_twins_per_round_without_averaging(
+    tmp_path: Path,
+) -> None:
     run = make_distilling_run(Mutual(), partners=DisjointPairs(), rounds=4)
     outcome = play(run, tmp_path)
     merged = [event for event in outcome.of(events.Merged) if event.weights]
@@ -167,7 +169,7 @@ def test_def_kt_pairs_teach_one_half_and_influence_is_told_as_none(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_crashed_twin_comes_back_without_what_it_had_heard(tmp_path: Path) -> None:
+def test_mutual_learning_finishes_deterministically_after_twin_crash(tmp_path: Path) -> None:
     run = make_distilling_run(Mutual(), rounds=5, incidents=[Crash("ct-02", 2.5, 0.5)])
     one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)
     assert one.digest == other.digest

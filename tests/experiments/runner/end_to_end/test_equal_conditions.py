@@ -36,7 +36,7 @@ def run_skewed(folder: Path, **changes: Any) -> Ran:
 
 
 @pytest.mark.slow
-def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> None:
+def test_local_baseline_of_lda_run_also_uses_lda_head(tmp_path: Path) -> None:
     local_baseline = run_skewed(
         tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
     ).summary["local_baseline"]
@@ -50,7 +50,7 @@ def test_twins_without_exchange_keep_the_closed_form_head(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(("method", "shrink"), [("local", 0.9), ("pooled", 0.3), ("fedavg", 0.3)])
 @pytest.mark.slow_after_first
-def test_only_local_heads_are_shrunk_more_by_default(
+def test_default_lda_shrinkage_is_higher_only_for_local_training(
     method: str, shrink: float, tmp_path: Path
 ) -> None:
     runs = {
@@ -64,15 +64,13 @@ def test_only_local_heads_are_shrunk_more_by_default(
 
 @pytest.mark.parametrize("knowledge", [HEAD, "scaffold"])
 @pytest.mark.slow_after_first
-def test_the_model_of_the_cloud_is_scored_as_the_twins_score_it(
-    knowledge: Any, tmp_path: Path
-) -> None:
+def test_fedavg_server_test_loss_equals_mean_twin_test_loss(knowledge: Any, tmp_path: Path) -> None:
     summary = run_skewed(tmp_path, knowledge=knowledge, partners="none", cloud="fedavg").summary
     assert summary["cloud"]["test"]["loss"] == pytest.approx(summary["mean"]["loss"], rel=1e-4)
 
 
 @pytest.mark.slow
-def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
+def test_local_accuracy_estimate_uses_predictions_adjusted_by_site_class_prior(
     tmp_path: Path,
 ) -> None:
     ran = run_skewed(tmp_path, training={**SKEWED["training"], "own_prior": True})
@@ -86,7 +84,7 @@ def test_intervals_of_own_patients_are_drawn_from_answers_with_the_own_prior(
 
 
 @pytest.mark.slow
-def test_own_patients_score_the_same_among_all_as_apart(
+def test_local_test_scores_are_same_whether_sliced_from_shared_set_or_recomputed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes = {"knowledge": HEAD, "training": {**SKEWED["training"], "own_prior": True}}

@@ -53,7 +53,7 @@ def ran(folder):
     return ran
 
 
-def test_the_summary_has_what_scikit_learn_makes_of_the_answers_of_predict(folder, ran):
+def test_summary_metrics_match_scikit_learn_on_predict_output(folder, ran):
     samples = build_federation(load_scenario(folder / "lungs.yaml")).test_samples
     true, said, areas = np.array([sample.label == 0 for sample in samples]), [], []
     classifier = ran.summary["evaluation"]["classifier"]
@@ -84,7 +84,7 @@ def test_the_summary_has_what_scikit_learn_makes_of_the_answers_of_predict(folde
     assert classifier["local_baseline"]["difference"]["auroc"][0] == pytest.approx(margin, abs=1e-5)
 
 
-def test_subgroups_and_flow_account_for_every_image(ran):
+def test_subgroup_and_split_counts_add_up_to_dataset_totals(ran):
     flow, classifier = (ran.summary["evaluation"][key] for key in ("flow", "classifier"))
     assert flow["usable"] == {"images": 120, "patients": 60, "labels": [60, 60]}
     assert sum(flow[part]["patients"] for part in ("train", "validation", "test")) == 60
@@ -94,7 +94,7 @@ def test_subgroups_and_flow_account_for_every_image(ran):
 
 
 @pytest.mark.charts
-def test_the_first_screen_has_the_rates_one_chart_and_no_protocol(ran):
+def test_report_header_shows_diagnostic_metrics_and_no_network_details(ran):
     assert CliRunner().invoke(app, ["report", str(ran.folder)]).exit_code == 0
     first = ran.page.partition("</style>")[2].partition("<nav")[0]
     names = re.findall("<dt>(.*?)</dt>", first)
@@ -115,7 +115,7 @@ def test_the_first_screen_has_the_rates_one_chart_and_no_protocol(ran):
         ({"data": {"use": "synthetic_ct", "task": "lesion_type", "patients": 12}}, "E128"),
     ],
 )
-def test_an_operating_point_that_does_not_fit_is_refused(folder, tmp_path, changes, code):
+def test_run_rejects_invalid_operating_point_settings(folder, tmp_path, changes, code):
     scenario = write_scenario(folder, SCENARIO, name="wrong", **changes)
     ran = here(scenario, out=tmp_path / "run")
     assert (ran.code, code in ran.err, "evaluate" in ran.err) == (2, True, True), ran.err

@@ -63,9 +63,7 @@ EXTENSIONS: dict[str, Any] = {
 
 @pytest.mark.parametrize("what", EXTENSIONS)
 @pytest.mark.slow
-def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
-    what: str, tmp_path: Path
-) -> None:
+def test_lda_run_is_independent_of_execution_order(what: str, tmp_path: Path) -> None:
     knowledge, policies = EXTENSIONS[what]
     run = behind(knowledge, **policies, incidents=[Crash("ct-02", 2.5, 0.5)])
     one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)
@@ -76,7 +74,7 @@ def test_a_run_with_entries_behind_the_model_is_the_same_whatever_the_order(
     assert all((one.vectors[name][:size] != alone.vectors[name][:size]).any() for name in NAMES)
 
 
-def test_on_a_complete_graph_moments_are_soon_those_of_all_images(tmp_path: Path) -> None:
+def test_lda_statistics_equal_global_mean_after_one_round_on_complete_graph(tmp_path: Path) -> None:
     """Four twins with equal weights hold a quarter of everybody's sum after each merge, whatever
     they hold themselves.
     """
@@ -124,7 +122,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dic
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_every_way_runs_to_its_end_and_sends_as_much_as_planned(
+def test_lda_and_scaffold_runs_finish_with_predicted_traffic(
     way: str, runs: dict[str, Ran]
 ) -> None:
     ran = runs[way]
@@ -141,7 +139,7 @@ def test_every_way_runs_to_its_end_and_sends_as_much_as_planned(
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
 
 
-def test_a_run_that_starts_from_the_file_of_a_twin_starts_from_the_head_that_was_scored(
+def test_warm_start_from_saved_lda_model_reproduces_its_test_scores(
     runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path
 ) -> None:
     file = runs["lda"].folder / "models" / "ct-02.safetensors"
@@ -177,7 +175,7 @@ def temporary() -> Iterator[Path]:
 @pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("way", ["scaffold"])
-def test_ray_gives_the_same_digest(
+def test_scaffold_run_on_ray_matches_local_executor(
     way: str, runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path, temporary: Path
 ) -> None:
     data = {**TINY["data"], "cache": str(synthetic_cache)}
@@ -202,7 +200,7 @@ def test_ray_gives_the_same_digest(
         ({"knowledge": "lda", "aggregator": "keep_own"}, "needs merged updates"),
     ],
 )
-def test_what_does_not_go_with_entries_behind_the_model_is_refused(
+def test_lda_and_scaffold_reject_incompatible_settings(
     changes: dict[str, Any], says: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ScenarioError, match=re.escape(says)) as refused:

@@ -33,7 +33,7 @@ def run(folder: Path, *options: str, learnable: bool = True, **changes: Any) -> 
     return here(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
 
 
-def test_all_twins_answer_as_the_pooled_twin_does(tmp_path: Path) -> None:
+def test_gossip_lda_matches_centralized_training_on_pooled_data(tmp_path: Path) -> None:
     ran, pooled = run(tmp_path / "gossip"), run(tmp_path / "pooled", "--method=pooled")
     assert (ran.code, pooled.code) == (0, 0), ran.err + pooled.err
     assert len({twin["model"] for twin in ran.summary["twins"].values()}) == 1
@@ -51,23 +51,23 @@ def test_all_twins_answer_as_the_pooled_twin_does(tmp_path: Path) -> None:
     }
 
 
-def test_gossip_lda_gives_one_model_with_simulated_scanners(tmp_path: Path) -> None:
+def test_gossip_lda_reaches_identical_models_with_simulated_scanners(tmp_path: Path) -> None:
     twins = run(tmp_path, "--no-report", device={"history": 1}).summary["twins"].values()
     assert len({twin["model"] for twin in twins}) == 1
     assert {twin["device"]["status"] for twin in twins} == {"pass"}
 
 
-def test_a_run_that_ends_without_all_records_is_degraded(tmp_path: Path) -> None:
+def test_gossip_lda_run_is_degraded_when_peer_statistics_miss_deadline(tmp_path: Path) -> None:
     ran = run(tmp_path, links={"latency": 1.0}, pace={"use": "synchronous", "deadline": 4})
     assert ran.summary["status"] == "degraded"
     assert "ct-04" in ran.summary["records"]["ct-01"]["missing"]
 
 
-def test_one_round_at_chance_is_degraded(tmp_path: Path) -> None:
+def test_gossip_lda_run_is_degraded_when_accuracy_is_at_chance(tmp_path: Path) -> None:
     assert run(tmp_path, learnable=False).summary["status"] == "degraded"
 
 
-def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
+def test_gossip_lda_run_is_degraded_when_no_twin_meets_min_patients(tmp_path: Path) -> None:
     assert run(tmp_path, knowledge={"min_patients": 1000}).summary["status"] == "degraded"
 
 
@@ -84,12 +84,12 @@ def test_a_run_without_any_record_is_degraded(tmp_path: Path) -> None:
     ],
     ids=str,
 )
-def test_what_records_would_ignore_is_refused(change: dict[str, Any], tmp_path: Path) -> None:
+def test_gossip_lda_rejects_incompatible_settings(change: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=codes.CONFLICTING_SETTINGS):
         load_scenario(write_scenario(tmp_path, SCENARIO, **change))
 
 
-def test_the_prior_is_summarised_over_twins_and_over_images() -> None:
+def test_class_prior_summary_reports_per_twin_and_per_image_averages() -> None:
     def compare(without: Any, with_prior: Any, frequent: int) -> events.OwnPriorCompared:
         return events.OwnPriorCompared(
             t=0,

@@ -135,7 +135,7 @@ def write_new_image(folder: Path, data: dict[str, Any]) -> Path:
 
 
 @pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))
-def test_a_run_on_the_gpu_gives_the_results_of_the_cpu(folder: Path, case: str) -> None:
+def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> None:
     if case.startswith("pretrained"):
         save_timm_model(folder / "tiny")
     expected = run_on("cpu", folder, CASES[case])
@@ -155,7 +155,7 @@ def test_a_run_on_the_gpu_gives_the_results_of_the_cpu(folder: Path, case: str) 
 
 
 @pytest.mark.slow
-def test_a_run_on_the_gpu_can_be_continued_and_audited(folder: Path) -> None:
+def test_gpu_run_can_be_resumed_and_audited(folder: Path) -> None:
     expected = run_on("cpu", folder, {"training": ADAM, "rounds": 3})
     with use_stand_in_gpu():
         out = run_on("cuda", folder, {"training": ADAM}).folder
@@ -166,7 +166,7 @@ def test_a_run_on_the_gpu_can_be_continued_and_audited(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_layer_without_a_deterministic_gradient_trains_with_a_warning(folder: Path) -> None:
+def test_nondeterministic_gpu_layer_trains_with_warning(folder: Path) -> None:
     (folder / "network.py").write_text(NETWORK.replace("AdaptiveAvgPool2d", "AdaptiveMaxPool2d"))
     with use_stand_in_gpu(), pytest.warns(UserWarning, match="deterministic"):
         run_on("cuda", folder, OWN)

@@ -62,7 +62,7 @@ def run(folder: Path, name: str, base: dict[str, Any], **training: str) -> dict[
 
 
 @pytest.mark.slow
-def test_a_classifier_uses_each_of_them(tmp_path: Path) -> None:
+def test_classification_run_uses_custom_loss_augmentation_and_metric(tmp_path: Path) -> None:
     plain = run(tmp_path, "plain", CLASSES)
     own = run(tmp_path, "own", CLASSES, loss="mine:half", augment="mine:dark")
     assert own["mean"]["kinds"] % 1 == 0.5
@@ -75,7 +75,7 @@ def test_a_classifier_uses_each_of_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
+def test_segmentation_run_accepts_custom_loss_augmentation_and_metric(tmp_path: Path) -> None:
     own = run(tmp_path, "own", VOLUMES, loss="mine:foreground", augment="mine:dark")
     assert own["mean"]["kinds"] % 1 == 0.5
     assert own["metric"] == "dice"
@@ -94,7 +94,7 @@ def test_segmentation_uses_each_of_them(tmp_path: Path) -> None:
         ({**CLASSES, "task": "masked_images"}, {"loss": "mine:half"}, "masked pixels"),
     ],
 )
-def test_what_is_wrong_is_said_by_the_plan(
+def test_plan_command_rejects_invalid_custom_loss_or_augmentation(
     tmp_path: Path, base: dict[str, Any], training: dict[str, Any], says: str
 ) -> None:
     path = write_scenario(tmp_path, base, training={**base["training"], **training})
@@ -104,7 +104,7 @@ def test_what_is_wrong_is_said_by_the_plan(
 
 
 @pytest.mark.slow
-def test_an_error_in_a_run_names_the_line_of_the_own_code(tmp_path: Path) -> None:
+def test_exception_in_custom_metric_is_reported_with_file_and_line(tmp_path: Path) -> None:
     code = CODE + "\n@metric\ndef late(truth, answers): return truth[10 ** 6]\n"
     (tmp_path / "mine.py").write_text(code)
     line = 1 + code.splitlines().index("def late(truth, answers): return truth[10 ** 6]")

@@ -58,7 +58,7 @@ class Contradicted:
 
 
 @pytest.mark.slow
-def test_def_kt_is_right_in_both_groups_where_averaging_is_as_good_as_a_coin(
+def test_mutual_learning_beats_averaging_when_groups_have_conflicting_labels(
     tmp_path: Path, cohorts: dict[str, Cohort], model: FlatModule, start: Vector
 ) -> None:
     """Every twin's model is asked for the slices of the two others of its group, none of which it

@@ -1,4 +1,4 @@
-"""Whole runs on a pretrained backbone: what is sent, saved and cached, and what a file can do."""
+"""Test runs on a pretrained backbone: saved models, exports, feature cache and downloads."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def count_elements(file: Path) -> int:
 
 
 @pytest.mark.parametrize("way", keep_fast(WAYS, "lora"))
-def test_a_twin_saves_what_it_trains_and_its_model_needs_no_other_file(
+def test_twin_saves_only_trained_parameters_and_export_is_self_contained(
     folder: Path, way: str
 ) -> None:
     ran = run(folder, **WAYS[way])
@@ -95,7 +95,7 @@ def test_a_twin_saves_what_it_trains_and_its_model_needs_no_other_file(
 @pytest.mark.slow
 @pytest.mark.parametrize("format", ["torch", "torchscript", "onnx"])
 @pytest.mark.parametrize("library", ["timm", "transformers"])
-def test_a_model_with_lora_windows_and_resizing_exports(
+def test_lora_model_with_ct_windows_and_resizing_can_be_exported(
     folder: Path, library: str, format: str
 ) -> None:
     getattr(hub, f"save_{library}_model")(folder / library)
@@ -105,7 +105,7 @@ def test_a_model_with_lora_windows_and_resizing_exports(
     export_model(load_model(ran.folder / "models/ct-01.safetensors"), format, folder)
 
 
-def test_a_twins_file_says_what_it_lacks_and_takes_no_other_backbone(folder: Path) -> None:
+def test_load_model_rejects_missing_or_modified_backbone_file(folder: Path) -> None:
     ran = run(folder)
     file = Path(shutil.copy(ran.folder / "models/ct-01.safetensors", folder / "ct"))
     (backbone,) = ran.folder.rglob("backbone-*")
@@ -121,7 +121,7 @@ def test_a_twins_file_says_what_it_lacks_and_takes_no_other_backbone(folder: Pat
 
 
 @pytest.mark.slow
-def test_a_model_file_cannot_make_monai_download(folder: Path, monkeypatch: Any) -> None:
+def test_malicious_model_file_cannot_trigger_monai_download(folder: Path, monkeypatch: Any) -> None:
     pytest.importorskip("monai")
     monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("a download"))
     card, tensors = read_model_file(
@@ -139,7 +139,7 @@ def test_a_model_file_cannot_make_monai_download(folder: Path, monkeypatch: Any)
 
 
 @pytest.mark.slow
-def test_a_tensor_keeps_its_ct_numbers(folder: Path) -> None:
+def test_tensor_prediction_with_ct_windows_matches_direct_forward_pass(folder: Path) -> None:
     ran = run(folder, **WAYS["multilabel"])
     model = p2pftl.load_model(ran.folder / "models/ct-01.safetensors")
     images = torch.randint(1300, 1400, (2, 1, 32, 32)) / 2650  # within the soft-tissue window
@@ -148,7 +148,7 @@ def test_a_tensor_keeps_its_ct_numbers(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_other_seeds_and_methods_use_the_features_on_disk(folder: Path) -> None:
+def test_disk_feature_cache_is_reused_across_seeds_and_methods(folder: Path) -> None:
     first = run(folder, "first")
     files = {*folder.glob("cache/features/*/*")}
     assert files
@@ -175,7 +175,7 @@ class Net(nn.Module):
 
 
 @pytest.mark.slow
-def test_changed_code_does_not_meet_old_features(folder: Path) -> None:
+def test_feature_cache_is_invalidated_when_model_code_changes(folder: Path) -> None:
     (folder / "own.py").write_text(NETWORK)
     first = run(folder, "first", model="own:Net")
     # A change that does nothing to uniform noise, whose standard deviation is 0.8 here
@@ -187,7 +187,7 @@ def test_changed_code_does_not_meet_old_features(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_trained_model_is_the_start_of_another_run(folder: Path) -> None:
+def test_saved_lora_model_can_initialize_another_run(folder: Path) -> None:
     file = run(folder, "first", transfer="lora").folder / "models/ct-01.safetensors"
     model = {"use": "./tiny", "weights": str(file), "head": True}
     second = run(folder, "second", model=model, training=BASE["training"] | {"lr": 1e-12})
@@ -197,7 +197,7 @@ def test_a_trained_model_is_the_start_of_another_run(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_source_task_with_lora_gives_the_start(folder: Path) -> None:
+def test_lora_pretraining_initializes_target_backbone(folder: Path) -> None:
     nodes.write_pictures(folder / "other", 2)
     data = BASE["data"] | {"path": "other"}
     write_scenario(folder, BASE, name="source", data=data, transfer="lora")
@@ -212,7 +212,9 @@ def test_a_source_task_with_lora_gives_the_start(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_federation_carries_the_weights_and_a_site_takes_no_others(folder: Path) -> None:
+def test_federation_file_bundles_pretrained_weights_and_site_rejects_tampering(
+    folder: Path,
+) -> None:
     for number in (1, 2, 3):
         nodes.write_pictures(folder / f"north/ct{number}", number)
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
@@ -242,7 +244,7 @@ def test_a_federation_carries_the_weights_and_a_site_takes_no_others(folder: Pat
 
 
 @pytest.mark.parametrize("model", ["./tiny", "timm/resnet18.a1_in1k", {"backbone": "./tiny"}])
-def test_a_site_takes_no_model_from_the_hub_or_its_own_disk(folder: Path, model: Any) -> None:
+def test_live_mode_rejects_model_from_hub_or_local_path(folder: Path, model: Any) -> None:
     values = yaml.safe_load(write_scenario(folder, BASE, model=model).read_text())
     with pytest.raises(P2pftlError) as caught:
         load_values(values, folder / "scenario.yaml")

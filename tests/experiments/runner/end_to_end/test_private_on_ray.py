@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 ROUNDS, STEPS = 60, 2
 
 
-def test_a_private_run_on_ray_has_the_digest_of_a_local_one(tmp_path: Path, short: Path) -> None:
+def test_dp_sgd_run_on_ray_matches_local_executor(tmp_path: Path, short: Path) -> None:
     file = write_private_scenario(tmp_path)
     on_ray = finished(file, out=tmp_path / "ray", temporary=short)
     local = here(file, out=tmp_path / "local")
@@ -25,7 +25,7 @@ def test_a_private_run_on_ray_has_the_digest_of_a_local_one(tmp_path: Path, shor
     assert on_ray.summary["privacy"] == local.summary["privacy"]
 
 
-def test_noise_of_the_system_is_paid_for_across_a_kill_and_the_run_can_be_audited(
+def test_privacy_budget_counts_steps_repeated_after_sigkill_and_resume(
     tmp_path: Path, short: Path
 ) -> None:
     privacy, out = {"noise": 2, "randomness": "system"}, tmp_path / "run"

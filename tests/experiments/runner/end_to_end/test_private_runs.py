@@ -28,7 +28,9 @@ def run(tmp_path: Path, **changes: Any) -> Ran:
     return here(write_private_scenario(tmp_path / "in", **changes), out=tmp_path / "run")
 
 
-def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None:
+def test_dp_run_reports_spent_epsilon_in_summary_terminal_report_and_model_card(
+    tmp_path: Path,
+) -> None:
     ran = run(tmp_path)
     spent = ran.summary["privacy"]
     assert ran.code == 0
@@ -57,7 +59,7 @@ def test_a_run_spends_its_epsilon_and_says_so_everywhere(tmp_path: Path) -> None
     assert (more.code, more.err[:4]) == (2, "E168")
 
 
-def test_the_plan_warns_only_if_the_noise_outweighs_the_patients(tmp_path: Path) -> None:
+def test_plan_warns_only_when_dp_noise_dominates_signal(tmp_path: Path) -> None:
     # 2 twins with 11 patients, all in each of 8 steps; 514 parameters: noise x sqrt(514 / 16) / 11
     file = write_private_scenario(tmp_path, rounds=4, training={"batch": 22, "steps": 2})
     for noise, warning in ((1.9, ""), (4, "E169 the noise is 2.06 times")):
@@ -66,7 +68,9 @@ def test_the_plan_warns_only_if_the_noise_outweighs_the_patients(tmp_path: Path)
         assert warning in plan.stdout
 
 
-def test_the_plan_explains_a_huge_epsilon_and_whom_shared_noise_trusts(tmp_path: Path) -> None:
+def test_plan_explains_huge_epsilon_and_trust_assumption_of_distributed_noise(
+    tmp_path: Path,
+) -> None:
     twins = {"use": "complete", "twins": 3}
     file = write_private_scenario(tmp_path, method="gossip_lda", training=None, topology=twins)
 
@@ -93,7 +97,7 @@ def test_the_plan_explains_a_huge_epsilon_and_whom_shared_noise_trusts(tmp_path:
         ("plan", "texts", "neither pictures nor DICOM"),
     ],
 )
-def test_public_images_that_are_missing_are_refused_by_their_key(
+def test_missing_public_dataset_error_names_privacy_setting(
     command: str, public: str, found: str, tmp_path: Path
 ) -> None:
     for name in ("empty", "texts"):
@@ -106,7 +110,7 @@ def test_public_images_that_are_missing_are_refused_by_their_key(
     assert all(part in result.stderr for part in ("privacy.public", str(tmp_path / public), found))
 
 
-def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
+def test_dp_rounds_repeated_after_crash_spend_budget_and_use_fresh_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys, begin = [], dp_sgd.NoiseSource.__init__
@@ -124,7 +128,7 @@ def test_rounds_repeated_after_a_crash_count_and_get_new_noise(
 
 
 @pytest.mark.slow
-def test_more_rounds_train_only_while_the_budget_lasts(tmp_path: Path) -> None:
+def test_dp_training_stops_when_privacy_budget_is_exhausted(tmp_path: Path) -> None:
     budget = compute_epsilon(8 / 22, 2.0, 9, 1e-5)
     first = run(tmp_path, privacy={"noise": 2, "epsilon": budget})
     ran = here("--resume", first.folder, "--set", "rounds=6", out=first.folder)
@@ -136,7 +140,7 @@ def test_more_rounds_train_only_while_the_budget_lasts(tmp_path: Path) -> None:
     assert whole.digest == ran.digest
 
 
-def test_with_noise_of_the_system_repeated_rounds_count_again(tmp_path: Path) -> None:
+def test_dp_with_os_randomness_charges_budget_for_rounds_replayed_on_resume(tmp_path: Path) -> None:
     first = run(tmp_path, privacy={"noise": 2, "randomness": "system"})
     assert "operating system" in first.out
     assert "same digest" not in first.page
@@ -169,7 +173,7 @@ VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
         ({"arrivals": {}}, "E165", "arrivals: null"),
     ],
 )
-def test_what_the_noise_does_not_cover_is_refused(
+def test_dp_scenario_rejects_invalid_budget_and_non_private_features(
     changes: dict[str, Any], code: str, says: str, tmp_path: Path
 ) -> None:
     with pytest.raises(P2pftlError, match=says) as caught:
@@ -177,7 +181,7 @@ def test_what_the_noise_does_not_cover_is_refused(
     assert caught.value.code == code
 
 
-def test_a_task_with_local_training_of_its_own_is_refused(
+def test_dp_run_rejects_task_with_custom_training_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ClassificationLearner, "train_locally", lambda *_: None)
@@ -218,7 +222,7 @@ TASKS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", TASKS)
-def test_every_task_trains_privately_and_can_be_audited(task: str, tmp_path: Path) -> None:
+def test_every_task_trains_with_dp_sgd_and_can_be_audited(task: str, tmp_path: Path) -> None:
     base = {"seed": 1, "rounds": 1, "topology": {"use": "complete", "twins": 2}}
     base |= {"training": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}
     shutil.copytree(ROOT / "examples", tmp_path / "in")

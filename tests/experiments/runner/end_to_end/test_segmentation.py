@@ -51,7 +51,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_the_report_shows_structures_and_patients(run: Run) -> None:
+def test_segmentation_run_reports_per_structure_and_per_patient_metrics(run: Run) -> None:
     folder = run("first", local_baseline=True)
     summary = read_summary(folder)
     assert (summary["status"], summary["metric"]) == ("done", "dice")
@@ -70,14 +70,14 @@ def test_the_report_shows_structures_and_patients(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_structures_that_twins_contour_are_all_there_at_a_site_left_out(run: Run) -> None:
+def test_segmentation_run_reports_dice_for_held_out_site(run: Run) -> None:
     data = {**BASE["data"], "patients": 12, "left_out_sites": ["north"]}
     mean = read_summary(run("north", data=data, rounds=1))["mean"]
     assert all(0 <= mean[key] <= 1 for key in ("dice", "own_dice", "left_out_dice"))
 
 
 @pytest.mark.slow
-def test_it_can_start_from_the_model_of_another_run(run: Run) -> None:
+def test_segmentation_run_warm_starts_from_saved_model(run: Run) -> None:
     first = run("first")
     weights = {"weights": str(first / "models" / "ct-01.safetensors"), "head": True}
     plain, warm = (
@@ -104,7 +104,9 @@ def test_it_can_start_from_the_model_of_another_run(run: Run) -> None:
     ids=["int8", "push-sum", "crash", "volumes"],
 )
 @pytest.mark.slow
-def test_it_goes_with_the_policies_of_the_exchange(run: Run, changes: dict[str, Any]) -> None:
+def test_segmentation_run_completes_with_quantization_push_sum_crash_or_3d_patches(
+    run: Run, changes: dict[str, Any]
+) -> None:
     summary = read_summary(run("run", **changes))
     assert summary["status"] == "done"
     assert summary["bytes_sent"] > 0

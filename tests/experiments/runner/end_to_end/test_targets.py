@@ -47,7 +47,7 @@ def run(folder: Path, **changes: Any) -> tuple[int, str]:
     ids=["multilabel", "regression", "backbone", "arrivals"],
 )
 @pytest.mark.slow
-def test_they_learn_and_exchange(
+def test_multilabel_and_regression_runs_exchange_models_and_report_metrics(
     tmp_path: Path,
     synthetic_cache: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -64,7 +64,7 @@ def test_they_learn_and_exchange(
     assert others <= summary["twins"]["ct-01"]["test"].keys()
 
 
-def test_a_saved_regression_tells_the_scale_of_its_output(
+def test_saved_regression_model_records_target_mean_and_std(
     tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("P2PFTL_CACHE", str(synthetic_cache))
@@ -88,7 +88,9 @@ def test_a_saved_regression_tells_the_scale_of_its_output(
         ({"model": "squeezenet1_1"}, "use squeezenet1_1_linear"),
     ],
 )
-def test_other_data_are_refused(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
+def test_multilabel_and_regression_reject_incompatible_data_or_model(
+    tmp_path: Path, changes: dict[str, Any], says: str
+) -> None:
     code, output = run(tmp_path, **changes)
     assert code == 2
     assert says in output

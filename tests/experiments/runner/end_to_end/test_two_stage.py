@@ -94,7 +94,7 @@ def run_target(place: Path, target: Path) -> Ran:
 # ---------------------------------------------------------------------- a run
 
 
-def test_gains_are_the_differences_to_runs_without_source_and_without_exchange(
+def test_reported_gains_equal_differences_to_no_transfer_and_local_baselines(
     target: Path, run_target: Ran, tmp_path: Path
 ) -> None:
     baselines = "--set", "source.baseline=true", "--set", "local_baseline=true"
@@ -116,7 +116,7 @@ def test_gains_are_the_differences_to_runs_without_source_and_without_exchange(
 
 
 @pytest.mark.slow
-def test_baseline_without_transfer_standardises_its_head_as_the_run_does(tmp_path: Path) -> None:
+def test_no_transfer_baseline_matches_linear_probe_accuracy_on_trivial_data(tmp_path: Path) -> None:
     file = pair(tmp_path, transfer="head", rounds=3)
     ran = here(file, "--set", "source.baseline=true", out=tmp_path / "run")
     # Random features separate dark from bright images as well.
@@ -124,7 +124,7 @@ def test_baseline_without_transfer_standardises_its_head_as_the_run_does(tmp_pat
 
 
 @pytest.mark.slow
-def test_degraded_baseline_is_named_beside_the_gain(
+def test_degraded_no_transfer_baseline_is_flagged_in_output_and_report(
     target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def list_reasons(self: RunFlaws) -> list[str]:
@@ -137,7 +137,7 @@ def test_degraded_baseline_is_named_beside_the_gain(
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_the_baseline_is_planned_keeps_the_results(
+def test_ctrl_c_before_no_transfer_baseline_keeps_results_and_allows_resume(
     target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt_baseline(federation: Federation, *arguments: Any) -> Plan:
@@ -152,7 +152,7 @@ def test_ctrl_c_while_the_baseline_is_planned_keeps_the_results(
     assert "gain of transfer" in here("--resume", ended.folder, out=ended.folder).out
 
 
-def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
+def test_resume_after_ctrl_c_does_not_repeat_finished_pretraining(
     target: Path, run_target: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt_target(federation: Federation, *arguments: Any) -> Plan:
@@ -169,7 +169,9 @@ def test_ctrl_c_after_the_source_task_keeps_what_it_learnt(
     assert resumed.digest == run_target.digest
 
 
-def test_the_source_has_a_run_of_its_own_and_both_say_so(run_target: Ran) -> None:
+def test_pretraining_run_is_saved_and_linked_from_target_summary_and_report(
+    run_target: Ran,
+) -> None:
     assert (run_target.code, run_target.err) == (0, "")
     source = json.loads((run_target.folder / "source" / "summary.json").read_text())
     told = run_target.summary["source"]
@@ -189,7 +191,7 @@ def test_the_source_has_a_run_of_its_own_and_both_say_so(run_target: Ran) -> Non
     )
 
 
-def test_the_page_names_every_key_that_the_summary_has_of_a_source(run_target: Ran) -> None:
+def test_docs_list_every_source_task_key_of_run_summary(run_target: Ran) -> None:
     (row,) = (
         row
         for row in rows(section("docs/reference/run-folder.md", "summary.json"))
@@ -198,7 +200,7 @@ def test_the_page_names_every_key_that_the_summary_has_of_a_source(run_target: R
     assert set(re.findall(r"`(\w+)`", row[2])) == run_target.summary["source"].keys()
 
 
-def test_every_twin_starts_from_the_mean_body_of_the_source_and_a_new_head(
+def test_target_task_starts_from_averaged_source_backbone_and_fresh_head(
     run_target: Ran, target: Path
 ) -> None:
     models = [
@@ -222,12 +224,14 @@ def test_every_twin_starts_from_the_mean_body_of_the_source_and_a_new_head(
 
 
 @pytest.mark.slow
-def test_the_folder_can_be_run_again_and_gives_the_same(run_target: Ran, place: Path) -> None:
+def test_two_stage_run_is_reproducible_from_saved_scenario(run_target: Ran, place: Path) -> None:
     again = here(run_target.folder / "scenario.yaml", out=place / "again")
     assert (again.digest, again.models) == (run_target.digest, run_target.models)
 
 
-def test_a_source_that_is_done_is_not_run_again(run_target: Ran, target: Path, place: Path) -> None:
+def test_finished_pretraining_run_is_reused_when_its_folder_is_given(
+    run_target: Ran, target: Path, place: Path
+) -> None:
     again = here(
         target, "--set", f"source.folder={run_target.folder / 'source'}", out=place / "reused"
     )
@@ -236,7 +240,7 @@ def test_a_source_that_is_done_is_not_run_again(run_target: Ran, target: Path, p
 
 
 @pytest.mark.slow
-def test_an_earlier_run_is_written_over_with_its_source(
+def test_force_overwrites_previous_two_stage_run(
     run_target: Ran, target: Path, place: Path
 ) -> None:
     first = here(
@@ -246,7 +250,9 @@ def test_an_earlier_run_is_written_over_with_its_source(
     assert here(target, "--force", out=place / "over").digest == run_target.digest
 
 
-def test_with_its_head_a_twin_starts_as_that_twin_ended(target: Path, run_target: Ran) -> None:
+def test_transfer_with_head_copies_all_weights_of_selected_source_twin(
+    target: Path, run_target: Ran
+) -> None:
     changes = [
         "source.model=ct-02",
         "source.head=true",
@@ -262,7 +268,7 @@ def test_with_its_head_a_twin_starts_as_that_twin_ended(target: Path, run_target
         np.testing.assert_array_equal(begun[name], tensor)
 
 
-def test_the_plan_says_what_is_run_first(target: Path) -> None:
+def test_plan_command_describes_pretraining_stage(target: Path) -> None:
     from typer.testing import CliRunner
 
     from p2pftl.cli.main import app
@@ -274,7 +280,7 @@ def test_the_plan_says_what_is_run_first(target: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_ray_gives_the_same_digest_in_both_stages(
+def test_two_stage_run_on_ray_matches_local_executor(
     run_target: Ran, target: Path, place: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     temporary = Path(tmp_path_factory.mktemp("t"))
@@ -285,7 +291,7 @@ def test_ray_gives_the_same_digest_in_both_stages(
 
 
 @pytest.mark.slow
-def test_a_source_that_is_not_simply_done_ends_the_run_with_its_code(place: Path) -> None:
+def test_diverged_pretraining_exits_3_without_starting_target_task(place: Path) -> None:
     path = pair(
         place / "diverges",
         stage={"training": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},
@@ -302,7 +308,7 @@ def test_a_source_that_is_not_simply_done_ends_the_run_with_its_code(place: Path
 
 
 @pytest.mark.slow
-def test_ctrl_c_in_the_source_ends_all(
+def test_ctrl_c_during_pretraining_exits_without_starting_target_task(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     path = pair(tmp_path, stage={"rounds": 5000})
@@ -321,7 +327,7 @@ def test_ctrl_c_in_the_source_ends_all(
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_target_data_are_prepared_during_the_source_task_until_ctrl_c(
+def test_target_data_preparation_overlaps_pretraining_and_stops_on_ctrl_c(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     cache, patients = tmp_path / "cache", 2000
@@ -338,7 +344,7 @@ def test_target_data_are_prepared_during_the_source_task_until_ctrl_c(
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_an_error_in_the_target_data_keeps_the_source_task(
+def test_target_data_error_keeps_finished_pretraining_run(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     (tmp_path / "file").touch()
@@ -352,13 +358,15 @@ def test_an_error_in_the_target_data_keeps_the_source_task(
 # ---------------------------------------------------------------------- seeds and studies
 
 
-def test_the_seed_of_the_source_follows_from_the_targets_and_is_another(target: Path) -> None:
+def test_source_task_seed_is_derived_from_target_seed(target: Path) -> None:
     seeds = {load_source_task(load_scenario(target, [f"seed={seed}"])).seed for seed in (4, 5)}
     assert seeds == {derive_seed(4, "source"), derive_seed(5, "source")}
     assert load_source_task(load_scenario(target, ["source.overlap=true"])).seed == 4
 
 
-def test_phantom_patients_of_the_source_are_others(tmp_path: Path) -> None:
+def test_synthetic_source_task_uses_different_seed_unless_overlap_is_allowed(
+    tmp_path: Path,
+) -> None:
     data = {"use": "synthetic_ct", "patients": 16, "slices": 1}
     write_scenario(tmp_path, {**base(tmp_path, "stage-1"), "data": data})
     path = write_scenario(
@@ -380,7 +388,7 @@ def test_phantom_patients_of_the_source_are_others(tmp_path: Path) -> None:
     )
 
 
-def test_studies_in_both_are_refused_unless_only_training_studies_are_shared(
+def test_source_and_target_data_overlap_is_rejected_unless_allowed(
     tmp_path: Path,
 ) -> None:
     path = pair(tmp_path, stage={"data": base(tmp_path, "target")["data"]})
@@ -390,7 +398,9 @@ def test_studies_in_both_are_refused_unless_only_training_studies_are_shared(
     SourceStage.from_target(compile_plan(load_scenario(path, ["source.overlap=true"])))
 
 
-def test_a_source_that_trains_on_test_studies_is_refused_even_then(tmp_path: Path) -> None:
+def test_pretraining_on_target_test_data_is_rejected_even_with_overlap_allowed(
+    tmp_path: Path,
+) -> None:
     from PIL import Image
 
     for label in ("a", "b"):
@@ -446,7 +456,7 @@ def test_a_source_that_trains_on_test_studies_is_refused_even_then(tmp_path: Pat
         ),
     ],
 )
-def test_what_cannot_be_a_source_is_refused_with_the_reason(
+def test_invalid_source_task_configuration_is_rejected_with_reason(
     stage: dict[str, Any], target: dict[str, Any], code: str, says: str, tmp_path: Path
 ) -> None:
     error = catch_load_error(pair(tmp_path, stage=stage, **target))
@@ -454,7 +464,9 @@ def test_what_cannot_be_a_source_is_refused_with_the_reason(
     assert says in str(error)
 
 
-def test_weights_beside_a_source_are_refused(tmp_path: Path, run_target: Ran) -> None:
+def test_weights_file_and_source_task_are_mutually_exclusive(
+    tmp_path: Path, run_target: Ran
+) -> None:
     file = min((run_target.folder / "source" / "start").iterdir())
     error = catch_load_error(pair(tmp_path, model={"weights": str(file)}))
     assert (
@@ -466,7 +478,7 @@ def test_weights_beside_a_source_are_refused(tmp_path: Path, run_target: Ran) ->
     )
 
 
-def test_a_head_is_taken_only_where_the_classes_are_the_same(tmp_path: Path) -> None:
+def test_head_transfer_is_rejected_when_source_and_target_classes_differ(tmp_path: Path) -> None:
     archive(tmp_path / "three.npz", "three", classes=3)
     data = {"use": "npz", "path": str(tmp_path / "three.npz"), "size": 28}
     error = catch_load_error(
@@ -476,7 +488,7 @@ def test_a_head_is_taken_only_where_the_classes_are_the_same(tmp_path: Path) -> 
     assert "0, 1, 2" in error.problem
 
 
-def test_a_folder_with_another_run_is_refused(
+def test_mismatched_or_incomplete_pretraining_folder_is_rejected(
     target: Path, run_target: Ran, tmp_path: Path
 ) -> None:
     plan = compile_plan(
@@ -488,7 +500,7 @@ def test_a_folder_with_another_run_is_refused(
         SourceStage.from_target(plan).load_target(tmp_path)
 
 
-def test_what_the_source_has_more_is_left_and_what_it_lacks_is_an_error(
+def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
     target: Path, run_target: Ran, tmp_path: Path
 ) -> None:
     def save_file(tensors: dict[str, np.ndarray], file: Path) -> None:
@@ -515,7 +527,7 @@ def test_what_the_source_has_more_is_left_and_what_it_lacks_is_an_error(
         stage.load_target(source)
 
 
-def test_the_resolved_scenario_keeps_its_source(target: Path, tmp_path: Path) -> None:
+def test_scenario_with_source_task_round_trips_through_yaml(target: Path, tmp_path: Path) -> None:
     scenario = load_scenario(target)
     (tmp_path / "again.yaml").write_text(dump_scenario(scenario), encoding="utf-8")
     assert load_scenario(tmp_path / "again.yaml") == scenario

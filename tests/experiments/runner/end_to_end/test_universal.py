@@ -124,9 +124,7 @@ def build(num_classes):
 """
 
 
-def test_merged_layers_are_the_least_squares_fit_to_the_local_layers(
-    make: Make, tmp_path: Path
-) -> None:
+def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_path: Path) -> None:
     (tmp_path / "grouped.py").write_text(GROUPED)
     file = make(model={"use": "grouped.py:build"}, transfer="fedper")
     local = tapped(file, "cloud=null")[2]
@@ -152,7 +150,7 @@ def test_merged_layers_are_the_least_squares_fit_to_the_local_layers(
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("network", ["compact", "test_vit", "test_efficientnet", "dinov2"])
-def test_tree_and_cloud_give_all_twins_one_encoder(
+def test_regmean_tree_and_server_aggregation_give_same_encoder(
     make: Make, tmp_path: Path, network: str
 ) -> None:
     file = make(model=provide_network(network, tmp_path), transfer={"blocks": 2})
@@ -201,7 +199,7 @@ def test_secure_sum_hides_each_gram_matrix_and_gives_the_same_encoder(
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("method", METHODS)
-def test_sites_without_gram_matrices_do_not_fill_a_secure_sum(
+def test_sites_without_gram_matrices_do_not_count_toward_secure_aggregation_quorum(
     make: Make, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     def select(self: SimulatedLedger, cohort: Any, allowed: Any, least: int) -> Any:
@@ -212,7 +210,7 @@ def test_sites_without_gram_matrices_do_not_fill_a_secure_sum(
     assert tapped(make(), method, "secure_aggregation={}")[1]
 
 
-def test_training_does_not_spend_the_encoder_on_an_offset_of_the_logits(make: Make) -> None:
+def test_shared_encoder_training_is_invariant_to_initial_head_bias(make: Make) -> None:
     task = build_task(make(training={"batch": 16, "steps": 2}), "four").task
     shifted = task.start.copy()
     shifted[-1] += 3
@@ -220,7 +218,7 @@ def test_training_does_not_spend_the_encoder_on_an_offset_of_the_logits(make: Ma
     np.testing.assert_allclose(one.vector, other.vector, atol=1e-5)
 
 
-def test_gram_matrices_of_too_few_patients_do_not_depend_on_them(make: Make) -> None:
+def test_gram_matrices_are_data_independent_below_min_patients(make: Make) -> None:
     def send_gram(name: str, least: int) -> bytes:
         task = build_task(make(knowledge={"min_patients": least}), name)
         tensors = task.layout.unflatten(task.attach_sums(task.base.start, 0, CurrentData()))
@@ -232,7 +230,7 @@ def test_gram_matrices_of_too_few_patients_do_not_depend_on_them(make: Make) -> 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(("part", "factor"), [(GRAM, -9.0), (PRODUCT, 1e9), (GRAM, np.nan)])
 @pytest.mark.parametrize("method", METHODS)
-def test_malformed_sums_are_reported_and_spoil_no_model(
+def test_malformed_regmean_statistics_do_not_corrupt_merged_encoder(
     make: Make, monkeypatch: pytest.MonkeyPatch, method: str, part: str, factor: float
 ) -> None:
     honest = RegMeanLearner.attach_sums
@@ -255,7 +253,7 @@ def test_malformed_sums_are_reported_and_spoil_no_model(
 
 
 @pytest.mark.slow
-def test_private_run_fits_no_head_without_noise(
+def test_dp_shared_encoder_run_skips_non_private_lda_head_fit(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = make(method="fedavg", transfer="shared_blocks")
@@ -265,7 +263,7 @@ def test_private_run_fits_no_head_without_noise(
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("method", METHODS)
-def test_left_out_domain_gets_the_encoder_and_does_not_change_it(
+def test_held_out_domain_receives_shared_encoder_without_influencing_it(
     make: Make, tmp_path: Path, method: str
 ) -> None:
     file, changes = make(rounds=2), ("data.left_out=three", method)
@@ -278,7 +276,7 @@ def test_left_out_domain_gets_the_encoder_and_does_not_change_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("network", ["compact", "test_resnet", "test_vit"])
-def test_masked_images_start_the_members_whose_encoder_starts_a_small_site(
+def test_masked_image_pretraining_transfers_to_shared_encoder_and_new_site(
     make: Make, tmp_path: Path, network: str
 ) -> None:
     model = provide_network(network, tmp_path)
@@ -303,7 +301,7 @@ def test_masked_images_start_the_members_whose_encoder_starts_a_small_site(
 
 
 @pytest.mark.slow
-def test_masked_images_learn_to_restore_what_they_cannot_see(make: Make) -> None:
+def test_masked_image_model_learns_to_reconstruct_hidden_pixels(make: Make) -> None:
     training = {"optimizer": "adam", "lr": 3e-3, "steps": 150}
     task = build_task(make(**MASKED, training=training), "two")
     trained = task.train_locally(task.start, 0, CurrentData(), None).vector
@@ -312,7 +310,7 @@ def test_masked_images_learn_to_restore_what_they_cannot_see(make: Make) -> None
     assert task.policy.score(lambda masked: masked, task.cohorts["test"])["gain"] < 0.1
 
 
-def test_scenario_with_domains_is_written_out_and_read_back(make: Make, tmp_path: Path) -> None:
+def test_scenario_with_domains_round_trips_through_yaml(make: Make, tmp_path: Path) -> None:
     scenario = load_scenario(make())
     (tmp_path / "again.yaml").write_text(dump_scenario(scenario))
     assert load_scenario(tmp_path / "again.yaml") == scenario
@@ -320,7 +318,7 @@ def test_scenario_with_domains_is_written_out_and_read_back(make: Make, tmp_path
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("more", [(), ("secure_aggregation={}",), ("exchange=records",)])
-def test_gram_matrices_are_never_sent_under_privacy(
+def test_regmean_is_rejected_with_differential_privacy(
     make: Make, method: str, more: tuple[str, ...]
 ) -> None:
     with pytest.raises(P2pftlError, match=r"without noise|records|lda|head"):
@@ -341,6 +339,8 @@ def test_gram_matrices_are_never_sent_under_privacy(
         (["data.left_out=two", "cloud=null", "partners=all", "aggregator=push_sum"], "left_out"),
     ],
 )
-def test_conflicts_are_refused(make: Make, changes: list[str], said: str) -> None:
+def test_shared_encoder_scenario_rejects_conflicting_settings(
+    make: Make, changes: list[str], said: str
+) -> None:
     with pytest.raises(P2pftlError, match=said):
         load_scenario(make(), changes)

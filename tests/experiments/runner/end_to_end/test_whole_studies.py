@@ -90,7 +90,7 @@ def run(data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> p2pft
     return train(tmp_path_factory.mktemp("run"), data)
 
 
-def test_studies_are_learnt_scored_and_reported_as_studies(run: p2pftl.Run) -> None:
+def test_run_with_study_level_labels_evaluates_and_reports_per_study(run: p2pftl.Run) -> None:
     scores, evaluation = read_scores(run), read_summary(run)["evaluation"]
     assert (scores["images"], scores["auroc"][0], scores["accuracy"][0]) == (12, 1, 1)
     assert read_summary(run)["status"] == "done"
@@ -101,7 +101,9 @@ def test_studies_are_learnt_scored_and_reported_as_studies(run: p2pftl.Run) -> N
     assert "12 test studies" in (run.path / "report.html").read_text()
 
 
-def test_predict_answers_by_study_and_names_the_key_slices(run: p2pftl.Run, tmp_path: Path) -> None:
+def test_predict_returns_one_row_per_study_with_top_scoring_slices(
+    run: p2pftl.Run, tmp_path: Path
+) -> None:
     shown = {100: [], 101: [7, 8, 50, 60, 99], 102: range(40)}
     for study, numbers in shown.items():
         write_study(tmp_path, study, 100, dict.fromkeys(numbers, "finding"))
@@ -115,7 +117,7 @@ def test_predict_answers_by_study_and_names_the_key_slices(run: p2pftl.Run, tmp_
     assert "patient" not in run.twin("ct-01").predict(tmp_path, by="image")
 
 
-def test_answer_for_a_folder_says_that_it_must_hold_one_study(
+def test_predict_by_folder_warns_that_each_folder_must_hold_one_study(
     run: p2pftl.Run, tmp_path: Path
 ) -> None:
     write_study(tmp_path, 100, 2, {})
@@ -125,7 +127,7 @@ def test_answer_for_a_folder_says_that_it_must_hold_one_study(
 
 
 @pytest.mark.slow
-def test_predict_judges_a_study_by_the_series_that_training_chose(
+def test_study_prediction_applies_series_filter_from_training(
     data: dict[str, Any], tmp_path: Path
 ) -> None:
     series = {"kernel": ["B30f", "B70f"], "thickness": 5, "pick": "best"}
@@ -138,7 +140,7 @@ def test_predict_judges_a_study_by_the_series_that_training_chose(
     assert model.predict(*paths, by="series")["images"].tolist() == [1, 20]
 
 
-def test_model_file_gives_the_loss_of_its_run_with_its_offsets(run: p2pftl.Run) -> None:
+def test_saved_study_level_model_reproduces_test_loss_of_run(run: p2pftl.Run) -> None:
     model, plan = load_model(run.path / "models/ct-01.safetensors"), restore_plan(run.path)
     assert model.pooling is not None
     assert model.pooling.offsets[0] > 0  # the classes are finding and normal
@@ -163,11 +165,13 @@ VARIANTS = {
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_finding_in_one_slice_is_learnt(data: dict[str, Any], tmp_path: Path, variant: str) -> None:
+def test_study_level_labels_suffice_to_learn_single_slice_finding(
+    data: dict[str, Any], tmp_path: Path, variant: str
+) -> None:
     assert read_scores(train(tmp_path, data, **VARIANTS[variant]))["auroc"][0] >= 0.95
 
 
-def test_sites_with_one_class_each_find_the_key_slices_together(
+def test_single_class_sites_jointly_learn_study_level_classifier(
     data: dict[str, Any], tmp_path: Path
 ) -> None:
     scores = read_scores(train(tmp_path, data | {"split": "one_class"}, rounds=4))
@@ -183,7 +187,7 @@ def test_sites_with_one_class_each_find_the_key_slices_together(
         (("native", "arterial", "venous"), True, 1),
     ],
 )
-def test_more_classes_and_properties_of_the_whole_series_are_learnt(
+def test_study_level_classifier_learns_multiclass_and_whole_series_labels(
     tmp_path: Path, classes: tuple[str, ...], everywhere: bool, share: float
 ) -> None:
     run = train(tmp_path / "run", write_archive(tmp_path, classes, everywhere=everywhere))
@@ -192,7 +196,7 @@ def test_more_classes_and_properties_of_the_whole_series_are_learnt(
 
 
 @pytest.mark.slow
-def test_several_labels_of_a_study_have_their_own_key_slices(tmp_path: Path) -> None:
+def test_multilabel_study_prediction_finds_top_slice_for_each_label(tmp_path: Path) -> None:
     data = write_archive(tmp_path, ("normal", "finding", "cyst"))
     settings = {"task": "multilabel", "method": "fedavg", "rounds": 8, "training": ADAM}
     data |= {"targets": ["has_finding", "has_cyst"]}
@@ -204,7 +208,7 @@ def test_several_labels_of_a_study_have_their_own_key_slices(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_value_of_a_study_is_the_mean_of_its_slices(tmp_path: Path) -> None:
+def test_study_level_regression_averages_slice_predictions(tmp_path: Path) -> None:
     data = write_archive(tmp_path, "abc", everywhere=True) | {"targets": ["slices"]}
     settings = {"task": "regression", "method": "fedavg", "rounds": 4, "training": ADAM}
     run = train(tmp_path / "run", data, model="compact", save_predictions=None, **settings)
@@ -215,7 +219,7 @@ def test_value_of_a_study_is_the_mean_of_its_slices(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_dp_sgd_protects_patients_with_studies_but_not_single_slices(
+def test_dp_sgd_with_study_labels_rejects_image_level_privacy_unit(
     data: dict[str, Any], tmp_path: Path
 ) -> None:
     settings: dict[str, Any] = {"method": "fedavg", "model": "compact", "transfer": "head"}
@@ -226,7 +230,7 @@ def test_dp_sgd_protects_patients_with_studies_but_not_single_slices(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("min_patients", [1, 10])
-def test_two_real_covid_slices_of_forty_are_found_by_four_sites(
+def test_multiple_instance_learning_detects_sparse_real_covid_slices(
     real_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_patients: int
 ) -> None:
     require_hub_model("timm/resnet18.a1_in1k")
@@ -254,7 +258,7 @@ def test_two_real_covid_slices_of_forty_are_found_by_four_sites(
 
 
 @pytest.mark.slow
-def test_twin_with_permuted_labels_guesses_the_same_negative_class(tmp_path: Path) -> None:
+def test_inferred_negative_class_is_unaffected_by_label_permutation(tmp_path: Path) -> None:
     data = write_archive(tmp_path, "ab") | {"permuted_labels": ["ct-02"]}
     run = train(tmp_path / "run", data, method="local", rounds=1, save_predictions=None)
     cards = [run.twin(name).card for name in ("ct-01", "ct-02")]

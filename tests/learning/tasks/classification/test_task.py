@@ -41,7 +41,7 @@ START = build_model(ModelSpec(), 2, 1).to_vector()
 
 
 @pytest.mark.parametrize("transfer", [Full(), Head()], ids=str)
-def test_a_scene_s_studies_count_as_if_they_were_the_task_s_own(
+def test_classification_task_uses_updated_data_in_place_of_initial_data(
     model: FlatModule, transfer: Transfer
 ) -> None:
     other = {"train": blobs(13, seed=5), "validation": blobs(4, seed=6)}
@@ -59,7 +59,7 @@ def test_a_scene_s_studies_count_as_if_they_were_the_task_s_own(
     assert (work.available_samples, work.samples, moved.samples) == (13, 13, 20)
 
 
-def test_a_scene_that_brings_training_studies_alone_leaves_validation_as_it_is(
+def test_updating_only_training_data_leaves_validation_scores_unchanged(
     model: FlatModule,
 ) -> None:
     one = task(model, Head())
@@ -68,12 +68,12 @@ def test_a_scene_that_brings_training_studies_alone_leaves_validation_as_it_is(
     )
 
 
-def test_a_scene_is_known_by_its_version_not_by_its_images() -> None:
+def test_data_snapshots_compare_equal_by_version_number_only() -> None:
     assert CurrentData(1, {"train": blobs(4)}) == CurrentData(1)
     assert CurrentData(1) != CurrentData(2)
 
 
-def test_new_studies_are_computed_once_and_change_no_byte(
+def test_feature_cache_computes_new_studies_once_without_changing_training(
     model: FlatModule,
 ) -> None:
     features = CachedFeatures(model, FeatureCache())
@@ -88,7 +88,7 @@ def test_new_studies_are_computed_once_and_change_no_byte(
     assert features.stats.computed == sum(18 + version % 3 for version in range(1, 6))
 
 
-def test_the_task_fits_by_the_rate_of_the_round(model: FlatModule) -> None:
+def test_classification_task_trains_with_decayed_learning_rate_of_round(model: FlatModule) -> None:
     falling = build_classifier(
         "ct-01", model, START, OWN, replace(TRAINING_CONFIG, decay=0.5), Full(), 7, 2
     )
@@ -108,7 +108,7 @@ def test_the_task_fits_by_the_rate_of_the_round(model: FlatModule) -> None:
     )
 
 
-def test_a_twin_s_own_patients_are_scored_with_how_frequent_their_classes_are() -> None:
+def test_local_class_prior_adjusts_scores_on_local_splits_only() -> None:
     """Logits that say nothing: the own prior then names the class that the twin sees most."""
     model = build_model(ModelSpec(), 2, 1)
     vector = model.to_vector()

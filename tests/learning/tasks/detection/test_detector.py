@@ -47,14 +47,16 @@ def pin_folder(folder: Path) -> ModelSpec:
         ([(40, 40), (100, 225)], ((40, 77, 150), (1, 2), 16, 256)),
     ],
 )
-def test_anchors_stride_and_crop_follow_from_the_boxes(sides: list, expected: tuple) -> None:
+def test_detector_derives_anchors_stride_and_crop_from_box_sizes(
+    sides: list, expected: tuple
+) -> None:
     boxes = np.array([(0, 0, *side) for side in sides * 20], np.float32)
     task = Detection().fit_to_data(256, lambda: replace(squares(1), boxes=(boxes,)))
     assert (task.anchors, task.aspect_ratios, task.stride, task.crop) == expected
     assert task.fit_to_data(256, pytest.fail) == task
 
 
-def test_data_without_any_box_are_refused() -> None:
+def test_detection_rejects_dataset_without_boxes() -> None:
     with pytest.raises(P2pftlError, match="E304"):
         Detection().fit_to_data(64, lambda: squares(4).select([3]))
 
@@ -68,7 +70,7 @@ def test_data_without_any_box_are_refused() -> None:
     ],
     ids=lambda model: model.backbone,
 )
-def test_a_backbone_keeps_only_layers_that_the_loss_reaches(model: ModelSpec) -> None:
+def test_detector_backbone_has_no_unused_parameters(model: ModelSpec) -> None:
     network = build(model)
     assert [level.shape[-1] for level in network.module.body(IMAGES)] == [16, 8]
     network.set_trainable(network.layout.names)
@@ -78,7 +80,7 @@ def test_a_backbone_keeps_only_layers_that_the_loss_reaches(model: ModelSpec) ->
     assert all(gradient.isfinite().all() for gradient in gradients)
 
 
-def test_a_hub_backbone_gives_the_feature_maps_of_timm(tmp_path: Path) -> None:
+def test_detector_backbone_matches_timm_feature_maps_and_rejects_vit(tmp_path: Path) -> None:
     theirs = save_timm_model(tmp_path / "cnn").eval()
     body = build(pin_folder(tmp_path / "cnn")).module.body
     expected = theirs.forward_intermediates(body.normalise(IMAGES), [1, 2], intermediates_only=True)
@@ -88,7 +90,7 @@ def test_a_hub_backbone_gives_the_feature_maps_of_timm(tmp_path: Path) -> None:
         build(pin_folder(tmp_path / "vit"))
 
 
-def test_a_detector_starts_from_a_classifier_or_from_another_detector(tmp_path: Path) -> None:
+def test_detector_initialises_from_classifier_or_detector_weights(tmp_path: Path) -> None:
     classifier, file = build_model(COMPACT, 2, 5), str(tmp_path / "start.safetensors")
     names = TASK.list_source_parameters(DataShape(CLASSES, 64), classifier.layout, head=False)
     tensors = classifier.layout.unflatten(classifier.to_vector())
@@ -102,7 +104,7 @@ def test_a_detector_starts_from_a_classifier_or_from_another_detector(tmp_path: 
 
 
 @torch.no_grad()
-def test_the_boxes_of_one_stage_are_those_of_torchvision() -> None:
+def test_detector_without_cascade_predicts_same_boxes_as_torchvision() -> None:
     network = build(task=replace(TASK, stages=1)).to_module()
     network.proposals.head.cls_logits.weight.mul_(300)  # so that no scores tie
     image, sizes, (stage,) = IMAGES[:1], [(64, 64)], network.stages
@@ -116,7 +118,7 @@ def test_the_boxes_of_one_stage_are_those_of_torchvision() -> None:
 
 
 @pytest.mark.parametrize("side", [64, 128])
-def test_the_boxes_of_crops_lie_on_their_findings(side: int) -> None:
+def test_detection_crops_keep_boxes_aligned_with_objects(side: int) -> None:
     batch = draw_crops(squares(40, 128), np.arange(80) % 40, side, True, np.random.default_rng(0))
     assert sum(len(target["boxes"]) for target in batch.targets) > 20
     for (image,), target in zip(batch.inputs, batch.targets, strict=True):
@@ -128,7 +130,7 @@ def test_the_boxes_of_crops_lie_on_their_findings(side: int) -> None:
         assert (image > 0.72).sum() == 0
 
 
-def test_crops_do_not_depend_on_other_patients_as_dp_sgd_requires() -> None:
+def test_detection_crops_are_independent_of_other_patients() -> None:
     cohort, rows = squares(20, 128), np.zeros(30, np.int64)
     crops = [
         draw_crops(own, rows, 64, True, np.random.default_rng(0)).inputs
@@ -137,7 +139,7 @@ def test_crops_do_not_depend_on_other_patients_as_dp_sgd_requires() -> None:
     assert torch.equal(*crops)
 
 
-def test_an_ignored_region_is_not_learnt_as_background() -> None:
+def test_detection_loss_does_not_treat_ignored_region_as_background() -> None:
     network, empty = build().module, squares(4).select([3, 3])
 
     def compute_loss(cohort: BoxCohort) -> float:
@@ -150,7 +152,7 @@ def test_an_ignored_region_is_not_learnt_as_background() -> None:
     )
 
 
-def test_a_detector_learns_to_find_two_kinds_of_squares() -> None:
+def test_detector_learns_two_classes_of_synthetic_squares() -> None:
     cohorts = {"train": squares(64, kinds=2), "test": squares(16, seed=1, kinds=2)}
     # Converged, since a result on the way there depends on how the processor rounds.
     training_config, data = TrainingConfig("adam", 0.002, batch=4, steps=200), CurrentData()
@@ -166,7 +168,7 @@ def test_a_detector_learns_to_find_two_kinds_of_squares() -> None:
 
 
 @torch.no_grad()
-def test_scores_differ_though_training_has_driven_all_hidden_units_below_zero() -> None:
+def test_detector_scores_stay_distinct_when_all_hidden_units_are_negative() -> None:
     network = build(task=replace(TASK, stages=1)).to_module()
     for layer in network.stages[0].box_head.modules():
         if isinstance(layer, torch.nn.Linear):

@@ -28,7 +28,7 @@ def detect(*images: list) -> list[np.ndarray]:
     return [np.array([(*box, score, 1) for box, score in own]).reshape(-1, 6) for own in images]
 
 
-def test_the_summary_is_that_of_a_count_by_hand() -> None:
+def test_detection_summary_matches_hand_computed_example() -> None:
     truth = replace(make_truth([SMALL, LARGE], [SMALL], [LARGE], []), spacings=(0.5,) * 4)
     found = detect([(SMALL, 0.9), (SMALL, 0.8), (LARGE, 0.7)], [(SMALL, 0.3)], [], [(LARGE, 0.4)])
     model = ScoredDetections(found, truth, np.arange(4), np.full(4, 0.5))
@@ -45,7 +45,7 @@ def test_the_summary_is_that_of_a_count_by_hand() -> None:
     assert summarize_detections([model] * 2, {}, ())["all"] == summary["all"]
 
 
-def test_boxes_in_an_ignored_region_are_neither_hits_nor_false_positives() -> None:
+def test_detections_in_ignored_region_are_neither_true_nor_false_positives() -> None:
     truth = make_truth([SMALL])
     found = detect([(LARGE, 0.9), ((22, 22, 26, 26), 0.8), (SMALL, 0.7)])
     assert compute_detection_metrics(found, truth)["sensitivity"] == 0
@@ -53,7 +53,7 @@ def test_boxes_in_an_ignored_region_are_neither_hits_nor_false_positives() -> No
     assert {*compute_detection_metrics(found, truth).values()} == {1}
 
 
-def test_scores_are_zero_without_detections_and_undefined_without_findings() -> None:
+def test_detection_metrics_are_zero_without_predictions_and_none_without_targets() -> None:
     assert {*compute_detection_metrics(detect([]), make_truth([SMALL])).values()} == {0}
     assert {*compute_detection_metrics(detect([(SMALL, 1)]), make_truth([])).values()} == {None}
 
@@ -62,12 +62,14 @@ def test_scores_are_zero_without_detections_and_undefined_without_findings() -> 
     ("rule", "value"),
     [(ThresholdRule(1), 0.7), (ThresholdRule(1, None, 0.9), 0.1), (ThresholdRule(1, 0.3), 0.3)],
 )
-def test_the_threshold_follows_its_rule(rule: ThresholdRule, value: float) -> None:
+def test_detection_score_threshold_follows_configured_rule(
+    rule: ThresholdRule, value: float
+) -> None:
     findings, false_positives = np.array([0.8] * 8 + [0.2, 0]), np.array([0.9, 0.6, 0.5, 0.4])
     assert rule.choose_for_boxes(findings, false_positives).value == pytest.approx(value)
 
 
-def test_a_detector_that_knows_only_the_usual_place_is_at_chance() -> None:
+def test_detector_predicting_constant_location_is_rated_chance_level() -> None:
     patients, truth = np.arange(24), squares(24, empty=False)
     exact = detect(*([(box, 0.9) for box in own] for own in truth.boxes))
     assert judge_boxes(exact, truth, patients).verdict == "better"
@@ -76,7 +78,7 @@ def test_a_detector_that_knows_only_the_usual_place_is_at_chance() -> None:
 
 
 @pytest.mark.slow
-def test_the_intervals_cover_the_truth_when_the_images_of_a_patient_are_alike() -> None:
+def test_detection_confidence_intervals_keep_coverage_with_correlated_images() -> None:
     generator = np.random.default_rng(0)
 
     def measure(count: int) -> list:

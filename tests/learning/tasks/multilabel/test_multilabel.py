@@ -19,7 +19,7 @@ from p2pftl.learning.tasks.multilabel.policy import Multilabel
 NAMES = ("tied", "alike", "unknown", "partly")
 
 
-def test_metrics_are_those_of_torchmetrics() -> None:
+def test_multilabel_auroc_and_average_precision_match_torchmetrics() -> None:
     generator = np.random.default_rng(1)
     logits = generator.normal(size=(60, 4)).astype(np.float32)
     logits[:, 0] = logits[:, 0].round()
@@ -41,12 +41,12 @@ def test_metrics_are_those_of_torchmetrics() -> None:
         assert found[key] == pytest.approx((values["tied"] + values["partly"]) / 2)
 
 
-def test_f1_counts_labels_with_a_probability_above_one_half() -> None:
+def test_multilabel_f1_thresholds_probabilities_at_one_half() -> None:
     logits, targets = np.array([[1.0], [2.0], [-1.0], [-3.0]]), np.array([[1.0], [0], [1], [0]])
     assert compute_label_metrics(logits, targets, ["a"])["f1"] == 0.5
 
 
-def test_unknown_labels_have_no_gradient() -> None:
+def test_multilabel_loss_ignores_missing_labels() -> None:
     outputs = torch.tensor([[1.0, -2.0], [0.5, 3.0]], requires_grad=True)
     targets = torch.tensor([[1.0, torch.nan], [0.0, torch.nan]], dtype=torch.float64)
     loss = Multilabel().compute_loss(outputs, targets)
@@ -62,7 +62,7 @@ def test_unknown_labels_have_no_gradient() -> None:
     assert float(nothing.detach()) == 0
 
 
-def test_it_can_start_from_a_classifier(tmp_path: Path) -> None:
+def test_multilabel_network_initialises_backbone_from_classifier_weights(tmp_path: Path) -> None:
     classifier = build_model(ModelSpec(), 2, 1)
     state = {name: part.contiguous() for name, part in classifier.module.state_dict().items()}
     save_file(state, tmp_path / "first.safetensors")

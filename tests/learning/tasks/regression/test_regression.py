@@ -18,14 +18,14 @@ def make_cohort(*values: float) -> Cohort:
     return Cohort(pixels, labels, "grey", targets=np.array([values]).T, target_names=("dose",))
 
 
-def test_the_network_learns_standard_deviations_from_the_mean() -> None:
+def test_regression_targets_are_standardised() -> None:
     cohort = make_cohort(50, np.nan, 90)
     batch = TASK.make_batch(cohort, np.array([2, 1, 0]), TrainingConfig(), np.random.default_rng(1))
     assert batch.targets[::2].tolist() == [[2], [0]]
     assert batch.targets[1].isnan()
 
 
-def test_the_loss_leaves_out_unknown_values() -> None:
+def test_regression_loss_ignores_missing_targets() -> None:
     outputs = torch.tensor([[1.0], [0.0], [9.0]], requires_grad=True)
     targets = torch.tensor([[0.0], [2.0], [torch.nan]], dtype=torch.float64)
     assert float(TASK.compute_loss(outputs, targets).detach()) == (1 + 4) / 2
@@ -36,7 +36,7 @@ def test_the_loss_leaves_out_unknown_values() -> None:
     assert float(nothing.detach()) == 0
 
 
-def test_metrics_are_in_the_unit_of_the_values() -> None:
+def test_regression_metrics_are_in_original_units() -> None:
     cohort = make_cohort(50, 70, np.nan, 90)
     scores = TASK.score(lambda images: torch.ones(len(images), 1), cohort)
     assert scores["mae"] == pytest.approx((20 + 0 + 20) / 3)
@@ -44,6 +44,6 @@ def test_metrics_are_in_the_unit_of_the_values() -> None:
     assert scores["r2"] == pytest.approx(0)
 
 
-def test_what_is_undefined_is_none() -> None:
+def test_undefined_regression_metrics_are_none() -> None:
     assert compute_errors(np.zeros(2), np.ones(2)) == {"mae": 1, "rmse": 1, "r2": None}
     assert compute_errors(np.ones(0), np.zeros(0)) == {"mae": None, "rmse": None, "r2": None}

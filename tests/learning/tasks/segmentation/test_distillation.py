@@ -64,7 +64,7 @@ def teacher() -> Vector:
 
 @pytest.mark.parametrize("knowledge", [Distil()], ids=type)
 @pytest.mark.slow
-def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
+def test_distillation_learns_locally_unlabelled_structure_from_peer(
     knowledge: DistillationPolicy, teacher: Vector
 ) -> None:
     def learn_fat(teachers: list[Teacher]) -> float:
@@ -79,7 +79,9 @@ def test_a_structure_that_a_twin_has_not_contoured_is_learned_from_a_neighbour(
 
 @pytest.mark.parametrize("knowledge", [Mutual()], ids=type)
 @pytest.mark.slow
-def test_the_received_model_learns_too(knowledge: DistillationPolicy, teacher: Vector) -> None:
+def test_mutual_distillation_also_trains_received_segmentation_model(
+    knowledge: DistillationPolicy, teacher: Vector
+) -> None:
     task = build((True, True), knowledge)
     teachers = [Teacher("ct-02", teacher, 1.0, 8)]
     vector = task.train_locally(task.initial_parameters(), 0, CurrentData(), None, teachers).vector
@@ -90,7 +92,7 @@ def test_the_received_model_learns_too(knowledge: DistillationPolicy, teacher: V
 
 
 @pytest.mark.parametrize("knowledge", [Mutual(), Distil()], ids=type)
-def test_networks_with_several_outputs_learn_from_each_others_answers(
+def test_distillation_supports_deep_supervision_networks(
     knowledge: DistillationPolicy,
 ) -> None:
     spec = CustomModelSpec(

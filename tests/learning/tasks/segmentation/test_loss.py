@@ -18,7 +18,7 @@ def targets(*contoured: bool) -> PatchTargets:
 
 
 @pytest.mark.parametrize("balance", [0.0, 0.5, 1.0])
-def test_with_all_structures_contoured_it_is_cross_entropy_plus_dice(balance: float) -> None:
+def test_segmentation_loss_is_cross_entropy_plus_dice_when_fully_labelled(balance: float) -> None:
     logits = torch.randn(1, 3, 2, 3, generator=torch.Generator().manual_seed(1))
     parts = logits.softmax(1)[0]
     dice = [
@@ -30,7 +30,7 @@ def test_with_all_structures_contoured_it_is_cross_entropy_plus_dice(balance: fl
     torch.testing.assert_close(compute_partial_loss(logits, targets(True, True), balance), expected)
 
 
-def test_a_structure_that_was_not_contoured_may_be_anywhere_in_the_background() -> None:
+def test_segmentation_loss_merges_unlabelled_structure_with_background() -> None:
     probabilities = torch.full((1, 3, 2, 3), 0.2)
     probabilities[:, 1] = 0.6
     moved = probabilities.clone()  # from the background to the unknown structure 2
@@ -44,7 +44,7 @@ def test_a_structure_that_was_not_contoured_may_be_anywhere_in_the_background() 
     assert not torch.isclose(known, after)
 
 
-def test_without_any_contour_there_is_nothing_to_learn() -> None:
+def test_segmentation_loss_has_zero_gradient_without_labelled_structures() -> None:
     logits = torch.randn(1, 3, 2, 3, requires_grad=True)
     compute_partial_loss(logits, targets(False, False)).backward()
     assert logits.grad is not None

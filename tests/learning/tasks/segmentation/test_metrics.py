@@ -36,7 +36,7 @@ def score(answer: np.ndarray, *masks: np.ndarray, levels: Any = None) -> dict[st
     return compute_segmentation_metrics(cohort, [answer.astype(np.uint8)])
 
 
-def test_hd95_is_in_mm() -> None:
+def test_hausdorff_distance_is_in_millimetres() -> None:
     assert score(block(2, 2, 2), block(2, 2, 2))["hd95"] == 0
     assert score(block(2, 2, 2), block(2, 2, 5))["hd95"] == pytest.approx(3)
     assert score(block(2, 2, 2), block(5, 2, 2))["hd95"] == pytest.approx(15)
@@ -44,12 +44,12 @@ def test_hd95_is_in_mm() -> None:
     assert score(block(2, 2, 2), block(5, 2, 2), levels=uneven)["hd95"] == pytest.approx(30)
 
 
-def test_hd95_of_a_structure_that_was_not_found_is_the_diagonal_of_the_volume() -> None:
+def test_hausdorff_distance_of_missed_structure_is_volume_diagonal() -> None:
     found = score(block(2, 2, 2) & False, block(2, 2, 2))["hd95"]
     assert found == pytest.approx(12 * math.sqrt(27))
 
 
-def test_hd95_of_many_points_is_exact() -> None:
+def test_hausdorff_distance_of_large_surface_matches_distance_transform() -> None:
     answer = np.random.default_rng(0).random((12, 60, 60)) < 0.4
     true = np.pad(block(2, 2, 2), ((0, 0), (0, 48), (20, 28)))
     first, second = (mask ^ binary_erosion(mask) for mask in (true, answer))
@@ -57,20 +57,20 @@ def test_hd95_of_many_points_is_exact() -> None:
     assert score(answer, true)["hd95"] == pytest.approx(expected)
 
 
-def test_an_answer_for_one_structure_is_none_for_another_that_it_partly_overlaps() -> None:
+def test_dice_gives_no_credit_for_predicting_other_overlapping_structure() -> None:
     large, small = block(2, 2, 2) | block(6, 2, 2), block(2, 2, 4)
     best = score(np.where(small, 2, large), large, small)["dice_by_structure"]
     assert best == {"1": pytest.approx(2 * 96 / (128 + 96)), "2": 1}
     assert score(2 * small, large, small)["dice_by_structure"] == {"1": 0, "2": 1}
 
 
-def test_dice_is_by_volume_where_slices_are_uneven() -> None:
+def test_dice_weights_voxels_by_slice_thickness() -> None:
     true = np.ones((6, 2, 2), bool)
     thin = true & (np.arange(6) < 5)[:, None, None]
     assert compute_dice(true, thin, [1, 1, 1, 1, 1, 10]) == pytest.approx(0.5)
 
 
-def test_lesions_are_matched_by_their_overlap() -> None:
+def test_predicted_lesions_are_matched_to_ground_truth_by_overlap() -> None:
     true = block(0, 0, 0) | block(8, 8, 8)
     assert match_lesions(true, block(1, 1, 1) | block(0, 8, 0)) == (2, 1, 1)
     assert match_lesions(true, true | True) == (2, 0, 1)  # marking everything finds nothing
@@ -81,7 +81,7 @@ def test_lesions_are_matched_by_their_overlap() -> None:
     assert match_lesions(block(0, 0, 0) | block(4, 4, 4), true & False) == (1, 0, 0)
 
 
-def test_sensitivity_is_over_all_lesions_and_false_positives_are_per_scan() -> None:
+def test_lesion_sensitivity_is_pooled_and_false_positives_are_per_scan() -> None:
     one, three = block(0, 0, 0), block(0, 0, 0) | block(8, 8, 8) | block(0, 8, 0)
     masks = [mask.astype(np.uint8) for mask in (one, three, one & False, one & False)]
     volumes = [mask.astype(np.int16) for mask in masks]
@@ -92,7 +92,7 @@ def test_sensitivity_is_over_all_lesions_and_false_positives_are_per_scan() -> N
     assert scores["dice_by_patient"] == {"nodule": [1, 0.5, 0, None]}
 
 
-def test_the_masks_themselves_are_perfect_and_an_empty_answer_scores_nothing() -> None:
+def test_dice_is_one_for_ground_truth_and_zero_for_empty_prediction() -> None:
     cohort = make_spheres(3)
     perfect = compute_segmentation_metrics(cohort, cohort.masks)
     assert (perfect["dice"], perfect["hd95"]) == (1, 0)
@@ -101,7 +101,7 @@ def test_the_masks_themselves_are_perfect_and_an_empty_answer_scores_nothing() -
     assert empty["dice"] == 0
 
 
-def test_a_structure_that_was_not_contoured_is_left_out() -> None:
+def test_segmentation_metrics_exclude_unlabelled_structures() -> None:
     cohort, truth = make_spheres(3, contoured=(True, False)), make_spheres(3)
     scores = compute_segmentation_metrics(cohort, truth.masks)  # finds the fat all the same
     assert scores["dice"] == 1

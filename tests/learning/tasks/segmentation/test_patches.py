@@ -13,7 +13,7 @@ ROWS = np.array([2, 0])
 
 
 @pytest.mark.parametrize("window", [(16, 16), (4, 16, 16), (8, 40, 8)])
-def test_patches_hold_a_structure_and_its_mask(window: tuple[int, ...]) -> None:
+def test_foreground_patches_contain_structure_with_aligned_mask(window: tuple[int, ...]) -> None:
     batch = draw_patches(make_spheres(3), ROWS, window, 5, 1.0, True, np.random.default_rng(1))
     masks = batch.targets.masks
     assert batch.inputs.shape == (10, 1, *window)
@@ -23,7 +23,7 @@ def test_patches_hold_a_structure_and_its_mask(window: tuple[int, ...]) -> None:
     assert batch.inputs[:, 0][masks == 2].mean() == pytest.approx(0.2, abs=0.02)
 
 
-def test_the_same_generator_gives_the_same_patches() -> None:
+def test_patch_sampling_is_deterministic_for_same_seed() -> None:
     first, again = (
         draw_patches(make_spheres(3), ROWS, (16, 16), 5, 0.5, True, np.random.default_rng(1))
         for _ in range(2)
@@ -38,7 +38,9 @@ def classify_by_hu(patches: Tensor) -> Tensor:
 
 
 @pytest.mark.parametrize("window", [(16, 24), (32, 32), (64, 64), (4, 16, 16), (8, 16, 40)])
-def test_windows_of_any_size_cover_the_whole_volume(window: tuple[int, ...]) -> None:
+def test_sliding_window_inference_covers_whole_volume_for_any_window_size(
+    window: tuple[int, ...],
+) -> None:
     cohort = make_spheres(2, shape=(6, 36, 50))
     for mask, answer in zip(
         cohort.masks, segment_volumes(classify_by_hu, cohort, window), strict=True
@@ -47,7 +49,7 @@ def test_windows_of_any_size_cover_the_whole_volume(window: tuple[int, ...]) -> 
         assert (answer == mask).mean() > 0.98  # noise
 
 
-def test_neighbouring_slices_are_further_channels_and_the_last_is_repeated() -> None:
+def test_neighbouring_slices_become_input_channels_with_edge_padding() -> None:
     volume = np.arange(4, dtype=np.int16)[:, None, None] * np.ones((1, 8, 8), np.int16)
     for z, expected in ((0, [0, 0, 1]), (2, [1, 2, 3]), (3, [2, 3, 3])):
         patch = cut_input(volume, (z, 0, 0), (8, 8), context=1)

@@ -10,7 +10,7 @@ from p2pftl.learning.tasks.segmentation.pictures import draw_patients
 from tests.learning.tasks.segmentation.spheres import make_spheres
 
 
-def test_patients_of_different_sizes_stand_side_by_side(tmp_path: Path) -> None:
+def test_segmentation_preview_draws_volumes_of_different_sizes(tmp_path: Path) -> None:
     small, large = make_spheres(2), make_spheres(1, shape=(6, 50, 40))
     cohort = replace(
         small,

@@ -61,13 +61,13 @@ def build(
     return Segmentation(patch=(32, 32)).build_task(setup)
 
 
-def test_the_plan_knows_the_layout_of_the_network() -> None:
+def test_segmentation_parameter_layout_matches_built_network() -> None:
     layout = Segmentation().get_layout(DataShape(STRUCTURES, 32))
     assert layout == build().layout
     assert 90_000 < layout.size < 130_000
 
 
-def test_the_same_fit_gives_the_same_bytes_whatever_the_network_did_before() -> None:
+def test_segmentation_training_is_deterministic_regardless_of_earlier_calls() -> None:
     task = build()
     first = task.train_locally(task.initial_parameters(), 3, CurrentData(), None)
     task.train_locally(first.vector, 4, CurrentData(), first.optimizer_state)
@@ -90,7 +90,9 @@ def test_optimizer_state_carries_over_to_the_next_round() -> None:
 @pytest.mark.parametrize(
     "transfer", [Full(), Head(), FedPer(), HeadThenBody(), FedBN(), FedProx(), GradualUnfreezing()]
 )
-def test_every_transfer_policy_trains_what_it_says(transfer: Transfer) -> None:
+def test_segmentation_updates_only_parameters_selected_by_transfer_policy(
+    transfer: Transfer,
+) -> None:
     task = build(transfer)
     start, plan = task.initial_parameters(), transfer.plan(0, task.layout)
     fitted = task.train_locally(start, 0, CurrentData(), None).vector
@@ -101,7 +103,7 @@ def test_every_transfer_policy_trains_what_it_says(transfer: Transfer) -> None:
     assert task.workload(0, CurrentData()).shared == plan.shared
 
 
-def test_it_learns_and_draws_the_results(tmp_path: Path) -> None:
+def test_segmentation_training_improves_dice_and_writes_preview_image(tmp_path: Path) -> None:
     task = build(training_config=replace(FAST, steps=40), preview=tmp_path / "ct-01-found.png")
     start = task.initial_parameters()
     before = task.score(start, "test", CurrentData(), 1)
@@ -114,19 +116,19 @@ def test_it_learns_and_draws_the_results(tmp_path: Path) -> None:
     assert task.score(start, "validation", CurrentData(), 0) == {}
 
 
-def test_in_three_dimensions_the_network_gives_logits_of_every_voxel() -> None:
+def test_3d_segmentation_network_outputs_logits_per_voxel() -> None:
     task = Segmentation(dimensions=3, patch=(8, 16, 24))
     data = DataShape(STRUCTURES, 32)
     assert task.build_network(data)(task.make_example(data)).shape == (2, 3, 8, 16, 24)
 
 
-def test_without_volumes_there_is_one_clear_error() -> None:
+def test_segmentation_training_without_volumes_raises_data_error() -> None:
     task = build(cohorts={**COHORTS, "train": make_spheres(0)})
     with pytest.raises(DataError, match="E304"):
         task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
 
 
-def test_a_patch_has_as_many_sides_as_dimensions() -> None:
+def test_3d_segmentation_rejects_2d_patch_size() -> None:
     with pytest.raises(ScenarioError, match="patch has 2 sides"):
         Segmentation(dimensions=3, patch=(32, 32))
 
@@ -136,7 +138,7 @@ def name_network(arguments: str) -> DataShape:
     return DataShape(STRUCTURES, 32, CustomModelSpec("torch.nn:Conv2d", arguments=arguments))
 
 
-def test_the_scenario_can_name_another_network() -> None:
+def test_segmentation_accepts_custom_network() -> None:
     layout = Segmentation().get_layout(
         name_network('{"in_channels": 1, "kernel_size": 5, "padding": 2}')
     )
@@ -146,12 +148,12 @@ def test_the_scenario_can_name_another_network() -> None:
     }
 
 
-def test_a_network_with_other_outputs_is_refused() -> None:
+def test_segmentation_rejects_network_with_wrong_output_shape() -> None:
     with pytest.raises(ScenarioError, match=r"E140.* needs \[2, 3, 64, 64\]"):
         Segmentation().get_layout(name_network('{"in_channels": 1, "kernel_size": 5}'))
 
 
-def test_weights_of_another_network_are_refused_by_the_name_of_this_one(tmp_path: Path) -> None:
+def test_segmentation_rejects_weights_of_unet_with_different_width(tmp_path: Path) -> None:
     file = tmp_path / "ct-01.safetensors"
     save_file(build().layout.unflatten(build().initial_parameters()), file)
     data = DataShape(STRUCTURES, 32, ModelSpec(weights=str(file)))

@@ -1,4 +1,4 @@
-"""Each complete series gets one answer, which lies in its study and says what the model says."""
+"""Test the prediction reports (DICOM SR and SEG) that are made for complete series."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def read_remarks(answer: Dataset) -> str:
 
 
 @pytest.mark.parametrize("kind", [KINDS[0], *map(make_slow, KINDS[1:-1])])
-def test_a_report_says_what_predict_says(
+def test_dicom_report_values_match_offline_prediction(
     desk: Desk, trained: Models, tmp_path: Path, kind: str
 ) -> None:
     model, files = trained(kind), write_images(tmp_path / "s")
@@ -123,7 +123,7 @@ def test_a_report_says_what_predict_says(
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
-def test_an_answer_is_marked_and_filed_in_the_study(
+def test_dicom_prediction_is_marked_research_only_and_added_to_source_study(
     desk: Desk, trained: Models, tmp_path: Path, kind: str
 ) -> None:
     model, files = trained(kind), write_images(tmp_path / "s")
@@ -145,7 +145,7 @@ def test_an_answer_is_marked_and_filed_in_the_study(
 
 
 @pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
-def test_originals_are_not_cached(
+def test_pacs_inference_does_not_cache_identifiable_images(
     desk: Desk, trained: Models, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desk.serve(trained(kind))
@@ -156,7 +156,7 @@ def test_originals_are_not_cached(
 
 
 @pytest.mark.parametrize(("limit", "flag"), [(1e9, "no"), (1e-9, "yes")])
-def test_unusual_input_is_flagged(
+def test_dicom_report_flags_out_of_distribution_input(
     desk: Desk, trained: Models, tmp_path: Path, limit: float, flag: str
 ) -> None:
     loaded = load_model(trained("classifier").file)
@@ -173,7 +173,7 @@ def test_unusual_input_is_flagged(
 
 
 @pytest.mark.parametrize("kind", [*map(make_slow, KINDS[:-1]), KINDS[-1]])
-def test_with_enough_patients_every_kind_of_answer_flags_a_miscalibrated_scan(
+def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
     desk: Desk, tmp_path: Path, kind: str
 ) -> None:
     desk.serve(train_model(kind, tmp_path, 20, **{"topology.twins": 1}))
@@ -195,7 +195,7 @@ def test_with_enough_patients_every_kind_of_answer_flags_a_miscalibrated_scan(
         (ScannerStatus("operating", quarantines=((10.0, 40.0),)), False),
     ],
 )
-def test_a_quarantine_is_marked(
+def test_dicom_report_flags_series_from_quarantined_scanner(
     desk: Desk, trained: Models, tmp_path: Path, status: ScannerStatus, is_marked: bool
 ) -> None:
     desk.serve(trained("classifier"))
@@ -219,7 +219,7 @@ def test_a_quarantine_is_marked(
     ids=range(4),
 )
 @pytest.mark.slow_after_first
-def test_names_survive(
+def test_dicom_prediction_preserves_non_ascii_patient_names(
     desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str
 ) -> None:
     desk.serve(trained(kind))
@@ -244,7 +244,7 @@ def test_names_survive(
     ids=range(5),
 )
 @pytest.mark.slow_after_first
-def test_undeclared_character_set_keeps_its_bytes(
+def test_dicom_prediction_preserves_name_bytes_in_undeclared_character_set(
     desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: bytes
 ) -> None:
     desk.serve(trained(kind))
@@ -262,7 +262,7 @@ def test_undeclared_character_set_keeps_its_bytes(
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
-def test_bad_headers_are_repaired_in_silence(
+def test_dicom_prediction_repairs_invalid_source_headers_without_logging(
     desk: Desk, trained: Models, tmp_path: Path, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     desk.serve(trained(kind))
@@ -276,7 +276,7 @@ def test_bad_headers_are_repaired_in_silence(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["upwards", "downwards", "empty"])
-def test_a_segmentation_lies_on_its_series(
+def test_predicted_dicom_segmentation_aligns_with_source_series(
     desk: Desk, trained: Models, tmp_path: Path, case: str
 ) -> None:
     hu, mask = make_volume()
@@ -303,7 +303,7 @@ def test_a_segmentation_lies_on_its_series(
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
-def test_a_series_that_has_grown_gets_another_answer(
+def test_series_with_late_slices_gets_revised_prediction(
     desk: Desk, trained: Models, tmp_path: Path, kind: str
 ) -> None:
     files = write_images(tmp_path / "s")
@@ -321,7 +321,7 @@ def test_a_series_that_has_grown_gets_another_answer(
         assert series.SeriesInstanceUID == first.SeriesInstanceUID
 
 
-def test_key_slices_of_an_enhanced_image_are_frames(
+def test_dicom_report_references_frame_numbers_for_multi_frame_images(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.serve(trained("classifier"))
@@ -333,7 +333,7 @@ def test_key_slices_of_an_enhanced_image_are_frames(
     assert 1 <= image.ReferencedFrameNumber <= 6
 
 
-def test_answers_of_one_study_differ_in_a_series_list(
+def test_predictions_in_same_study_get_distinct_series_numbers(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.serve(trained("classifier"))
@@ -351,14 +351,14 @@ def test_answers_of_one_study_differ_in_a_series_list(
     ]
 
 
-def test_all_warnings_and_the_number_of_the_source_fit_a_description() -> None:
+def test_prediction_series_description_fits_all_warnings_in_64_characters() -> None:
     marks = ["QUARANTINE", "UNUSUAL", "INCOMPLETE", "REVISED"]
     _, description = name_answer(SeriesName(999_999_999, "x" * 64), marks, ())
     assert len(description) <= 64
     assert all(word in description for word in ("RESEARCH", *marks, "#999999999"))
 
 
-def test_after_a_crash_the_answer_has_the_same_uid(
+def test_prediction_regenerated_after_crash_keeps_same_uid(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.serve(trained("classifier"))
@@ -368,7 +368,7 @@ def test_after_a_crash_the_answer_has_the_same_uid(
     assert answer_all(desk) == before == [*desk.store.outgoing.iterdir()]
 
 
-def test_a_bad_series_does_not_hold_up_the_next(
+def test_corrupt_series_does_not_block_prediction_queue(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.serve(trained("classifier"))
@@ -384,7 +384,7 @@ def test_a_bad_series_does_not_hold_up_the_next(
     assert "1 of 6" in read_remarks(report)
 
 
-def test_the_text_of_an_exception_is_not_logged(
+def test_prediction_failure_log_omits_exception_message(
     desk: Desk, trained: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desk.serve(trained("classifier"))
@@ -395,7 +395,7 @@ def test_the_text_of_an_exception_is_not_logged(
 
 
 @pytest.mark.parametrize("change", ["DELETE FROM series", "UPDATE series SET state = 'open'"])
-def test_nothing_is_written_for_a_series_that_has_changed_meanwhile(
+def test_prediction_is_discarded_when_series_changes_during_inference(
     desk: Desk, trained: Models, tmp_path: Path, change: str
 ) -> None:
     desk.serve(trained("classifier"))
@@ -411,7 +411,7 @@ def test_nothing_is_written_for_a_series_that_has_changed_meanwhile(
 
 
 @pytest.mark.parametrize(("deaths", "state"), [(2, "queued"), (3, "failed")])
-def test_a_series_may_kill_the_process_twice(
+def test_prediction_is_retried_twice_after_worker_crash(
     desk: Desk, trained: Models, tmp_path: Path, deaths: int, state: str
 ) -> None:
     desk.serve(trained("classifier"))
@@ -429,7 +429,7 @@ def test_a_series_may_kill_the_process_twice(
     assert desk.list_states() == [state]
 
 
-def test_series_wait_for_a_model_that_cannot_be_loaded(
+def test_predictions_wait_until_model_file_can_be_loaded(
     desk: Desk, trained: Models, tmp_path: Path
 ) -> None:
     desk.serve(model := trained("classifier"))
@@ -442,7 +442,9 @@ def test_series_wait_for_a_model_that_cannot_be_loaded(
     assert answerer.work(3 * RELOAD_S)
 
 
-def test_a_full_disk_only_delays(desk: Desk, trained: Models, tmp_path: Path) -> None:
+def test_prediction_succeeds_on_retry_after_disk_full_error(
+    desk: Desk, trained: Models, tmp_path: Path
+) -> None:
     desk.serve(trained("classifier"))
     desk.receive("1", write_images(tmp_path / "s"))
     answerer = make_answerer(desk)
@@ -472,7 +474,7 @@ def list_real_series() -> list[Sequence[Path]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("origin", ["synthetic", "real"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_answers_pass_dciodvfy(
+def test_dicom_predictions_pass_dciodvfy_validation(
     desk: Desk, trained: Models, tmp_path: Path, kind: str, origin: str
 ) -> None:
     if not shutil.which("dciodvfy") or (origin == "real" and not REAL_CT.is_dir()):

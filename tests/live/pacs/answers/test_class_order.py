@@ -46,7 +46,7 @@ def model(classes: list[str], tmp_path_factory: pytest.TempPathFactory) -> Train
     return Trained(run / f"models/{TWIN}.safetensors", source, source.list_samples({}, 0).samples)
 
 
-def test_predict_table_names_the_true_class(
+def test_prediction_csv_names_correct_class_with_unsorted_class_list(
     model: Trained, classes: list[str], tmp_path: Path
 ) -> None:
     for name in classes:
@@ -61,7 +61,7 @@ def test_predict_table_names_the_true_class(
         assert float(row[f"p({truth})"]) > 0.5
 
 
-def test_export_lists_the_classes_in_the_order_of_its_outputs(
+def test_exported_model_lists_classes_in_output_order(
     model: Trained, classes: list[str], tmp_path: Path
 ) -> None:
     result = p2pftl(tmp_path, "export", model.file, "--format", "torch", "--out", ".")
@@ -74,7 +74,7 @@ def test_export_lists_the_classes_in_the_order_of_its_outputs(
     assert outputs.argmax(1).tolist() == [*range(len(classes))]
 
 
-def test_report_names_the_true_class(
+def test_dicom_report_names_correct_class_with_unsorted_class_list(
     model: Trained, classes: list[str], desk: Desk, tmp_path: Path
 ) -> None:
     desk.serve(model)

@@ -1,4 +1,4 @@
-"""Answers reach the PACS once, whatever happens to it; time is an argument."""
+"""Test the delivery of predictions to the PACS, with faults and a simulated clock."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def write_identity(
     return DicomTls(file, file, file)
 
 
-def test_answers_wait_for_a_pacs_that_is_down(
+def test_predictions_are_queued_while_pacs_is_down_and_sent_on_recovery(
     desk: Desk, pacs: Pacs, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -184,7 +184,7 @@ def test_answers_wait_for_a_pacs_that_is_down(
     ],
 )
 @pytest.mark.slow_after_first
-def test_one_answer_does_not_hold_up_the_others(
+def test_failed_upload_to_pacs_does_not_block_other_predictions(
     desk: Desk, pacs: Pacs, status: int, state: str, lines: int
 ) -> None:
     pacs.start()
@@ -198,7 +198,7 @@ def test_one_answer_does_not_hold_up_the_others(
     assert (desk.store.outgoing / "1.1.dcm").exists() == (state != "sent")
 
 
-def test_a_refused_answer_is_tried_again_until_it_expires(desk: Desk, pacs: Pacs) -> None:
+def test_prediction_rejected_by_pacs_is_retried_until_expiry(desk: Desk, pacs: Pacs) -> None:
     pacs.start()
     pacs.statuses |= {"1.1": 0xA900, "1.2": 0xA900}
     queue(desk, "1.1")
@@ -214,7 +214,9 @@ def test_a_refused_answer_is_tried_again_until_it_expires(desk: Desk, pacs: Pacs
 
 
 @pytest.mark.parametrize("accepted", [ComprehensiveSRStorage, "1.2.840.10008.5.1.4.1.1.2"])
-def test_a_class_that_is_not_accepted_is_refused(desk: Desk, pacs: Pacs, accepted: str) -> None:
+def test_prediction_is_marked_refused_when_pacs_lacks_its_sop_class(
+    desk: Desk, pacs: Pacs, accepted: str
+) -> None:
     pacs.start([accepted])
     queue(desk, "1.1", 0, SegmentationStorage)
     queue(desk, "1.2", 1)
@@ -224,7 +226,7 @@ def test_a_class_that_is_not_accepted_is_refused(desk: Desk, pacs: Pacs, accepte
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.2])
-def test_a_rejected_node_keeps_its_answers(
+def test_predictions_stay_queued_when_pacs_rejects_connection(
     desk: Desk, pacs: Pacs, delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = ACSE.send_request  # on a busy machine the rejection is in before its caller goes on
@@ -235,7 +237,7 @@ def test_a_rejected_node_keeps_its_answers(
     assert (desk.list_states(), "P2PFTL" in desk.lines[0]) == (["queued"], True)
 
 
-def test_old_answers_and_stray_files_are_deleted(desk: Desk, pacs: Pacs) -> None:
+def test_pacs_outbox_deletes_expired_corrupt_and_orphaned_files(desk: Desk, pacs: Pacs) -> None:
     for k in range(4):
         queue(desk, f"1.{k}", 10 * k)
     desk.store.query("DELETE FROM answers WHERE uid = '1.3'")
@@ -247,7 +249,9 @@ def test_old_answers_and_stray_files_are_deleted(desk: Desk, pacs: Pacs) -> None
 
 
 @pytest.mark.parametrize("case", ["trusted", "trusted leaf", "not trusted", "of another host"])
-def test_tls_verifies_the_pacs(pacs: Pacs, tmp_path: Path, case: str) -> None:
+def test_tls_connection_verifies_pacs_certificate_and_host(
+    pacs: Pacs, tmp_path: Path, case: str
+) -> None:
     own = write_identity(tmp_path, "node")
     address = "127.0.0.2" if "host" in case else "127.0.0.1"
     server = write_identity(tmp_path, "pacs", address, "hospital" * ("leaf" in case))
@@ -262,7 +266,9 @@ def test_tls_verifies_the_pacs(pacs: Pacs, tmp_path: Path, case: str) -> None:
         check_destination(pacs.describe(replace(own, key=tmp_path / "missing")))
 
 
-def test_the_check_fails_for_a_pacs_that_takes_no_answers(pacs: Pacs, tmp_path: Path) -> None:
+def test_pacs_check_fails_when_unreachable_or_result_formats_unsupported(
+    pacs: Pacs, tmp_path: Path
+) -> None:
     for tls in (None, write_identity(tmp_path, "node")):
         with pytest.raises(UsageError, match="reached"):
             check_destination(pacs.describe(tls))
@@ -272,7 +278,7 @@ def test_the_check_fails_for_a_pacs_that_takes_no_answers(pacs: Pacs, tmp_path: 
 
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
-def test_the_service_answers_a_series(
+def test_prediction_service_sends_result_for_received_series_to_pacs(
     desk: Desk, pacs: Pacs, trained: Callable[[str], Trained], tmp_path: Path, kind: str
 ) -> None:
     pacs.start()
@@ -291,7 +297,7 @@ def test_the_service_answers_a_series(
     assert pacs.stored == [row[0] for row in desk.store.query("SELECT uid FROM answers")]
 
 
-def test_the_service_stops_while_the_pacs_is_silent(desk: Desk, pacs: Pacs) -> None:
+def test_prediction_service_shuts_down_despite_unresponsive_pacs(desk: Desk, pacs: Pacs) -> None:
     queue(desk, "1.1", time.time())
     with socket.create_server(("127.0.0.1", pacs.port)) as server:
         server.settimeout(PATIENCE)
@@ -304,7 +310,7 @@ def test_the_service_stops_while_the_pacs_is_silent(desk: Desk, pacs: Pacs) -> N
     assert (desk.list_states(), desk.lines) == (["queued"], [])
 
 
-def test_an_error_of_a_thread_reaches_the_node(desk: Desk, pacs: Pacs) -> None:
+def test_prediction_service_propagates_background_thread_error(desk: Desk, pacs: Pacs) -> None:
     (desk.store.folder / "index.sqlite").write_bytes(b"damaged" * 999)
     errors: list[P2pftlError] = []
 
@@ -322,7 +328,7 @@ def test_an_error_of_a_thread_reaches_the_node(desk: Desk, pacs: Pacs) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classifier", "segmentation"])
-def test_the_node_needs_no_torch_and_prints_no_header(
+def test_prediction_service_neither_imports_torch_nor_prints_patient_data(
     desk: Desk, pacs: Pacs, trained: Callable[[str], Trained], tmp_path: Path, kind: str
 ) -> None:
     pacs.start()

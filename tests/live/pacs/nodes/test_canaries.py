@@ -1,4 +1,4 @@
-"""Canaries in all that two sites receive stay in their folders pacs/identified."""
+"""Test that planted patient identifiers never leave the folder pacs/identified."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def make_bad_objects(image: Dataset) -> list[Dataset]:
 
 
 @pytest.mark.slow
-def test_no_canary_leaves_for_a_peer_or_stands_in_a_file_outside_the_identified_folder(
+def test_patient_identifiers_do_not_leak_into_messages_logs_or_output_files(
     tmp_path: Path, tap: Tap, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for variable in ("TMPDIR", "P2PFTL_CACHE"):

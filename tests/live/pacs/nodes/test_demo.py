@@ -12,7 +12,7 @@ from tests.hosts.namespaces import ROOT
 
 
 @pytest.mark.slow
-def test_the_story_of_the_demo_happens(tmp_path: Path) -> None:
+def test_hospital_demo_runs_end_to_end(tmp_path: Path) -> None:
     command = sys.executable, "-m", "examples.hospital", "--pacs=builtin", f"--out={tmp_path}"
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout

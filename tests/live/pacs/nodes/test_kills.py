@@ -73,7 +73,7 @@ def send_until_killed(site: WatchedSite, objects: list[Dataset]) -> list[Dataset
 
 
 @pytest.mark.slow
-def test_twenty_kills_lose_no_study_and_repeat_no_learning_and_no_answer(
+def test_repeated_node_kills_neither_lose_nor_duplicate_studies_or_predictions(
     tmp_path: Path, tap: Tap
 ) -> None:
     site, studies = WatchedSite(tmp_path / "north", "ct-01", "CT01"), scan_patients("CT01", STUDIES)

@@ -69,7 +69,7 @@ def list_errors(data: Dataset, folder: Path) -> list[str]:
 
 
 @pytest.mark.ray
-def test_late_labels_are_learnt_in_the_next_round_and_each_study_gets_a_report(
+def test_node_trains_on_late_labels_and_sends_report_per_study_to_orthanc(
     tmp_path: Path, tap: Tap
 ) -> None:
     """Rounds run only for labelled studies, so 20 early ones bring about the first two."""
@@ -113,7 +113,7 @@ def draw_mask(kind: str, slices: list[Dataset], folder: Path) -> Dataset:
     return mask
 
 
-def test_masks_from_the_pacs_teach_a_segmentation_that_lies_on_its_series(
+def test_node_trains_on_pacs_masks_and_returns_aligned_segmentation(
     tmp_path: Path, tap: Tap
 ) -> None:
     site = WatchedSite(tmp_path / "north", "ct-01", "SYNTH")
@@ -148,7 +148,7 @@ def test_masks_from_the_pacs_teach_a_segmentation_that_lies_on_its_series(
     assert np.mean(by_position == (ct.array > 0)) > 0.99
 
 
-def test_the_regions_of_a_detector_lie_on_the_planted_nodules(tmp_path: Path) -> None:
+def test_detection_report_in_pacs_locates_synthetic_nodules(tmp_path: Path) -> None:
     site, new = WatchedSite(tmp_path / "north", "ct-01", "SYNTH"), scan_spheres(99, PLANTED)
     (scenario := tmp_path / "nodules.yaml").write_text(yaml.safe_dump(DETECTION))
     with OrthancPacs(tmp_path / "orthanc", [site.station], site.address) as pacs:

@@ -36,7 +36,7 @@ def studies() -> list[Study]:
 
 @pytest.mark.parametrize("has_node", [False, True], ids=["alone", "beside_the_node"])
 @pytest.mark.parametrize("protocol", ["C-MOVE", "DICOMweb"])
-def test_a_killed_pull_loses_and_doubles_nothing(
+def test_killed_pacs_pull_resumes_without_losing_or_duplicating_studies(
     tmp_path: Path, studies: list[Study], protocol: str, has_node: bool
 ) -> None:
     site = WatchedSite(tmp_path / "north", "ct-01", "CT01")

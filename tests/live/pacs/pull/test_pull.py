@@ -109,7 +109,7 @@ def rig(
         yield Rig(archive, replace(settings, archive=ArchiveSettings(at)), store)
 
 
-def test_each_line_is_learnt_from_or_listed_and_nothing_else_is_fetched(
+def test_pacs_pull_fetches_only_listed_studies_and_reports_failures(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -136,7 +136,7 @@ def test_each_line_is_learnt_from_or_listed_and_nothing_else_is_fetched(
         assert secret not in f"{rig.lines} {caplog.text}"
 
 
-def test_a_series_without_its_last_image_is_not_used_until_a_second_pull(rig: Rig) -> None:
+def test_pacs_pull_marks_truncated_series_incomplete_and_refetches_on_rerun(rig: Rig) -> None:
     cut, whole = rig.add("1", 0), rig.add("2", 1)
     rig.archive.withheld = {cut[-1].SOPInstanceUID}
     rows = "StudyInstanceUID", cut[0].StudyInstanceUID, whole[0].StudyInstanceUID
@@ -149,7 +149,7 @@ def test_a_series_without_its_last_image_is_not_used_until_a_second_pull(rig: Ri
 
 
 @only_dimse
-def test_a_match_that_pynetdicom_drops_is_asked_for_again(
+def test_pacs_pull_retries_query_when_response_is_dropped(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     provider, dropped = pynetdicom.dimse.DIMSEServiceProvider, []
@@ -167,13 +167,13 @@ def test_a_match_that_pynetdicom_drops_is_asked_for_again(
     assert (rig.pull("AccessionNumber", "1"), len(dropped)) == ({}, 1)
 
 
-def test_an_image_that_the_intake_refuses_fails_its_series(rig: Rig) -> None:
+def test_pacs_pull_marks_series_with_corrupt_image_incomplete(rig: Rig) -> None:
     rig.add("1", 0)[-1].PixelData = bytes(2)
     assert rig.pull("AccessionNumber", "1") == {"1": "transfer"}
     assert rig.list_series() == [("incomplete", 1)]
 
 
-def test_a_running_node_answers_what_is_sent_and_not_what_is_pulled(rig: Rig) -> None:
+def test_node_predicts_on_pushed_studies_but_not_on_pulled_studies(rig: Rig) -> None:
     rig.settings = replace(rig.settings, quiet_seconds=0.1)
     sent, _ = rig.add("sent", 0), rig.add("pulled", 1)
     with rig.run_node() as node:
@@ -193,7 +193,7 @@ def test_a_running_node_answers_what_is_sent_and_not_what_is_pulled(rig: Rig) ->
 
 
 @only_web
-def test_only_a_known_quarantine_of_their_own_scanner_keeps_pulled_studies_out(rig: Rig) -> None:
+def test_pulled_studies_are_excluded_only_by_known_quarantine_of_their_scanner(rig: Rig) -> None:
     rig.add("before", 0), rig.add("foreign", 1, StationName="OTHER"), rig.add("own", 2)
     rig.pull("AccessionNumber,label", "before,healthy")
     rig.store.set_scanner(TWIN, ScannerStatus(quarantines=((0.0, None),)))
@@ -202,7 +202,7 @@ def test_only_a_known_quarantine_of_their_own_scanner_keeps_pulled_studies_out(r
 
 
 @only_web
-def test_of_several_twins_only_a_named_one_takes_other_scanners(rig: Rig) -> None:
+def test_pacs_pull_needs_explicit_twin_for_unknown_scanner_at_multi_twin_site(rig: Rig) -> None:
     rig.scanners = SCANNERS | {"ct-02": ScannerRule(station="TWO")}
     rig.add("own", 0), rig.add("foreign", 1, StationName="OTHER")
     assert rig.pull("AccessionNumber", "own", "foreign", twin="") == {"foreign": "unusable"}
@@ -212,7 +212,7 @@ def test_of_several_twins_only_a_named_one_takes_other_scanners(rig: Rig) -> Non
 
 
 @only_web
-def test_labels_follow_the_cohort_yield_to_the_table_and_go_with_the_patient(rig: Rig) -> None:
+def test_pacs_pull_labels_are_overridden_by_label_table_and_erased_on_withdrawal(rig: Rig) -> None:
     rig.add("1", 0), rig.add("2", 1)
     rig.pull("AccessionNumber,label", "1,healthy", "2,healthy")
     rig.pull("AccessionNumber,label", "1,Lung nodule", "2,")
@@ -226,7 +226,7 @@ def test_labels_follow_the_cohort_yield_to_the_table_and_go_with_the_patient(rig
 
 
 @only_web
-def test_the_rate_limits_what_is_fetched(rig: Rig) -> None:
+def test_pacs_pull_respects_rate_limit(rig: Rig) -> None:
     rig.add("1", 0), rig.add("2", 1)
     rig.pull("AccessionNumber", "1", "2", rate=120)
     first, second = (row[0] for row in rig.store.query("SELECT arrived FROM series ORDER BY 1"))
@@ -235,7 +235,7 @@ def test_the_rate_limits_what_is_fetched(rig: Rig) -> None:
 
 
 @only_web
-def test_a_pull_waits_for_a_full_inbox_and_ends_if_nobody_empties_it(
+def test_pacs_pull_times_out_when_inbox_stays_full(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeder, "ROOM", 3)
@@ -249,7 +249,7 @@ def test_a_pull_waits_for_a_full_inbox_and_ends_if_nobody_empties_it(
 
 
 @only_dimse
-def test_what_would_fail_each_line_is_one_error(rig: Rig) -> None:
+def test_pacs_pull_aborts_on_concurrent_pull_or_unknown_move_destination(rig: Rig) -> None:
     rig.add("1", 0)
     with rig.open_feeder(), pytest.raises(P2pftlError, match="E512"):
         rig.pull("AccessionNumber", "1")
@@ -263,7 +263,7 @@ def test_what_would_fail_each_line_is_one_error(rig: Rig) -> None:
     ("secret", "header"),
     [("me:se:sam", f"Basic {b64encode(b'me:se:sam').decode()}"), ("sesam", "Bearer sesam")],
 )
-def test_credentials_come_from_a_private_file(
+def test_dicomweb_credentials_are_read_from_owner_only_file(
     rig: Rig, tmp_path: Path, secret: str, header: str
 ) -> None:
     (file := tmp_path / "secret").write_text(f"{secret}\n")
@@ -289,7 +289,9 @@ def test_credentials_come_from_a_private_file(
         ("PACS@pacs:104", Path("secret")),
     ],
 )
-def test_an_unsafe_or_malformed_archive_is_refused(at: str, credentials: Path | None) -> None:
+def test_insecure_or_malformed_pacs_archive_address_is_rejected(
+    at: str, credentials: Path | None
+) -> None:
     with pytest.raises(P2pftlError, match="E640") as caught:
         ArchiveSettings(at, credentials=credentials)
     assert "sesam" not in str(caught.value)
@@ -305,7 +307,7 @@ def test_an_unsafe_or_malformed_archive_is_refused(at: str, credentials: Path | 
         ("AccessionNumber,label\n1,healthy\n1,Lung nodule", 3),
     ],
 )
-def test_a_bad_cohort_is_refused_before_anything_is_fetched(
+def test_invalid_cohort_csv_is_rejected_with_line_number(
     tmp_path: Path, text: str, line: int
 ) -> None:
     (file := tmp_path / "cohort.csv").write_text(text)

@@ -49,7 +49,9 @@ def kill_in_a_sum(sites: Sequence[PrivateSite], victim: PrivateSite, *order: obj
 
 
 @pytest.mark.slow
-def test_twenty_kills_release_nothing_twice_or_unbooked(sites: list[PrivateSite]) -> None:
+def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release(
+    sites: list[PrivateSite],
+) -> None:
     for site in sites:
         site.create(answers=None)
     settings = "secure_aggregation={}", "rounds=3", "pace={use: synchronous, deadline: 10}"

@@ -37,7 +37,7 @@ def withdraw_released_patient(site: PrivateSite) -> None:
 
 
 @pytest.mark.slow
-def test_new_patients_are_released_once_and_a_withdrawn_one_leaves_only_the_own_head(
+def test_continual_dp_releases_patients_once_and_withdrawal_changes_only_local_head(
     sites: list[PrivateSite],
 ) -> None:
     north, south, west = sites

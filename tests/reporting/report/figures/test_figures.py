@@ -79,7 +79,7 @@ def assert_readable(figure):
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "f1"])
-def test_the_curve_of_each_metric_has_the_numbers_of_the_events(figures, tmp_path, metric):
+def test_metric_curve_matches_scores_in_event_log(figures, tmp_path, metric):
     def collect(**options):
         return {
             (event.twin, event.round): event.metrics[metric]
@@ -98,7 +98,7 @@ def test_the_curve_of_each_metric_has_the_numbers_of_the_events(figures, tmp_pat
     assert drawn["mean of the twins"].get_xydata()[-1] == pytest.approx([12, rows["mean", 12]])
 
 
-def test_tables_have_the_numbers_of_the_run(run, figures, tmp_path):
+def test_figure_csv_tables_match_run_results(run, figures, tmp_path):
     summary = run_report.load_run(run).summary
     sent = read_rows(figures["traffic"], tmp_path)
     assert sum(int(row["delivered"]) + int(row["lost"]) for row in sent) == summary["bytes_sent"]
@@ -124,7 +124,7 @@ def assert_every_chart_is_a_figure(page, figures, twin=""):
         assert is_known or {label, label.removesuffix(", s")} & titles, f"no figure of {label!r}"
 
 
-def test_every_chart_of_the_report_is_a_figure(run, figures):
+def test_every_run_report_chart_is_exportable_as_figure(run, figures):
     assert_every_chart_is_a_figure(run_report.write_run_report(run).read_text("utf-8"), figures)
 
 
@@ -142,14 +142,14 @@ def read_data_table(folder):
 
 
 @pytest.mark.parametrize("classes", [("nothing", "nodule"), ("2", "10")])
-def test_label_counts_stand_under_their_classes_in_any_order(tmp_path, classes):
+def test_label_counts_match_class_names_when_classes_are_unsorted(tmp_path, classes):
     folder = record_labels(tmp_path, classes, (3, 431))
     bar = read_rows(list_figures(folder)["labels"], tmp_path)[0]
     assert [bar[name] for name in classes] == ["3", "431"]
     assert read_data_table(folder)[" / ".join(classes) + " "] == "3 / 431"
 
 
-def test_label_counts_of_a_domain_follow_its_own_classes(tmp_path):
+def test_label_counts_use_per_twin_class_names(tmp_path):
     classes = tuple(f"class {k}" for k in range(1, 12))
     folder = record_labels(tmp_path, classes, (5, 7, *[0] * 9), own_classes=("y", "x"))
     bar = read_rows(list_figures(folder)["labels"], tmp_path)[1]
@@ -157,7 +157,7 @@ def test_label_counts_of_a_domain_follow_its_own_classes(tmp_path):
     assert read_data_table(folder)["classes"] == "y 5 / x 7"
 
 
-def test_every_chart_of_a_watched_scanner_is_a_figure_with_dates(tmp_path):
+def test_scanner_monitor_charts_are_exportable_as_figures_with_dates(tmp_path):
     write_department(tmp_path, at(20), days=20)
     assert CliRunner().invoke(app, ["twin", "page", str(tmp_path)]).exit_code == 0
     figures = _list_figures(tmp_path)
@@ -178,7 +178,7 @@ def test_every_chart_of_a_watched_scanner_is_a_figure_with_dates(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["resume", "force"])
-def test_figures_go_with_their_run_but_the_users_files_stay(tmp_path, how):
+def test_rerun_deletes_generated_figures_but_keeps_user_files(tmp_path, how):
     run = save(tmp_path / "run", twins=2, rounds=2)
     for options in (["--format=csv"], ["--format=csv", "--only=ct-01/*"]):
         assert CliRunner().invoke(app, ["figures", str(run), *options]).exit_code == 0
@@ -193,7 +193,7 @@ def test_figures_go_with_their_run_but_the_users_files_stay(tmp_path, how):
 
 
 @pytest.mark.slow
-def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
+def test_every_scanner_page_chart_is_exportable_as_figure(tmp_path):
     device_run = recorded(tmp_path, watched(twins=3, rounds=4, exchange=True))
     figures = list_figures(device_run)
     assert_every_chart_is_a_figure(
@@ -215,12 +215,12 @@ def test_every_chart_of_a_scanners_page_is_a_figure(tmp_path):
     "name", ["accuracy_by_time", "accuracy_by_twin", "topology", "timeline", "traffic"]
 )
 @pytest.mark.slow_after_first
-def test_no_text_is_cut_off_or_covered(figures, name):
+def test_figure_text_is_not_clipped_or_overlapping(figures, name):
     assert_readable(figures[name])
 
 
 @pytest.mark.parametrize("count", [2, 4, 9])
-def test_long_names_of_classes_stay_readable(count):
+def test_confusion_matrix_stays_readable_with_long_class_names(count):
     names = [f"ground-glass opacity, type {index}" for index in range(count)]
     cells = [[1234] * count] * count
     assert_readable(Figure("x", MatrixChart(cells, names, names, LABELS, "counts")))
@@ -235,7 +235,7 @@ def test_every_figure_is_readable_with_few_and_many_twins(tmp_path, twins, round
 
 
 @pytest.mark.slow
-def test_pictures_are_a_column_wide_with_text_as_text(figures, tmp_path):
+def test_exported_figures_have_column_width_and_selectable_text(figures, tmp_path):
     figure = figures["accuracy"]
     with matplotlib.rc_context({"text.usetex": True, "savefig.bbox": "tight"}):  # a user's own
         assert {"Test accuracy", "round", "synthetic data"} < set(read_texts(figure, tmp_path))
@@ -249,13 +249,13 @@ def test_pictures_are_a_column_wide_with_text_as_text(figures, tmp_path):
     assert figure._repr_png_()[0].startswith(b"\x89PNG")
 
 
-def test_real_data_are_not_called_synthetic_and_an_unfinished_run_says_so(tmp_path):
+def test_figure_note_is_empty_for_real_data_and_flags_unfinished_run(tmp_path):
     stream = staged(synthetic=False, rounds=4, twins=2)
     assert list_figures(recorded(tmp_path / "a", stream))["accuracy"].note == ""
     assert list_figures(recorded(tmp_path / "b", stream[:-1]))["accuracy"].note == "unfinished run"
 
 
-def test_names_are_drawn_as_they_are(tmp_path):
+def test_figures_draw_special_characters_in_class_names_literally(tmp_path):
     planned, *rest = staged(rounds=2, twins=2)
     classes = "$a_$ <&>", "bell\a", "_rest"
     for twin in planned.facts["twins"].values():
@@ -266,18 +266,18 @@ def test_names_are_drawn_as_they_are(tmp_path):
         assert {"$a_$ <&>", r"bell\x07", "_rest"} < set(read_texts(figures[name], tmp_path))
 
 
-def test_equal_scores_have_no_colour_bar_with_invented_values():
+def test_network_chart_omits_colour_bar_when_all_scores_are_equal():
     chart = NetworkChart({"a": (0, 0), "b": (1, 1)}, {}, {"a": 1.0, "b": 1.0}, "accuracy")
     (axes,) = Figure("x", chart).draw().axes
     assert "1.000" in axes.get_title("left")
 
 
-def test_an_unknown_format_is_refused(figures, tmp_path):
+def test_figure_save_rejects_unknown_format(figures, tmp_path):
     with pytest.raises(UsageError, match=r"E613.*\.jpg"):
         figures["accuracy"].save(tmp_path / "x.jpg")
 
 
-def test_the_command_writes_the_chosen_figures(run, figures, tmp_path):
+def test_figures_command_writes_selected_figures_and_formats(run, figures, tmp_path):
     def write(*options):
         result = CliRunner().invoke(app, ["figures", str(run), *options])
         assert result.exit_code == 0, result.output
@@ -303,7 +303,7 @@ def test_the_command_writes_the_chosen_figures(run, figures, tmp_path):
         ("--format csv --out /dev/null/x", "E510"),
     ],
 )
-def test_the_command_refuses_bad_options_before_it_writes(run, tmp_path, options, words):
+def test_figures_command_rejects_invalid_options_before_writing(run, tmp_path, options, words):
     result = CliRunner().invoke(app, ["figures", str(run), f"--out={tmp_path}", *options.split()])
     assert result.exit_code == 2
     assert words in result.output

@@ -83,7 +83,7 @@ def recorded(run, stream):
         (True, r"went on without its answer \d+ times. The cloud&#39;s own model reaches 50.0 %"),
     ],
 )
-def test_the_score_of_the_cloud_stands_beside_its_failure(tmp_path, comes_back, words):
+def test_report_shows_cloud_model_score_next_to_cloud_outage(tmp_path, comes_back, words):
     stream = [
         replace(event, figures={"accuracy": 0.5})
         if isinstance(event, events.CloudMerged)
@@ -94,7 +94,7 @@ def test_the_score_of_the_cloud_stands_beside_its_failure(tmp_path, comes_back, 
     assert re.search(words, write_report(recorded(tmp_path, stream)))
 
 
-def test_pictures_of_results_are_not_called_detections_in_other_tasks(tmp_path):
+def test_classification_report_does_not_label_previews_as_detections(tmp_path):
     run = save(tmp_path, twins=2, rounds=2)
     (run / "previews" / "ct-01.png").rename(run / "previews" / "ct-01-found.png")
     text = write_report(run)
@@ -102,7 +102,7 @@ def test_pictures_of_results_are_not_called_detections_in_other_tasks(tmp_path):
     assert "detections" not in text
 
 
-def test_one_of_a_thing_has_no_plural(tmp_path):
+def test_report_uses_singular_nouns_for_count_of_one(tmp_path):
     text = re.sub("<style>.*</style>|<[^>]*>", " ", write_report(save(tmp_path, twins=1, rounds=1)))
     assert "1 round" in text
     assert not re.findall(
@@ -111,7 +111,7 @@ def test_one_of_a_thing_has_no_plural(tmp_path):
 
 
 @pytest.mark.charts
-def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
+def test_html_report_contains_all_sections_in_under_400_kb(tmp_path):
     text = write_report(save(tmp_path / "run"))
     assert len(text) < 400_000
     for words in (
@@ -139,7 +139,7 @@ def test_the_report_tells_the_whole_run_in_one_small_file(tmp_path):
     assert headings[-3:] == ["traffic", "about-this-run", "glossary"]
 
 
-def test_the_traffic_section_says_what_a_message_holds(tmp_path):
+def test_report_traffic_section_shows_codec_payload_size_and_overhead(tmp_path):
     text = write_report(save(tmp_path / "run")).partition(">Traffic</h2>")[2].partition("<h2")[0]
     assert "<td>half</td>" in text
     assert f"{4 * 47_936 / 1000:.0f} kB" in text
@@ -149,7 +149,7 @@ def test_the_traffic_section_says_what_a_message_holds(tmp_path):
     assert "of the payload" not in alone
 
 
-def test_synthetic_is_said_where_data_are_synthetic_and_nowhere_else(tmp_path):
+def test_report_shows_synthetic_label_only_for_synthetic_data(tmp_path):
     synthetic = write_report(save(tmp_path / "a"))
     assert synthetic.count(">synthetic</span>") == 8
     assert "synthetic data" in synthetic
@@ -162,13 +162,13 @@ def test_synthetic_is_said_where_data_are_synthetic_and_nowhere_else(tmp_path):
     assert "synthetic" not in real.split("</style>")[1]
 
 
-def test_the_digest_is_worked_out_when_the_summary_is_missing(tmp_path):
+def test_report_computes_event_digest_when_summary_is_missing(tmp_path):
     run = save(tmp_path / "run", rounds=2)
     text = write_report(run)
     assert event_log.compute_event_digest(staged(rounds=2)) in text
 
 
-def test_a_written_summary_is_used(tmp_path):
+def test_report_uses_existing_summary_json(tmp_path):
     run = save(tmp_path / "run", rounds=2)
     sink = RunSummary()
     for event in staged(rounds=2):
@@ -188,7 +188,7 @@ def test_a_written_summary_is_used(tmp_path):
 
 
 @pytest.mark.parametrize("count", [0, 1, 9, 40, 150, 500])
-def test_a_run_cut_short_still_has_a_report(tmp_path, count):
+def test_report_marks_run_with_truncated_event_log_as_interrupted(tmp_path, count):
     text = write_report(recorded(tmp_path, staged()[:count]))
     assert "interrupted" in text
 
@@ -203,13 +203,13 @@ def test_a_run_cut_short_still_has_a_report(tmp_path, count):
         {"twins": 45, "rounds": 3},
     ],
 )
-def test_small_large_lonely_and_degraded_runs_have_a_report(tmp_path, options):
+def test_report_renders_for_small_large_local_only_and_degraded_runs(tmp_path, options):
     text = write_report(recorded(tmp_path, staged(**options)))
     assert ("result is in doubt" in text) == bool(options.get("lost"))
 
 
 @pytest.mark.slow
-def test_a_thousand_twins_fit_two_megabytes(tmp_path):
+def test_report_of_1000_twins_stays_under_2_mb(tmp_path):
     text = write_report(recorded(tmp_path, staged(twins=1000, rounds=2)))
     assert len(text) < 2_000_000
     assert "of 1,000" in text
@@ -220,7 +220,7 @@ def test_a_thousand_twins_fit_two_megabytes(tmp_path):
 
 
 @pytest.mark.slow
-def test_previews_are_shown_once_per_scanner_and_within_bounds(tmp_path):
+def test_report_limits_number_of_preview_images(tmp_path):
     run = recorded(tmp_path, staged(twins=60, rounds=1))
     (run / "previews").mkdir()
     for i in range(1, 61):
@@ -230,7 +230,7 @@ def test_previews_are_shown_once_per_scanner_and_within_bounds(tmp_path):
 
 
 @pytest.mark.charts
-def test_names_from_a_scenario_cannot_break_the_page(tmp_path):
+def test_report_escapes_html_in_scenario_names(tmp_path):
     evil = "<script>alert('x')</script>\"&"
     stream = [
         events.RunPlanned(
@@ -282,7 +282,7 @@ def test_names_from_a_scenario_cannot_break_the_page(tmp_path):
     assert "alert(" in write_report(recorded(tmp_path, stream))
 
 
-def test_a_folder_without_events_is_refused(tmp_path):
+def test_report_rejects_folder_without_event_log(tmp_path):
     with pytest.raises(CheckpointError, match="E501"):
         run_report.write_run_report(tmp_path)
 
@@ -296,7 +296,9 @@ def test_a_folder_without_events_is_refused(tmp_path):
         (None, "of 8 twins gained"),
     ],
 )
-def test_the_verdict_is_only_as_strong_as_the_interval(tmp_path, margin, words):
+def test_report_claims_gain_or_loss_only_if_confidence_interval_excludes_zero(
+    tmp_path, margin, words
+):
     run = load_run(save(tmp_path, rounds=2))
     run.summary["evaluation"] = {"leading": {"value": [0.8, 0.7, 0.9], "margin": margin}}
     verdict = judge_run(run)
@@ -305,7 +307,7 @@ def test_the_verdict_is_only_as_strong_as_the_interval(tmp_path, margin, words):
     assert ("CI" in verdict.figures[3].detail) == bool(margin)
 
 
-def test_the_verdict_claims_no_comparison_without_partners_and_counts_twins_that_stopped(tmp_path):
+def test_report_omits_comparison_for_single_twin_and_counts_unfinished_twins(tmp_path):
     alone = judge_run(load_run(save(tmp_path / "alone", twins=1, rounds=2)))
     assert "no comparison" in alone.sentences[1]
     assert len(alone.figures) == 3
@@ -317,7 +319,7 @@ def test_the_verdict_claims_no_comparison_without_partners_and_counts_twins_that
     assert not any("merged" in limit for limit in lost.limits)
 
 
-def test_the_story_says_how_each_incident_was_survived():
+def test_report_describes_recovery_from_each_incident():
     history = build_history((0.0, event) for event in staged())
     told = {
         span.kind + ",".join(span.twins): narrative.describe_incident(history, span)
@@ -330,7 +332,7 @@ def test_the_story_says_how_each_incident_was_survived():
     assert "finished 12 of 12 rounds" in told["joinct-08"]
 
 
-def test_a_revived_twin_counts_once_per_round():
+def test_learning_curve_counts_restarted_twin_once_per_round():
     bands = aggregate_by_round(
         {
             "a": [CurvePoint(1.0, 1, 0.2), CurvePoint(2.0, 2, 0.4), CurvePoint(5.0, 2, 0.6)],
@@ -343,7 +345,7 @@ def test_a_revived_twin_counts_once_per_round():
     ]
 
 
-def test_rounds_counted_from_zero_are_drawn_from_one():
+def test_learning_curve_plots_zero_based_rounds_from_one():
     stream = [events.TrainingStarted(t=0.0, twin="a", round=0, until=1.0)]
     stream += [
         events.Scored(t=float(k), twin="a", round=k, split="test", metrics={"accuracy": 0.5})
@@ -353,7 +355,7 @@ def test_rounds_counted_from_zero_are_drawn_from_one():
     assert [band.x for band in aggregate_by_round(history.scores["test"])] == [1.0, 2.0, 3.0]
 
 
-def test_what_a_twin_kept_of_itself_is_what_it_gave_to_nobody():
+def test_history_derives_self_weight_as_one_minus_peer_merge_weights():
     history = build_history(
         [
             (
@@ -367,7 +369,7 @@ def test_what_a_twin_kept_of_itself_is_what_it_gave_to_nobody():
     assert history.influence["a", "a"] == pytest.approx(0.5)
 
 
-def test_over_time_every_twin_keeps_its_last_value():
+def test_curve_over_time_carries_each_twins_last_score_forward():
     bands = aggregate_by_time(
         {"a": [CurvePoint(1.0, 1, 0.2), CurvePoint(3.0, 2, 0.4)], "b": [CurvePoint(2.0, 1, 0.6)]}
     )
@@ -378,7 +380,7 @@ def test_over_time_every_twin_keeps_its_last_value():
     assert [band.x for band in moved] == [1.0, 1.0, 3.0]
 
 
-def test_the_report_explains_its_words_and_shows_no_raw_lists(tmp_path):
+def test_report_has_glossary_and_shows_no_raw_python_lists(tmp_path):
     stream = staged(twins=2, rounds=4)
     plan = next(event for event in stream if isinstance(event, events.RunPlanned))
     plan.facts["data"].update(test_patients=[0, 0, 1], window=[-600, 1500])

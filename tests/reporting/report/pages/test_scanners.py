@@ -66,7 +66,7 @@ def changed(
     )
 
 
-def test_the_fleet_knows_what_devices_told_last(stream: list[Event]) -> None:
+def test_fleet_state_tracks_latest_scanner_health_and_image_counts(stream: list[Event]) -> None:
     board = RunState()
     for event in stream:
         board.feed(event)
@@ -85,7 +85,7 @@ def test_the_fleet_knows_what_devices_told_last(stream: list[Event]) -> None:
     }
 
 
-def test_the_ticker_tells_changes_once_and_arrivals_never() -> None:
+def test_run_notices_report_scanner_changes_once_and_skip_image_arrivals() -> None:
     board = RunState()
     board.feed(changed("active", 1.0, 0.0))
     for number in range(5):
@@ -117,7 +117,7 @@ def test_the_ticker_tells_changes_once_and_arrivals_never() -> None:
     assert len(told) == 5
 
 
-def test_what_a_revived_twin_tells_again_is_counted_once() -> None:
+def test_fleet_counters_ignore_events_replayed_after_twin_restart() -> None:
     def life(board: RunState, first: int, rounds: int) -> None:
         for number in range(first, rounds):
             board.feed(events.StudiesArrived(t=1.0 + number, twin="ct-01", images=2, held=9))
@@ -153,7 +153,7 @@ def test_what_a_revived_twin_tells_again_is_counted_once() -> None:
     assert counts(calm) == counts(struck) == (12, 12, 6, 6)
 
 
-def test_the_ticker_tells_a_missing_phantom_and_who_counts_half() -> None:
+def test_run_notices_report_missing_phantom_scan_and_halved_merge_weight() -> None:
     board = RunState()
     for quality, status in (
         (1.0, "pass"),
@@ -169,7 +169,7 @@ def test_the_ticker_tells_a_missing_phantom_and_who_counts_half() -> None:
         assert re.match(pattern, note.text)
 
 
-def test_what_has_no_end_is_not_said_to_be_over() -> None:
+def test_run_notices_announce_end_of_drift_but_not_of_tube_failure() -> None:
     board = RunState()
     for kind in ("tube_failure", "hu_drift"):
         board.feed(events.IncidentBegan(t=1.0, twin="ct-01", kind=kind, text=f"a {kind}"))
@@ -182,7 +182,7 @@ def test_what_has_no_end_is_not_said_to_be_over() -> None:
 
 
 @pytest.mark.parametrize("width", [60, 72, 80, 100, 120, 140, 200])
-def test_health_and_lifecycle_fit_the_terminal_and_are_read_without_colour(
+def test_live_view_scanner_health_fits_terminal_and_needs_no_colour(
     stream: list[Event], width: int
 ) -> None:
     live = LiveDisplay(terminal(), now=lambda: 0.0)
@@ -199,7 +199,7 @@ def test_health_and_lifecycle_fit_the_terminal_and_are_read_without_colour(
     assert all(re.search("[▁▂▃▄▅▆▇█]{5}" if width >= 110 else "[▁▂▃▄▅▆▇█]", line) for line in table)
 
 
-def test_a_part_of_health_that_is_not_known_is_a_question_mark() -> None:
+def test_live_view_shows_unknown_health_component_as_question_mark() -> None:
     live = LiveDisplay(terminal(), now=lambda: 0.0)
     live(
         changed(
@@ -216,7 +216,7 @@ def test_a_part_of_health_that_is_not_known_is_a_question_mark() -> None:
     assert "baseline █?▄▁█" in "\n".join(screen(live, 140, 20))
 
 
-def test_without_devices_nothing_looks_different() -> None:
+def test_live_view_omits_device_column_without_scanners() -> None:
     live = LiveDisplay(terminal(), now=lambda: 0.0)
     for event in staged(rounds=2):
         live(event)
@@ -224,7 +224,7 @@ def test_without_devices_nothing_looks_different() -> None:
     assert " device " not in "\n".join(screen(live, 140, 40))
 
 
-def test_plain_lines_count_scanners_that_are_out_of_order(stream: list[Event]) -> None:
+def test_console_log_reports_scanner_quarantine_and_recovery(stream: list[Event]) -> None:
     out = io.StringIO()
     with PlainDisplay(out, now=lambda: 0.0) as view:
         for event in stream:
@@ -237,7 +237,7 @@ def test_plain_lines_count_scanners_that_are_out_of_order(stream: list[Event]) -
     assert len(text.splitlines()) < 40
 
 
-def test_a_page_per_twin_lies_beside_a_light_report(run: Path) -> None:
+def test_report_links_to_one_small_page_per_twin(run: Path) -> None:
     main = sound((run / "report.html").read_text(encoding="utf-8"))
     assert len(main) < 300_000
     for name in ("ct-01", "ct-02", "ct-03"):
@@ -254,7 +254,7 @@ def read_chart_titles(run: Path) -> dict[str, list[str]]:
     return {name: re.findall(r'<svg[^>]*aria-label="([^"]*)', page) for name, page in pages.items()}
 
 
-def test_few_charts_are_drawn_alarms_first_and_the_others_on_request(
+def test_scanner_pages_limit_charts_prioritise_alarms_and_draw_rest_on_request(
     run: Path, tmp_path: Path
 ) -> None:
     titles = read_chart_titles(run)
@@ -270,7 +270,7 @@ def test_few_charts_are_drawn_alarms_first_and_the_others_on_request(
         write_scanner_pages(copy, ["ct-3"])
 
 
-def test_health_is_that_of_the_last_day_not_of_the_last_change_of_state(run: Path) -> None:
+def test_reported_scanner_health_comes_from_last_day_not_last_state_change(run: Path) -> None:
     results = load_run(run)
     scanner = next(each for each in results.scanners if each.name == "ct-03")
     last_day = load_twin_log(run, "ct-03").state.get("health.noise")
@@ -278,7 +278,7 @@ def test_health_is_that_of_the_last_day_not_of_the_last_change_of_state(run: Pat
     assert results.state.fleet.scanners["ct-03"].health["noise"] != last_day
 
 
-def test_the_page_of_a_drifting_scanner_tells_its_story(run: Path) -> None:
+def test_drifting_scanner_page_shows_fault_quarantine_and_service(run: Path) -> None:
     page = (run / "twins" / "ct-02.html").read_text(encoding="utf-8")
     for words in (
         "quarantined once",
@@ -295,7 +295,7 @@ def test_the_page_of_a_drifting_scanner_tells_its_story(run: Path) -> None:
     assert "hu drift" not in quiet
 
 
-def test_days_count_from_the_installation(stream: list[Event]) -> None:
+def test_device_history_counts_days_from_installation(stream: list[Event]) -> None:
     device = build_history((0.0, event) for event in stream).devices["ct-02"]
     assert device.learning_start == HISTORY
     assert device.day(10 * DAY_S) == HISTORY + 10
@@ -306,7 +306,7 @@ def test_days_count_from_the_installation(stream: list[Event]) -> None:
     assert len(phantoms) == len({one.t for one in phantoms})
 
 
-def test_entries_told_again_by_a_revived_twin_count_once(stream: list[Event]) -> None:
+def test_device_history_ignores_replayed_log_entries(stream: list[Event]) -> None:
     once, again = DeviceHistory(DAY_S), DeviceHistory(DAY_S)
     logged = [
         event
@@ -320,7 +320,7 @@ def test_entries_told_again_by_a_revived_twin_count_once(stream: list[Event]) ->
     assert once == again
 
 
-def test_a_tubes_highest_heat_is_drawn_where_a_log_notes_it() -> None:
+def test_device_history_records_daily_peak_tube_heat() -> None:
     device = DeviceHistory(1.0)
     for day in range(3):
         values = {"tube.heat_peak": 0.5 + 0.1 * day, "health.reason": "good"}
@@ -339,7 +339,7 @@ def test_a_tubes_highest_heat_is_drawn_where_a_log_notes_it() -> None:
     )
 
 
-def test_only_merges_inside_the_window_cannot_be_recalled() -> None:
+def test_irrevocable_updates_are_peer_merges_within_quarantine_window() -> None:
     given = [
         MergeWeight(t, by, number, weight)
         for number, (t, by, weight) in enumerate(
@@ -373,11 +373,13 @@ def test_only_merges_inside_the_window_cannot_be_recalled() -> None:
         ([1, 3, 5], "rounds 1, 3 and 5"),
     ],
 )
-def test_rounds_are_said_in_runs(numbers: list[int], text: str) -> None:
+def test_format_rounds_collapses_consecutive_rounds_into_ranges(
+    numbers: list[int], text: str
+) -> None:
     assert format_rounds(numbers) == text
 
 
-def test_names_from_elsewhere_make_no_file_and_break_no_page(tmp_path: Path) -> None:
+def test_report_blocks_path_traversal_and_html_injection_in_twin_names(tmp_path: Path) -> None:
     evil = "../<b>x"
     entry = {
         "n": 0,

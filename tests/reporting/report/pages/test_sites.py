@@ -99,7 +99,7 @@ def render(run: Sequence[Event], folder: Path) -> str:
     return write_run_report(folder).read_text(encoding="utf-8").partition("<body>")[2]
 
 
-def test_the_sum_holds_only_final_scores() -> None:
+def test_cross_site_total_pools_only_final_scores() -> None:
     total = summarize(run_north())["sites"]["total"]
     assert (total["twins"], total["missing"]) == (["ct-01", "ct-02"], ["ct-03", "ct-04"])
     assert (total["train_images"], total["test_images"]) == (270, 40)
@@ -116,7 +116,7 @@ def test_the_sum_holds_only_final_scores() -> None:
     })  # fmt: skip
 
 
-def test_the_recall_of_a_detector_does_not_follow_from_its_matrix() -> None:
+def test_cross_site_detection_recall_is_weighted_by_test_set_size() -> None:
     total = summarize(run_north(MetricSet((Metric("recall"), Metric("accuracy")))))["sites"][
         "total"
     ]
@@ -124,7 +124,7 @@ def test_the_recall_of_a_detector_does_not_follow_from_its_matrix() -> None:
     assert total["test"]["recall"] == pytest.approx((10 * 0.75 + 30 * 0.5) / 40)
 
 
-def test_the_rest_of_the_summary_is_of_this_site() -> None:
+def test_live_summary_totals_cover_only_local_twins() -> None:
     document = summarize(run_north())
     assert list(document["twins"]) == ["ct-01"]
     assert (document["mean"]["accuracy"], document["bytes_sent"]) == (0.9, 200)
@@ -133,13 +133,15 @@ def test_the_rest_of_the_summary_is_of_this_site() -> None:
     assert states == ["done", "done", "done", "absent", "vacant"]
 
 
-def test_a_vacated_seat_keeps_no_scores() -> None:
+def test_live_summary_drops_scores_of_removed_twin() -> None:
     removal = events.TwinReported(t=5.0, twin="ct-02", site="", state="vacant", round=2, test=30)
     sites = summarize([*run_north(), removal])["sites"]
     assert (sites["twins"]["ct-02"]["test"], sites["total"]) == (None, None)
 
 
-def test_the_report_of_a_site(tmp_path: Path) -> None:
+def test_live_site_report_shows_sites_and_incidents_without_simulation_terms(
+    tmp_path: Path,
+) -> None:
     page = render(run_north(), tmp_path)
     true = ("lung at site north", "76dd-4f17", "not shared", "after round 1", "2 of 4 twins")
     happened = ("had not come back", "the disk is full", "ct-01 was started again")
@@ -149,7 +151,7 @@ def test_the_report_of_a_site(tmp_path: Path) -> None:
         assert phrase not in page
 
 
-def test_the_report_of_a_site_without_twins(tmp_path: Path) -> None:
+def test_report_of_site_without_twins_shows_pooled_remote_scores(tmp_path: Path) -> None:
     run = [plan({**NORTH, "twins": []}), *report("ct-01", "south", 2, SOUTH)]
     page = render([*run, *report("ct-02", "west", 2, SOUTH)], tmp_path)
     assert "This site has no twin" in page
@@ -157,7 +159,7 @@ def test_the_report_of_a_site_without_twins(tmp_path: Path) -> None:
     assert "Too few rounds" not in page
 
 
-def test_the_report_of_a_rehearsal(tmp_path: Path) -> None:
+def test_report_of_local_live_run_omits_sites_section_and_simulation_terms(tmp_path: Path) -> None:
     page = render([plan({}), *run_own_twin()], tmp_path)
     assert "scenario.yaml --live" in page
     assert "common test set" in page
@@ -165,12 +167,12 @@ def test_the_report_of_a_rehearsal(tmp_path: Path) -> None:
         assert phrase not in page
 
 
-def test_a_live_training_ends_when_it_has_finished() -> None:
+def test_live_history_takes_training_end_time_from_finish_event() -> None:
     history = build_history((0.0, event) for event in run_north())
     assert history.training_times["ct-01"] == [(0.0, 1.0), (2.0, 3.0)]
 
 
-def test_closing_lines_of_a_site_give_its_scores_and_the_sum(tmp_path: Path) -> None:
+def test_live_run_final_output_shows_local_and_pooled_scores(tmp_path: Path) -> None:
     render(run_north(), tmp_path)
     outcome = PassOutcome(collect(run_north()), "abc", "done")
     own, total, page = finish_run(tmp_path, outcome, None, "local", 1.0, "").lines
@@ -179,7 +181,7 @@ def test_closing_lines_of_a_site_give_its_scores_and_the_sum(tmp_path: Path) -> 
     assert page.startswith("report")
 
 
-def test_the_terminal_views_of_a_site() -> None:
+def test_terminal_views_of_live_run_show_site_and_remote_twin_states() -> None:
     log, screen = io.StringIO(), io.StringIO()
     plain, live = PlainDisplay(log), LiveDisplay(Console(file=screen, width=120))
     for event in run_north():

@@ -80,7 +80,7 @@ def read_section(page: Path, title: str) -> str:
     )
 
 
-def test_each_protocol_has_its_charts_with_its_own_limits_and_dates(pages: Path) -> None:
+def test_scanner_page_charts_each_protocol_with_own_limits_and_dates(pages: Path) -> None:
     page = pages / "scanner-ge-1.html"
     log = load_twin_log(pages.parent, "ge-1")
     figures = list_watch_figures([ScannerRecord.from_log("ge-1", log, at(40))])
@@ -106,7 +106,7 @@ def test_each_protocol_has_its_charts_with_its_own_limits_and_dates(pages: Path)
     assert "device day" not in page.read_text()
 
 
-def test_the_overview_has_alarms_first_and_every_link_leads_somewhere(pages: Path) -> None:
+def test_scanner_overview_lists_alarms_first_and_has_no_broken_links(pages: Path) -> None:
     overview = (pages / "index.html").read_text()
     assert re.findall(r"<h2><a [^>]*>([^<]*)", overview) == ["ge-1", "siemens-1", "philips-1"]
     # no watch has told siemens-1 that 2024 is over
@@ -118,7 +118,7 @@ def test_the_overview_has_alarms_first_and_every_link_leads_somewhere(pages: Pat
             assert f'id="{link[1:]}"' in text if link[0] == "#" else (pages / link).is_file()
 
 
-def test_the_tables_have_every_value_and_agree_with_log_and_page(pages: Path) -> None:
+def test_scanner_csv_tables_are_complete_and_match_log_and_page(pages: Path) -> None:
     state = load_twin_log(pages.parent, "ge-1").state
     phantoms = read_table(pages / "phantoms.csv", "ge-1")
     assert len(phantoms) == 40 + 14
@@ -135,7 +135,7 @@ def test_the_tables_have_every_value_and_agree_with_log_and_page(pages: Path) ->
     assert f" head 120 {median:.0f} (" in " ".join(re.sub("<[^>]*>", " ", section).split())
 
 
-def test_the_documented_procedure_of_qatrack_reads_our_tables(pages: Path) -> None:
+def test_documented_qatrack_script_parses_exported_csv_tables(pages: Path) -> None:
     guide = (Path(__file__).parents[4] / "docs/how-to/monitor-scanner.md").read_text(
         encoding="utf-8"
     )
@@ -159,7 +159,7 @@ def test_the_documented_procedure_of_qatrack_reads_our_tables(pages: Path) -> No
         upload("phantoms.csv", "2024-03-12")
 
 
-def test_a_text_never_becomes_a_formula_but_a_number_stays_one(tmp_path: Path) -> None:
+def test_scanner_csv_escapes_formula_injection_but_keeps_negative_numbers(tmp_path: Path) -> None:
     log = make_log(-2.0)
     log.record("happened", at(1), "manual", {"kind": "note", "text": "=1+1"})
     write_watch_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(1))], at(1))
@@ -167,7 +167,7 @@ def test_a_text_never_becomes_a_formula_but_a_number_stays_one(tmp_path: Path) -
     assert read_table(tmp_path / "phantoms.csv", "ge-1")[0]["water_hu"] == "-2.0"
 
 
-def test_a_page_shows_no_hash_but_when_the_software_changed(tmp_path: Path) -> None:
+def test_scanner_page_hides_hashed_names_and_shows_software_change_date(tmp_path: Path) -> None:
     log = make_log(0)
     for day, software in enumerate(("unknown-1a", "unknown-2b", None, "unknown-2b")):
         values = {"attributes.vendor": "GE", "attributes.model": "unknown-3c"}
@@ -181,7 +181,7 @@ def test_a_page_shows_no_hash_but_when_the_software_changed(tmp_path: Path) -> N
         assert "unknown-" not in page
 
 
-def test_watch_writes_the_pages_of_what_arrived_without_a_word_of_the_files(tmp_path: Path) -> None:
+def test_watch_command_writes_pages_without_leaking_dicom_text(tmp_path: Path) -> None:
     folder, out = tmp_path / "in", tmp_path / "out"
     phantom(folder, 0, 8.0)
     ct_headers.save(ct_headers.report([ct_headers.event(), ct_headers.event("1.2.9.2")]), folder)
@@ -193,7 +193,9 @@ def test_watch_writes_the_pages_of_what_arrived_without_a_word_of_the_files(tmp_
     assert SECRET not in texts
 
 
-def test_a_simulation_has_device_days_and_says_that_it_is_synthetic(tmp_path: Path) -> None:
+def test_simulated_scanner_page_is_labelled_simulated_and_uses_relative_days(
+    tmp_path: Path,
+) -> None:
     run_twin_command("simulate", "--out", tmp_path, "--scanners", 1, "--days", 8)
     assert run_twin_command("page", tmp_path, "--out", tmp_path / "other", "--days", 3)[0] == 0
     page = (tmp_path / "other" / "scanner-ct-01.html").read_text()
@@ -202,7 +204,7 @@ def test_a_simulation_has_device_days_and_says_that_it_is_synthetic(tmp_path: Pa
     assert "This page is old" not in page
 
 
-def test_a_watch_writes_after_a_pause_at_an_alarm_at_its_end_and_to_stay_fresh(
+def test_page_updater_throttles_writes_except_on_alarm_flush_or_max_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_pages, "MIN_PAUSE_S", 300.0)
@@ -222,7 +224,7 @@ def test_a_watch_writes_after_a_pause_at_an_alarm_at_its_end_and_to_stay_fresh(
     assert table.is_file()
 
 
-def test_a_table_that_cannot_be_written_is_said_once_and_costs_nothing_else(tmp_path: Path) -> None:
+def test_page_updater_warns_once_on_unwritable_csv_and_writes_other_files(tmp_path: Path) -> None:
     (tmp_path / "phantoms.csv").mkdir()
     lines: list[str] = []
     updater = PageUpdater(tmp_path, lines.append)
@@ -234,7 +236,7 @@ def test_a_table_that_cannot_be_written_is_said_once_and_costs_nothing_else(tmp_
     assert (tmp_path / "incidents.csv").is_file()
 
 
-def test_a_watch_draws_only_what_changed_but_renews_every_page(
+def test_monitor_pages_are_all_refreshed_but_only_changed_charts_are_redrawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn: list[str] = []
@@ -267,7 +269,7 @@ def test_a_watch_draws_only_what_changed_but_renews_every_page(
         (date.max, 30, set(), "days since 1970"),  # a wrong clock
     ],
 )
-def test_days_of_a_real_scanner_are_dates(
+def test_control_chart_labels_time_axis_with_calendar_dates(
     first: date, days: int, labels: set[str], years: str
 ) -> None:
     day = (first - date(1970, 1, 1)).days
@@ -279,7 +281,7 @@ def test_days_of_a_real_scanner_are_dates(
 
 @pytest.mark.slow
 @pytest.mark.charts
-def test_a_browser_shows_the_pages_loads_them_again_and_knows_an_old_one(
+def test_scanner_pages_render_auto_reload_and_flag_staleness_in_browser(
     pages: Path, tmp_path: Path
 ) -> None:
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)

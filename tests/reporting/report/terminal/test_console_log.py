@@ -14,7 +14,7 @@ def read_console(view, stream, **options):
     return stream.getvalue().splitlines()
 
 
-def test_one_line_per_round_of_the_run_and_one_per_incident():
+def test_console_log_prints_one_line_per_round_and_reports_incidents():
     stream = io.StringIO()
     lines = read_console(PlainDisplay(stream, now=lambda: 0.0), stream)
     rounds = [
@@ -36,14 +36,14 @@ def test_one_line_per_round_of_the_run_and_one_per_incident():
     assert len(lines) < 45
 
 
-def test_lines_are_ascii_and_no_longer_than_a_log_can_bear():
+def test_console_log_lines_are_ascii_and_at_most_150_characters():
     stream = io.StringIO()
     lines = read_console(PlainDisplay(stream), stream, lost=True)
     assert all(line.isascii() for line in lines)
     assert max(map(len, lines)) <= 150
 
 
-def test_progress_is_said_in_quarters():
+def test_console_log_prints_progress_every_25_percent():
     stream = io.StringIO()
     view = PlainDisplay(stream)
     view.show_status("starting Ray")
@@ -53,13 +53,13 @@ def test_progress_is_said_in_quarters():
     assert stream.getvalue().splitlines()[1:] == [f"studies {n}/96" for n in (24, 48, 72, 96)]
 
 
-def test_a_long_run_of_many_twins_has_a_line_per_round_not_per_twin():
+def test_console_log_prints_one_line_per_round_with_many_twins():
     stream = io.StringIO()
     lines = read_console(PlainDisplay(stream), stream, twins=60, rounds=6)
     assert sum(" round " in line for line in lines) <= 7
 
 
-def test_quiet_says_nothing_unless_something_real_is_lost():
+def test_quiet_display_prints_only_unexpected_crashes_and_lost_twins():
     stream = io.StringIO()
     assert read_console(QuietDisplay(stream), stream) == []
     crashed, lost = read_console(QuietDisplay(stream), stream, lost=True)
@@ -67,7 +67,7 @@ def test_quiet_says_nothing_unless_something_real_is_lost():
     assert re.match("ct-01.*died twice", lost)
 
 
-def test_interrupted_runs_release_what_was_held_back():
+def test_console_log_flushes_buffered_notices_on_interrupt():
     stream = io.StringIO()
     with PlainDisplay(stream) as view:
         for event in staged():

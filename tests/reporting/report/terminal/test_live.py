@@ -41,7 +41,7 @@ def fed(until=None, **options):
 @pytest.mark.parametrize("width", [60, 72, 80, 100, 120, 200])
 @pytest.mark.parametrize("height", [12, 24, 50])
 @pytest.mark.parametrize("until", [0.0, 30.0, 99.0, None])
-def test_every_screen_fits_the_terminal(width, height, until):
+def test_live_view_fits_terminal_size(width, height, until):
     live = fed(until)
     live.show_dashboard("http://127.0.0.1:8265")
     lines = screen(live, width, height)
@@ -49,7 +49,7 @@ def test_every_screen_fits_the_terminal(width, height, until):
     assert max(map(len, lines)) <= width
 
 
-def test_one_row_per_twin_says_all_that_is_known_of_it():
+def test_live_view_row_shows_twin_scanner_state_scores_and_traffic():
     lines = screen(fed(99.0), 120, 40)
     row = next(line for line in lines if line.startswith(" ct-01"))
     assert re.search(
@@ -63,7 +63,7 @@ def test_one_row_per_twin_says_all_that_is_known_of_it():
     assert "synthetic data" in lines[0]
 
 
-def test_eighty_columns_shorten_the_vendor_and_cut_no_number():
+def test_live_view_at_80_columns_abbreviates_vendor_without_truncating_numbers():
     lines = screen(fed(99.0), 80, 24)
     table = [line for line in lines if re.match(r" (ct-\d|cloud)", line)]
     assert len(table) == 9
@@ -72,7 +72,7 @@ def test_eighty_columns_shorten_the_vendor_and_cut_no_number():
 
 
 @pytest.mark.slow
-def test_a_thousand_twins_show_the_weakest_and_count_the_rest():
+def test_live_view_of_1000_twins_shows_subset_and_counts_hidden_rows():
     live = fed(20.0, twins=1000, rounds=2)
     lines = screen(live, 100, 30)
     assert len(lines) <= 29
@@ -81,7 +81,7 @@ def test_a_thousand_twins_show_the_weakest_and_count_the_rest():
     assert any("ct-1000" in line for line in shown), "a twin that has not joined yet is of interest"
 
 
-def test_what_is_waited_for_is_said_before_the_first_event():
+def test_live_view_shows_startup_status_until_first_twin_event():
     live = LiveDisplay(terminal(), now=lambda: 0.0)
     live.show_progress("studies", 12, 96)
     live.show_status("starting Ray")
@@ -98,7 +98,7 @@ def test_what_is_waited_for_is_said_before_the_first_event():
     assert "starting" not in "\n".join(screen(live, 80, 24))
 
 
-def test_the_screen_is_drawn_from_its_own_thread_while_events_come():
+def test_live_view_renders_in_background_thread_while_events_arrive():
     console = terminal()
     with LiveDisplay(console) as live:
         for event in staged():
@@ -109,13 +109,13 @@ def test_the_screen_is_drawn_from_its_own_thread_while_events_come():
     assert "Traceback" not in text
 
 
-def test_the_view_that_fits_is_chosen():
+def test_choose_display_honours_quiet_and_uses_plain_for_pipe_or_narrow_terminal():
     assert isinstance(choose_display(quiet=True), QuietDisplay)
     assert isinstance(choose_display(console=Console(file=io.StringIO())), PlainDisplay)
     assert isinstance(choose_display(console=terminal(40, 20)), PlainDisplay)
 
 
-def test_names_with_markup_are_shown_as_they_are():
+def test_live_view_escapes_rich_markup_in_names():
     from p2pftl.core import events
 
     live = LiveDisplay(terminal(), now=lambda: 0.0)

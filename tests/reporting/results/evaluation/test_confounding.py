@@ -1,4 +1,4 @@
-"""The warning that a model may have learnt the site."""
+"""Test the warning that labels are confounded with the site."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ LABELS = np.repeat([0, 1, 0, 1], [40, 10, 10, 40])
         ([[20, 20, 0], [20, 20, 0], [0, 0, 9]], 1.0, True),
     ],
 )
-def test_site_alone_is_the_auroc_of_prevalence(counts, auroc, warns) -> None:
+def test_site_confounding_warns_when_site_prevalence_alone_gives_high_auroc(
+    counts, auroc, warns
+) -> None:
     found = assess_sites(dict(zip("abc", counts, strict=False)))
     assert (found.site_alone, found.is_inseparable) == (auroc, auroc == 1)
     assert [text[:4] for text in found.list_warnings()] == [codes.SITE_CONFOUNDED] * warns
@@ -38,22 +40,22 @@ def test_site_alone_is_the_auroc_of_prevalence(counts, auroc, warns) -> None:
 @pytest.mark.parametrize(
     ("scores", "share"), [(LABELS, 0), (SITES, 1), (LABELS + SITES, 0.375), (0 * SITES, None)]
 )
-def test_site_share_is_the_part_of_the_gap_between_sites(scores, share) -> None:
+def test_site_share_measures_fraction_of_class_score_gap_explained_by_site(scores, share) -> None:
     assert measure_site_share(np.c_[0 * scores, 1.0 * scores], LABELS, SITES) == share
 
 
-def test_site_share_alone_warns_and_one_site_gives_nothing() -> None:
+def test_confounding_check_warns_on_site_dependent_scores_and_skips_single_site() -> None:
     assert [*assess_sites({"a": [30, 20], "b": [20, 30]}, 0.2).list_warnings()]
     assert assess_sites({"a": [3, 4], "b": [0, 0]}) is None
 
 
-def test_live_sites_are_assessed_by_their_confusion_matrices() -> None:
+def test_confounding_check_of_live_sites_uses_confusion_matrices() -> None:
     found = assess_live_sites({}, {"a": [[40, 0], [10, 0]], "b": [[0, 10], [0, 40]]})
     assert (found.site_alone, found.site_share) == (0.8, 1.0)
     assert assess_live_sites({"a": [4, 5]}, {"a": [[40, 0], [10, 0]]}) is None
 
 
-def test_report_warns_of_true_scanners_even_if_twins_are_dealt_at_random(tmp_path: Path) -> None:
+def test_report_warns_of_scanner_confounding_even_with_random_partition(tmp_path: Path) -> None:
     table = write_sites(tmp_path, patients=10)
     head, *lines = table.read_text("utf-8").splitlines()
     table.write_text("\n".join([head, *(line + "-icu" * (",ill," in line) for line in lines)]))

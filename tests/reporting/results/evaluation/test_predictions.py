@@ -32,7 +32,7 @@ def get_values(answers):
 
 @pytest.mark.parametrize("positive", [0, 1])
 @pytest.mark.parametrize("digits", [0, 9])
-def test_binary_scores_and_curves_are_those_of_scikit_learn(positive, digits):
+def test_binary_metrics_and_curves_match_scikit_learn(positive, digits):
     answers = draw_answers(positive=positive, digits=digits)
     true, scores = answers.labels == positive, answers.probabilities[0, :, positive]
     said = scores > 0.4
@@ -66,7 +66,7 @@ def test_binary_scores_and_curves_are_those_of_scikit_learn(positive, digits):
     assert sum(one[1] for one in bins) == 120
 
 
-def test_scores_of_three_classes_are_those_of_scikit_learn():
+def test_multiclass_metrics_match_scikit_learn():
     answers = draw_answers(classes=3)
     true, probabilities = answers.labels, answers.probabilities[0]
     values, said = get_values(answers), probabilities.argmax(1)
@@ -77,12 +77,12 @@ def test_scores_of_three_classes_are_those_of_scikit_learn():
     assert values["brier"] == pytest.approx(metrics.brier_score_loss(true, probabilities))
 
 
-def test_a_class_that_is_never_predicted_leaves_the_mean_ppv_undefined():
+def test_macro_ppv_is_undefined_when_one_class_is_never_predicted():
     answers = draw_answers(classes=3)
     assert replace(answers, probabilities=answers.probabilities * (1, 1, 0)).score()["ppv"] is None
 
 
-def test_a_patient_gets_the_mean_probability_and_mixed_ones_are_left_out():
+def test_patient_pooling_averages_probabilities_and_drops_mixed_label_patients():
     answers = draw_answers()
     labels = answers.labels.copy()
     labels[0] = 1 - labels[0]
@@ -93,7 +93,7 @@ def test_a_patient_gets_the_mean_probability_and_mixed_ones_are_left_out():
     assert values["sensitivity"] == pytest.approx(metrics.recall_score(true, scores > 0.4))
 
 
-def test_an_image_counts_once_however_many_twins_answer_it():
+def test_metrics_count_image_once_when_several_twins_predict_it():
     one = draw_answers()
     eight = replace(
         one, probabilities=one.probabilities.repeat(8, 0), thresholds=one.thresholds.repeat(8, 0)
@@ -103,21 +103,21 @@ def test_an_image_counts_once_however_many_twins_answer_it():
         assert estimate.interval == pytest.approx(one.score()[key].interval, abs=2e-6)
 
 
-def test_unlike_models_give_the_mean_of_their_scores():
+def test_auroc_of_several_models_is_mean_of_per_model_aurocs():
     answers = draw_answers(models=3)
     areas = [metrics.roc_auc_score(answers.labels, one[:, 1]) for one in answers.probabilities]
     assert get_values(answers)["auroc"] == pytest.approx(np.mean(areas))
     assert metrics.auc(*answers.compute_roc(1)) == pytest.approx(np.mean(areas), abs=1e-5)
 
 
-def test_with_one_image_for_each_patient_a_share_has_wilsons_interval():
+def test_sensitivity_interval_equals_wilson_with_one_image_per_patient():
     answers = draw_answers(slices=1)
     (_, _), (missed, found) = answers.count_confusion().astype(int)
     wilson = binomtest(found, found + missed).proportion_ci(method="wilson")
     assert answers.score()["sensitivity"].interval[1:] == pytest.approx(tuple(wilson), abs=1e-6)
 
 
-def test_copies_of_an_image_do_not_narrow_an_interval_and_no_error_does_not_close_it():
+def test_confidence_interval_stays_wide_with_duplicate_images_or_perfect_scores():
     one = draw_answers(slices=1)
     copies = ScoredPredictions(
         one.probabilities.repeat(10, 1), one.labels.repeat(10), one.patients.repeat(10), 1,
@@ -135,7 +135,7 @@ def test_copies_of_an_image_do_not_narrow_an_interval_and_no_error_does_not_clos
     ("patients", "slices", "distance"), [(20, 8, 2.0), (20, 3, 3.0), (60, 1, 2.5)]
 )
 @pytest.mark.slow_after_first
-def test_intervals_over_patients_cover_the_true_value(patients, slices, distance):
+def test_patient_level_confidence_intervals_reach_nominal_coverage(patients, slices, distance):
     from scipy.stats import norm
 
     generator, hits = np.random.default_rng(0), np.zeros(3)
@@ -161,7 +161,7 @@ def test_intervals_over_patients_cover_the_true_value(patients, slices, distance
 
 
 @pytest.mark.parametrize("positive", [0, 1])
-def test_thresholds_are_those_of_the_roc_curve_of_scikit_learn(positive):
+def test_youden_and_target_sensitivity_thresholds_match_scikit_learn_roc(positive):
     answers = draw_answers(positive=positive)
     probabilities, true = answers.probabilities[0], answers.labels == positive
     scores = probabilities[:, positive]
@@ -177,7 +177,7 @@ def test_thresholds_are_those_of_the_roc_curve_of_scikit_learn(positive):
         assert said[~true].mean() == pytest.approx(false_rates[first])
 
 
-def test_few_validation_images_leave_the_threshold_at_one_half_unless_asked():
+def test_decision_threshold_defaults_to_half_with_few_validation_images():
     probabilities, labels = np.array([[0.9, 0.1], [0.7, 0.3]]), np.array([0, 1])
     assert ThresholdRule(1).choose(probabilities, labels).rule == "default"
     assert ThresholdRule(1, "youden").choose(probabilities, labels).value == pytest.approx(0.2)
@@ -201,5 +201,5 @@ def test_few_validation_images_leave_the_threshold_at_one_half_unless_asked():
         (("covid", "normal"), "normal", (1, False)),
     ],
 )
-def test_the_positive_class_is_the_named_one_or_the_finding(classes, named, expected):
+def test_positive_class_is_configured_or_inferred_from_class_names(classes, named, expected):
     assert find_positive_class(classes, named) == expected

@@ -43,18 +43,18 @@ def organs(request):
     return {name: np.hstack(points) for name, points in found.items()}
 
 
-def test_heart_is_on_the_left_and_half_as_wide_as_the_chest(organs):
+def test_synthetic_heart_is_left_sided_with_normal_cardiothoracic_ratio(organs):
     """Danzer, Am J Med Sci 1919; 157: 513: the normal cardiothoracic ratio is 0.39 to 0.50."""
     assert organs["heart"][0].mean() > 10
     assert 0.39 <= np.ptp(organs["heart"][0]) / np.ptp(organs["chest"][0]) <= 0.50
 
 
-def test_right_dome_is_a_little_higher_than_the_left(organs):
+def test_synthetic_right_diaphragm_dome_is_higher_than_left(organs):
     """Mishra et al., Eur J Biomed Pharm Sci, 72 radiographs: by 0.9 to 2.2 cm."""
     assert 9 <= organs["left"][2].min() - organs["liver"][2].min() <= 22
 
 
-def test_liver_crosses_the_midline_below_the_heart_and_spleen_is_behind_the_stomach(organs):
+def test_synthetic_liver_stomach_and_spleen_have_anatomical_positions(organs):
     """Gray's Anatomy, 42nd edition, chapters on liver and spleen."""
     liver, stomach, spleen = (organs[name] for name in ("liver", "stomach", "spleen"))
     assert liver[0].mean() < -30
@@ -65,7 +65,7 @@ def test_liver_crosses_the_midline_below_the_heart_and_spleen_is_behind_the_stom
     assert spleen[0].max() > organs["chest"][0].max() - 15  # it touches the ribs
 
 
-def test_a_volume_has_its_spleen_at_the_left_and_back():
+def test_synthetic_volume_mask_places_spleen_left_posterior():
     mask = (
         VolumeCase(1, "consolidation", 8, 32, AcquisitionSettings(slice_mm=1))
         .render()
@@ -77,7 +77,7 @@ def test_a_volume_has_its_spleen_at_the_left_and_back():
     assert columns.mean() > 20
 
 
-def test_organs_do_not_overlap():
+def test_synthetic_organs_do_not_overlap():
     for seed in range(12):
         build = draw_patient_build(seed)
         for u in (0.4, 0.55, 0.7, 0.8, 0.85, 0.89, 0.94, 0.99):
@@ -86,7 +86,7 @@ def test_organs_do_not_overlap():
                     assert np.maximum(one, two).min() > -0.5, (seed, u, name, other)
 
 
-def test_oesophagus_runs_right_of_the_aorta_and_then_in_front_of_it():
+def test_synthetic_oesophagus_runs_right_of_then_anterior_to_aorta():
     """Gray's Anatomy, 42nd edition, chapter on the mediastinum."""
     build = draw_patient_build(1)
     middle, low = (
@@ -99,7 +99,7 @@ def test_oesophagus_runs_right_of_the_aorta_and_then_in_front_of_it():
 
 
 @pytest.mark.parametrize(("sex", "published"), [("M", (34.1, 25.8)), ("F", (31.9, 23.1))])
-def test_aorta_has_the_diameters_of_the_framingham_study(sex, published):
+def test_synthetic_aorta_diameters_match_framingham_study(sex, published):
     """Rogers et al., Am J Cardiol 2013: mean of ascending and descending aorta on CT, in mm."""
     builds = [build for build in map(draw_patient_build, range(100)) if build.sex == sex]
     for tube, mm in zip((AORTIC_ROOT, DESCENDING_AORTA), published, strict=True):
@@ -107,7 +107,7 @@ def test_aorta_has_the_diameters_of_the_framingham_study(sex, published):
         assert np.mean(diameters) == pytest.approx(mm, abs=1.5)
 
 
-def test_liver_and_spleen_have_their_ct_numbers():
+def test_synthetic_liver_and_spleen_have_realistic_hu():
     """radclass.mudr.org, after Buzug and Prokop: liver 45 to 65 HU, spleen 35 to 55 HU."""
     patient = SyntheticPatient(3)
     hu, mask = patient.render_structures(0.97 * patient.build.lung_mm, 1)
@@ -117,7 +117,7 @@ def test_liver_and_spleen_have_their_ct_numbers():
 
 
 @pytest.mark.parametrize(("seed", "contrast"), [(1, True), (3, False)])
-def test_lung_vessels_hold_the_same_blood_as_the_heart(seed, contrast):
+def test_synthetic_lung_vessels_have_blood_hu_with_and_without_contrast(seed, contrast):
     patient = SyntheticPatient(seed, size=256)
     z = 0.45 * patient.build.lung_mm
     hu, lung, _ = patient.render_slice(z, 1)
@@ -127,7 +127,7 @@ def test_lung_vessels_hold_the_same_blood_as_the_heart(seed, contrast):
 
 
 @pytest.mark.parametrize("seed", [3, 4, 346])
-def test_bones_of_slim_patients_stay_under_the_skin(seed):
+def test_synthetic_bones_stay_inside_body_of_slim_patients(seed):
     patient = SyntheticPatient(seed, size=192, fov_mm=440)
     assert patient.build.fat_mm < 10
     for u in (0.08, 0.2, 0.4, 0.74):

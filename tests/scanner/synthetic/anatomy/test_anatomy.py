@@ -37,7 +37,7 @@ def with_ball(patient, diameter, place=(-65.0, 10.0)):
     return bearer
 
 
-def test_organs_have_their_densities(healthy):
+def test_synthetic_chest_organs_have_realistic_hu(healthy):
     build, z = healthy.build, middle(healthy, 0.36)
     hu, lung, _ = healthy.render_slice(z, 1.5)
     line = pixel_centres(healthy.size, healthy.fov_mm)
@@ -55,7 +55,7 @@ def test_organs_have_their_densities(healthy):
     assert lung.mean() > 0.1
 
 
-def test_a_slice_does_not_depend_on_what_was_asked_before():
+def test_synthetic_slice_is_independent_of_render_order():
     for pathology in ("nodule", "mixed"):
         first, second = SyntheticPatient(5, pathology), SyntheticPatient(5, pathology)
         z = first.choose_levels(1)[0]
@@ -65,7 +65,7 @@ def test_a_slice_does_not_depend_on_what_was_asked_before():
             assert np.array_equal(one, other)
 
 
-def test_neighbouring_slices_show_nearly_the_same_lung(healthy):
+def test_adjacent_synthetic_slices_are_highly_correlated(healthy):
     z = middle(healthy)
     (here, lung, _), (there, other, _), (far, *_) = (
         healthy.render_slice(z + step, 1) for step in (0, 1, 25)
@@ -75,7 +75,7 @@ def test_neighbouring_slices_show_nearly_the_same_lung(healthy):
     assert abs(np.corrcoef(here[both], far[both])[0, 1]) < 0.5
 
 
-def test_texture_is_continuous_and_the_same_in_every_direction():
+def test_synthetic_texture_is_continuous_between_nearby_planes():
     grain = Texture(GRAIN, 3)
     plane = grain.sample_plane(10.0, 400, 60.0)
     close = grain.sample_plane(10.3, 400, 60.0)
@@ -83,7 +83,7 @@ def test_texture_is_continuous_and_the_same_in_every_direction():
 
 
 @pytest.mark.parametrize("pathology", ["ggo", "consolidation", "mixed", "nodule"])
-def test_the_diseased_show_their_lesion_where_they_are_looked_at(pathology):
+def test_selected_slices_of_diseased_patients_show_lesion_inside_lung(pathology):
     for seed in range(2):
         patient = SyntheticPatient(seed, pathology)
         for z in patient.choose_levels(2):
@@ -93,7 +93,7 @@ def test_the_diseased_show_their_lesion_where_they_are_looked_at(pathology):
 
 
 @pytest.mark.parametrize("pathology", ["ggo", "nodule"])
-def test_most_patients_have_levels_without_disease(pathology):
+def test_most_diseased_synthetic_patients_have_lesion_free_slices(pathology):
     free = 0
     for seed in range(6):
         patient = SyntheticPatient(seed, pathology)
@@ -102,7 +102,7 @@ def test_most_patients_have_levels_without_disease(pathology):
     assert free >= 5
 
 
-def test_disease_changes_nothing_outside_the_lungs():
+def test_synthetic_disease_leaves_pixels_outside_lungs_unchanged():
     well, ill = SyntheticPatient(9), SyntheticPatient(9, "consolidation")
     z = ill.choose_levels(1)[0]
     (before, lung, _), (after, *_) = well.render_slice(z, 1), ill.render_slice(z, 1)
@@ -114,7 +114,7 @@ def test_disease_changes_nothing_outside_the_lungs():
     assert np.array_equal(before[inner], after[inner])
 
 
-def test_sections_of_a_ball_follow_its_chord(healthy):
+def test_spherical_nodule_cross_sections_have_expected_area(healthy):
     patient = with_ball(healthy, 24)
     ball = patient.lesions[0]
     for off in (0.0, 6.0, 10.0):
@@ -123,7 +123,7 @@ def test_sections_of_a_ball_follow_its_chord(healthy):
     assert not patient.render_slice(ball.centre[2] + 14, 1)[2].any()
 
 
-def test_thick_slices_wash_out_small_nodules(healthy):
+def test_thick_slices_reduce_contrast_of_small_nodules(healthy):
     small, none = with_ball(healthy, 6), with_ball(healthy, 6)
     none.lesions = ()
     z = small.lesions[0].centre[2]
@@ -139,7 +139,7 @@ def test_thick_slices_wash_out_small_nodules(healthy):
     assert thick < 0.8 * thin
 
 
-def test_the_same_body_is_seen_at_both_sizes():
+def test_synthetic_anatomy_is_consistent_across_resolutions():
     small, large = SyntheticPatient(6, "ggo", 128), SyntheticPatient(6, "ggo", 256)
     z = small.choose_levels(1)[0]
     coarse, fine = (
@@ -150,7 +150,7 @@ def test_the_same_body_is_seen_at_both_sizes():
     assert np.corrcoef(coarse.ravel(), fine.ravel())[0, 1] > 0.99
 
 
-def test_vessels_reach_the_outer_third_of_the_lung(healthy):
+def test_synthetic_vessels_reach_lung_periphery(healthy):
     build, z, n = healthy.build, middle(healthy), 256
     vessels = rasterize_beads(healthy.trees.vessels, z, 3.0, n, healthy.fov_mm / n)
     line = pixel_centres(n, healthy.fov_mm)
@@ -162,14 +162,14 @@ def test_vessels_reach_the_outer_third_of_the_lung(healthy):
     assert (vessels[outer] > 0.2).mean() > 0.005
 
 
-def test_patients_differ_and_are_the_same_again():
+def test_synthetic_patient_is_deterministic_per_seed():
     one, again, other = SyntheticPatient(21), SyntheticPatient(21), SyntheticPatient(22)
     assert one.build == again.build
     assert np.array_equal(one.trees.vessels.centre, again.trees.vessels.centre)
     assert one.build != other.build
 
 
-def test_the_healthy_are_cut_where_a_lesion_might_have_been():
+def test_selected_slice_positions_vary_between_healthy_patients():
     levels = [SyntheticPatient(seed).choose_levels(2) for seed in range(12)]
     assert all(len(pair) == 2 and pair[0] < pair[1] for pair in levels)
     assert np.std([pair[0] for pair in levels]) > 20

@@ -67,7 +67,7 @@ def shards(source):
 
 
 @pytest.mark.parametrize("task", TASK_CLASSES)
-def test_classes_are_balanced_and_a_patient_has_one(task):
+def test_synthetic_ct_has_balanced_classes_and_one_label_per_patient(task):
     catalogue = SyntheticCT(task=task, patients=41, slices=3).list_samples({}, 1)
     assert catalogue.synthetic
     assert catalogue.unit == "HU"
@@ -79,17 +79,17 @@ def test_classes_are_balanced_and_a_patient_has_one(task):
     assert max(counts.values()) - min(counts.values()) <= 1
 
 
-def test_the_seed_decides_who_is_ill():
+def test_synthetic_ct_labels_are_deterministic_per_seed():
     labels = [[s.label for s in SyntheticCT().list_samples({}, seed).samples] for seed in (1, 1, 2)]
     assert labels[0] == labels[1] != labels[2]
 
 
-def test_too_few_patients_for_the_classes_are_refused():
+def test_synthetic_ct_rejects_too_few_patients_for_class_count():
     with pytest.raises(DataError, match="E304"):
         SyntheticCT(task="lesion_type", patients=7).list_samples({}, 1)
 
 
-def test_patients_are_scanned_by_their_own_twin_and_test_patients_of_none_by_all_in_turn(shards):
+def test_synthetic_ct_uses_own_scanner_for_training_and_rotates_for_test_set(shards):
     assert {s.scanner for s in shards["ct-01"].train + shards["ct-01"].validation} == {
         "SIEMENS B70f"
     }
@@ -105,14 +105,14 @@ def test_patients_are_scanned_by_their_own_twin_and_test_patients_of_none_by_all
     )
 
 
-def test_a_test_patient_is_scanned_at_its_own_site_also_if_nobody_trains_there():
+def test_site_test_patients_are_assigned_scanner_of_their_site():
     samples = SyntheticCT(patients=4, slices=1).list_samples(SCANNERS, 7).samples
     shards = {"ct-02": Shard(samples[2:], (), samples[:2], own_test=samples[:2])}
     assigned = phantom_cache.assign_scanners(shards, SCANNERS)
     assert {scanner for _, scanner in assigned.values()} == {SCANNERS["ct-02"]}
 
 
-def test_files_are_read_as_hounsfield_units(source, shards):
+def test_synthetic_ct_files_are_read_as_hounsfield_units(source, shards):
     samples = shards["ct-01"].test
     cohort = source.read(samples)
     assert cohort.pixels.shape == (6, 128, 128)
@@ -126,7 +126,7 @@ def test_files_are_read_as_hounsfield_units(source, shards):
     assert images.max() == 1
 
 
-def test_slices_of_a_series_lie_in_the_patient_head_first(shards):
+def test_synthetic_ct_series_is_ordered_head_to_feet(shards):
     first, second = (
         pydicom.dcmread(s.file, stop_before_pixels=True) for s in shards["ct-01"].train
     )
@@ -134,7 +134,7 @@ def test_slices_of_a_series_lie_in_the_patient_head_first(shards):
     assert first.ImagePositionPatient[2] > second.ImagePositionPatient[2]
 
 
-def test_calibration_error_reaches_the_files(source, shards):
+def test_scanner_hu_offset_appears_in_synthetic_ct_files(source, shards):
     with_error, without = source.read(shards["ct-01"].train), source.read(shards["ct-02"].train)
     corner = (slice(None), slice(0, 8), slice(0, 8))
     assert np.median(with_error.pixels[corner]) - np.median(
@@ -142,7 +142,7 @@ def test_calibration_error_reaches_the_files(source, shards):
     ) == pytest.approx(40, abs=8)
 
 
-def test_what_is_in_the_cache_is_not_made_again(source, shards):
+def test_synthetic_ct_reuses_cached_series(source, shards):
     before = {s.file: pydicom.dcmread(s.file).PixelData for s in shards["ct-01"].test}
     calls = []
     assert prepared(source, progress=lambda done, of: calls.append((done, of))) == shards
@@ -155,7 +155,7 @@ def flip_last_byte(path):
     path.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
 
 
-def test_lost_and_torn_series_come_back_byte_for_byte_and_progress_is_told(
+def test_synthetic_ct_regenerates_missing_or_corrupt_cache_entries_identically(
     tmp_path, source, shards
 ):
     def read_files():
@@ -172,7 +172,7 @@ def test_lost_and_torn_series_come_back_byte_for_byte_and_progress_is_told(
     assert read_files() == kept
 
 
-def test_only_the_owner_can_read_the_cache(source, shards):
+def test_synthetic_ct_cache_has_owner_only_permissions(source, shards):
     root = Path(source.cache) / "synthetic"
     assert {stat.S_IMODE(path.stat().st_mode) for path in (root, *root.rglob("*"))} == {
         0o700,
@@ -180,7 +180,7 @@ def test_only_the_owner_can_read_the_cache(source, shards):
     }
 
 
-def test_a_full_disk_is_the_error_of_the_cache(tmp_path, monkeypatch):
+def test_synthetic_ct_cache_raises_data_error_on_full_disk(tmp_path, monkeypatch):
     def fail(*_, **__):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -190,7 +190,7 @@ def test_a_full_disk_is_the_error_of_the_cache(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_two_runs_at_once_make_one_good_cache(tmp_path):
+def test_synthetic_ct_cache_is_safe_for_concurrent_runs(tmp_path):
     code = (
         "import sys\nfrom tests.scanner.synthetic.sources.test_thorax import *\n"
         "source = SyntheticCT(patients=4, slices=1, cache=sys.argv[1])\n"
@@ -206,7 +206,7 @@ def test_two_runs_at_once_make_one_good_cache(tmp_path):
     assert len(list((tmp_path / "synthetic").iterdir())) == 4
 
 
-def test_the_general_dicom_source_reads_synthetic_ct_too(source, shards):
+def test_generic_dicom_source_reads_synthetic_ct_files(source, shards):
     general = Dicom(path=source.cache, label="kernel", size=128)
     catalogue = general.list_samples({}, 1)
     assert len(catalogue.samples) == 12
@@ -217,7 +217,7 @@ def test_the_general_dicom_source_reads_synthetic_ct_too(source, shards):
     assert np.array_equal(general.read([same]).pixels, source.read([own]).pixels)
 
 
-def test_the_anatomy_is_what_the_files_show_without_noise_and_calibration_error(source, shards):
+def test_load_anatomy_returns_noise_free_ground_truth_of_stored_images(source, shards):
     samples = shards["ct-01"].train
     true = source.load_anatomy(samples, SCANNERS["ct-01"].slice_mm)
     seen = source.read(samples)
@@ -237,7 +237,7 @@ def test_the_anatomy_is_what_the_files_show_without_noise_and_calibration_error(
     assert np.array_equal(source.load_anatomy(samples[1:], 1).hu, true.hu[1:])
 
 
-def test_another_slice_thickness_is_drawn_again_once_and_averages_more(source, shards):
+def test_anatomy_with_thicker_slices_is_smoother_and_cached(source, shards):
     samples = shards["ct-01"].validation
     thin, thick = (source.load_anatomy(samples, mm).hu for mm in (1, 5))
     again = source.load_anatomy(samples, 5).hu
@@ -249,14 +249,14 @@ def test_another_slice_thickness_is_drawn_again_once_and_averages_more(source, s
     )
 
 
-def test_the_anatomy_reaches_up_to_bone(source, shards):
+def test_stored_anatomy_spans_air_to_bone_in_eighth_hu_steps(source, shards):
     true = source.load_anatomy(shards["ct-02"].train, 3)
     assert true.hu.min() == -1000
     assert 200 < true.hu.max() < 3000
     assert np.unique(true.hu % 1).tolist() == [k / 8 for k in range(8)]
 
 
-def test_a_scanner_with_another_kernel_or_dose_shows_the_same_patient_otherwise(source, shards):
+def test_rescan_with_sharper_kernel_or_lower_dose_is_noisier(source, shards):
     shard, usual = shards["ct-02"], SCANNERS["ct-02"]
     cohorts = {"train": source.read(shard.train), "validation": source.read(())}
     archive = StudyArchive("ct-02", 7, shard, source, cohorts, usual, Arrivals(1, 1.0))
@@ -278,35 +278,35 @@ def test_a_scanner_with_another_kernel_or_dose_shows_the_same_patient_otherwise(
     assert faint > 1.3 * plain
 
 
-def test_anatomy_that_is_lost_during_the_run_says_so(tmp_path, source, shards):
+def test_load_anatomy_raises_when_cache_file_is_missing(tmp_path, source, shards):
     sample = replace(shards["ct-02"].train[0], file=str(tmp_path / "0001.dcm"))
     with pytest.raises(DataError, match="E330"):
         source.load_anatomy([sample], 3)
 
 
-def test_environment_and_home_name_the_cache(monkeypatch, tmp_path):
+def test_synthetic_ct_cache_location_follows_environment_variable(monkeypatch, tmp_path):
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "from-env"))
     source = SyntheticCT(patients=4, slices=1)
     assert prepared(source)["ct-02"].train[0].file.startswith(str(tmp_path / "from-env"))
 
 
-def test_a_cache_that_cannot_be_written_is_named(tmp_path):
+def test_synthetic_ct_raises_on_unwritable_cache(tmp_path):
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(DataError, match="E307"):
         prepared(SyntheticCT(patients=4, slices=1, cache=str(tmp_path / "file")))
 
 
-def test_reading_before_preparing_says_so():
+def test_synthetic_ct_read_before_prepare_raises():
     source = SyntheticCT(patients=4)
     with pytest.raises(DataError, match="E301"):
         source.read(source.list_samples({}, 1).samples[:1])
 
 
-def test_reading_nothing_gives_an_empty_cohort():
+def test_synthetic_ct_read_of_no_samples_returns_empty_dataset():
     assert len(SyntheticCT().read([])) == 0
 
 
-def test_a_damaged_file_is_refused_without_its_values(tmp_path):
+def test_synthetic_ct_rejects_truncated_file(tmp_path):
     source = SyntheticCT(patients=4, slices=1, cache=str(tmp_path))
     sample = prepared(source)["ct-02"].train[0]
     with open(sample.file, "r+b") as file:

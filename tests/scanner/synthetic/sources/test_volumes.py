@@ -43,7 +43,7 @@ def structure(cohort: VolumeCohort, name: str, row: int = 0) -> np.ndarray:
     return cohort.masks[row] == STRUCTURES.index(name) + 1
 
 
-def test_masks_lie_on_what_they_name(shards: dict[str, Shard]) -> None:
+def test_synthetic_volume_masks_match_organ_hu_and_position(shards: dict[str, Shard]) -> None:
     cohort = SMALL.read(shards["ct-01"].test)
     assert cohort.contoured.all()
     assert cohort.volumes[0].shape == cohort.masks[0].shape == (12, 32, 32)
@@ -57,7 +57,7 @@ def test_masks_lie_on_what_they_name(shards: dict[str, Shard]) -> None:
         assert columns.mean() < lungs[2].mean()  # from right to left
 
 
-def test_patients_of_different_size_have_the_same_spacing(
+def test_synthetic_volumes_share_voxel_spacing_across_patient_sizes(
     shards: dict[str, Shard],
 ) -> None:
     cohort = SMALL.read(shards["ct-02"].test)
@@ -67,7 +67,9 @@ def test_patients_of_different_size_have_the_same_spacing(
     assert len(set(lungs_ml)) == len(cohort)
 
 
-def test_what_a_twin_did_not_contour_is_nowhere_in_its_masks(shards: dict[str, Shard]) -> None:
+def test_partially_labelled_masks_contain_only_annotated_structures(
+    shards: dict[str, Shard],
+) -> None:
     by_twin = {name: SMALL.read(shard.train) for name, shard in shards.items()}
     for cohort in by_twin.values():
         assert (cohort.contoured.sum(1) == 3).all()
@@ -77,7 +79,7 @@ def test_what_a_twin_did_not_contour_is_nowhere_in_its_masks(shards: dict[str, S
     assert np.any([cohort.contoured[0] for cohort in by_twin.values()], axis=0).all()
 
 
-def test_contours_name_the_structures_of_some_twins_and_others_have_all(
+def test_contours_option_restricts_annotated_structures_of_listed_twins_only(
     synthetic_cache: Path,
 ) -> None:
     source = replace(SMALL, cache=str(synthetic_cache), contours={"ct-02": ("lungs", "liver")})
@@ -88,7 +90,7 @@ def test_contours_name_the_structures_of_some_twins_and_others_have_all(
     assert note.endswith("lesions 2 of 3, heart 2 of 3, spleen 2 of 3")
 
 
-def test_a_scanner_changes_the_image_not_the_patient() -> None:
+def test_scanner_hu_offset_changes_volume_but_not_mask() -> None:
     case = VolumeCase(seed=5, pathology="nodule", slices=8, size=32, scanner=AcquisitionSettings())
     hu, mask = case.render().arrays.values()
     shifted, same_mask = (
@@ -106,7 +108,7 @@ def test_a_scanner_changes_the_image_not_the_patient() -> None:
         (dict.fromkeys(SCANNERS, ("lungs", "heart")), "E304", "lesions"),
     ],
 )
-def test_contours_that_cannot_work_are_refused(
+def test_contours_option_rejects_unknown_twin_or_never_annotated_structure(
     contours: dict[str, Sequence[str]], code: str, problem: str
 ) -> None:
     with pytest.raises(DataError, match=problem) as refused:
@@ -114,7 +116,7 @@ def test_contours_that_cannot_work_are_refused(
     assert refused.value.code == code
 
 
-def test_volumes_that_are_not_there_are_refused(tmp_path: Path) -> None:
+def test_synthetic_volumes_read_raises_on_unprepared_or_corrupt_file(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="call prepare"):
         SMALL.read(SMALL.list_samples(SCANNERS, 1).samples[:1])
     (tmp_path / "cut.npz").write_bytes(b"PK")
