@@ -273,7 +273,7 @@ def test_generated_reference_docs_are_up_to_date(tmp_path: Path) -> None:
         assert text_of(page) == (tmp_path / Path(page).name).read_text("utf-8"), page
 
 
-def test_docs_stay_within_word_limit_and_omit_development_history() -> None:
+def test_docs_omit_development_history() -> None:
     written = {page: text_of(page) for page in PAGES if page not in GENERATED}
     for page, text in written.items():
         history = r"earlier (phantom|version of)|commit `?[0-9a-f]{7}|issue #?\d|\baim(ed|s)?\b"
@@ -321,7 +321,7 @@ def test_docs_contain_no_machine_specific_paths_or_hosts(page: str) -> None:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_example_plugin_is_short_and_included_in_docs(name: str) -> None:
+def test_example_plugin_is_included_in_docs(name: str) -> None:
     source, page = text_of(f"examples/{name}.py"), "docs/how-to/extend.md"
     shown = [block.text for block in blocks(page) if block.about == f"file=examples/{name}.py"]
     assert shown == [source] or (not shown and f"examples/{name}.py)" in text_of(page))

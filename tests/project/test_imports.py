@@ -52,7 +52,7 @@ def test_source_linter_forbids_policy_specific_branches_only_in_core(
     assert fault.startswith(f"{tmp_path / 'twin' / 'module.py'}:2:")
 
 
-def test_source_linter_detects_oversized_folder_and_missing_package_docstring(
+def test_source_linter_detects_missing_package_docstring(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "part").mkdir()
