@@ -205,7 +205,7 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
             if command and error.problem.startswith("no file") and not fix.startswith("did"):
                 fix = f"{fix}, or if it is a package: {command}"
         raise make_validation_error(error.code, error.problem, fix, at=(key,)) from None
-    return NetworkFile(file.path, file.source, file.is_of_model)
+    return NetworkFile(file.path, file.source)
 
 
 def _is_installed(package: str) -> bool:

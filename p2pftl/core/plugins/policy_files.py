@@ -6,7 +6,6 @@ a machine without the file can import the same content under the same name and u
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import hashlib
 import inspect
@@ -18,18 +17,17 @@ from abc import ABCMeta
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from importlib import import_module
 from importlib.abc import SourceLoader
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import Any, cast
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
-from p2pftl.core.plugins.moved_names import update_names
 from p2pftl.core.utils.optional import suggest_install
 
 CODE_FOLDER = "code"
@@ -46,17 +44,13 @@ class PolicyFile(SourceLoader):
     """Python file that a scenario names, and the loader of its module.
 
     Unpickling it also imports the module, so that objects of its classes can be unpickled next.
-
-    Attributes:
-        is_of_model: whether a model file names it; then it may use the names of version 0.2.0
     """
 
     path: str
     source: bytes
-    is_of_model: bool = field(default=False, compare=False)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _import_shipped_file, (self.path, self.source, self.is_of_model)
+        return _import_shipped_file, (self.path, self.source)
 
     @property
     def stem(self) -> str:
@@ -71,11 +65,6 @@ class PolicyFile(SourceLoader):
 
     def get_data(self, path: str) -> bytes:
         return self.source
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        if not self.is_of_model:
-            return super().get_code(fullname)
-        return self.source_to_code(update_names(ast.parse(self.source, self.path)), self.path)
 
     @property
     def module_name(self) -> str:
@@ -102,7 +91,7 @@ class NetworkFile(PolicyFile):
     """
 
     def __reduce__(self) -> tuple[object, ...]:
-        return NetworkFile, (self.path, self.source, self.is_of_model)
+        return NetworkFile, (self.path, self.source)
 
 
 @dataclass(frozen=True)
@@ -132,8 +121,8 @@ class OwnFunction:
         return cast("Callable[..., Any]", function)
 
 
-def _import_shipped_file(path: str, source: bytes, is_of_model: bool) -> PolicyFile:
-    file = PolicyFile(path, source, is_of_model)
+def _import_shipped_file(path: str, source: bytes) -> PolicyFile:
+    file = PolicyFile(path, source)
     import_policy_file(file)
     return file
 

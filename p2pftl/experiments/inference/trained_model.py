@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -217,7 +217,7 @@ def load_model(
             for file in find_code_files(card, folder):
                 digest = file.sha256[:12]
                 notices.info(f"this model runs code from {file.path} (SHA-256 {digest}...)")
-                provided.enter_context(provide_policy_file(replace(file, is_of_model=True)))
+                provided.enter_context(provide_policy_file(file))
             task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
         if error.code == codes.UNKNOWN_KEY and not network:  # nobody can correct a key of a card

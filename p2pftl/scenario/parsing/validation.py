@@ -331,7 +331,7 @@ class FunctionField:
             file, name = find_policy_file(value, get_base_folder(info) or Path())
         except P2pftlError as error:
             raise make_validation_error(error.code, error.problem, error.fix) from None
-        return OwnFunction(NetworkFile(file.path, file.source, file.is_of_model), name)
+        return OwnFunction(NetworkFile(file.path, file.source), name)
 
 
 @dataclass(frozen=True)
