@@ -14,7 +14,6 @@ from p2pftl.learning.standardisation import find_standardised_head
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import has_ledger, open_transaction
-from p2pftl.live.privacy.old_accounts import read_old_accounts
 from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
 from p2pftl.scenario.plan import Plan
 
@@ -59,7 +58,6 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
         release = plan_release(plan, name, fingerprint)
         training = TrainingPatients.of_shard(plan.catalogue, plan.shards[name])
         twin = TwinLedger(site, release, training, name)
-        twin.import_old_accounts(training)
         twins.append((twin, release, training))
     if not twins:
         return 0
@@ -93,8 +91,6 @@ def describe_budget(site: Site) -> str:
         parts.append(f"{format_count(len(private), 'patient')} spent up to {max(private):g}")
     if unprotected := len(spent) - len(private):
         parts.append(f"{format_count(unprotected, 'patient')} shared without differential privacy")
-    if any(read_old_accounts(site, twin) for twin in site.config.twins):
-        parts.append("the accounts of 0.2.0 count for all patients")
     return "; ".join(parts if parts[1:] else [*parts, "nothing spent"])
 
 

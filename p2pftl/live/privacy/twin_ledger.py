@@ -25,7 +25,6 @@ from p2pftl.learning.privacy.patient_groups import (
 )
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import Transaction, open_transaction
-from p2pftl.live.privacy.old_accounts import OLD_DELTA, read_old_accounts
 from p2pftl.live.privacy.patients import find_charges, recognise_patients, sign
 
 ROUNDING = 1 + 1e-9  # three times 0.1 is within a limit of 0.3
@@ -233,13 +232,6 @@ class TwinLedger(ReleaseLedger):
         where = str(self._site.folder / SITE_FILE)
         return UsageError(codes.SITE_LIMIT, problem, where=where, fix=fix)
 
-    def import_old_accounts(self, training: TrainingPatients) -> None:
-        """Charge the patients what the accounts of 0.2.0 hold, so that these may then be moved."""
-        if read_old_accounts(self._site, self._twin):
-            with open_transaction(self._site) as ledger:
-                self._recognise(ledger, training)
-                ledger.commit()
-
     def read_steps(self) -> int:
         """Return the steps of DP-SGD that the twin has spent, whatever its run folder holds."""
         with open_transaction(self._site) as ledger:
@@ -264,22 +256,13 @@ class TwinLedger(ReleaseLedger):
     # ------------------------------------------------------------------ statements
 
     def _recognise(self, ledger: Transaction, training: TrainingPatients) -> list[int]:
-        """Return the ledger's patient of each sample, charged with the accounts of 0.2.0."""
-        key = self._site.secret
-        patients = recognise_patients(ledger, key, training.keys, training.identities)
-        for entry, epsilon in read_old_accounts(self._site, self._twin).items():
-            name = f"0.2.0 {entry}"
-            sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, ?, ?)"
-            ledger.write(sql, [(name, epsilon, OLD_DELTA)])
-            _add_charges(ledger, name, patients)
-        return patients
+        """Return the ledger's patient of each sample."""
+        return recognise_patients(ledger, self._site.secret, training.keys, training.identities)
 
     def _find_ineligible(
         self, ledger: Transaction, training: TrainingPatients
     ) -> tuple[set[object], set[object]]:
         """Return the keys of the patients already released, and of others who lack the budget."""
-        if read_old_accounts(self._site, self._twin):
-            self._recognise(ledger, training)
         epsilons = dict(ledger.query("SELECT name, epsilon FROM releases"))
         deltas = dict(ledger.query("SELECT name, delta FROM releases"))
         charges = find_charges(ledger, self._site.secret, training.keys, training.identities)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import shutil
 from collections.abc import Callable, Iterable
@@ -190,18 +189,17 @@ def test_privacy_ledger_backup_inside_site_folder_is_rejected(
     assert read_error(lambda: release(site, "one", make_cohort([0]))).code == codes.INVALID_SITE
 
 
-@pytest.mark.parametrize(("folder", "left_at_b"), [("a", 2), ("moved since", 0)])
-def test_privacy_ledger_imports_spent_budget_from_legacy_format(
-    site: Site, folder: str, left_at_b: int
-) -> None:
-    name = hashlib.sha256(bytes(site.folder.resolve().with_name(folder))).hexdigest()[:16]
-    (file := site.folder / f"privacy/{name}.json").parent.mkdir()
-    file.write_text(json.dumps({"abcd a": 4.0, "never started": 0.0}))
-    open_ledger(site, "one").import_old_accounts(TrainingPatients.of_cohort(make_cohort(range(4))))
-    assert release(site, "one", make_cohort([8, 9]), twin="b") == left_at_b
-    file.unlink()
-    assert release(site, "one", make_cohort(range(5))) == 1
-    assert release(site, "two", make_cohort(range(4)), epsilon=4) == 4
+def test_site_with_legacy_privacy_accounts_is_refused(site: Site) -> None:
+    file = site.folder / "privacy/0123456789abcdef.json"
+    file.parent.mkdir()
+    file.write_text(json.dumps({"abcd a": 4.0}))
+    for action in (
+        lambda: release(site, "one", make_cohort([0])),
+        lambda: train(site, "one", make_cohort([0])),
+        lambda: describe_budget(site),
+    ):
+        assert read_error(action).code == codes.DAMAGED_PRIVACY_BUDGET
+    assert file.exists()
 
 
 def test_patient_anonymity_groups_persist_across_federations_twins_and_renames(site: Site) -> None:
