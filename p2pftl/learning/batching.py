@@ -20,17 +20,13 @@ def samples_seen(training_config: TrainingConfig, plan: TrainingPlan, n: int) ->
 
     Virtual compute time is proportional to it.
     """
-    total = 0
-    for phase in plan.phases:
-        if phase.epochs is not None or training_config.steps is None:
-            total += n * (training_config.epochs if phase.epochs is None else phase.epochs)
-        else:
-            sizes = [
-                rows.stop - rows.start for rows in split_into_batches(n, training_config.batch)
-            ]
-            passes, rest = divmod(training_config.steps, len(sizes))
-            total += passes * n + sum(sizes[:rest])
-    return total
+    if plan.phase.epochs is not None:
+        return n * plan.phase.epochs
+    if training_config.steps is None:
+        return n * training_config.epochs
+    sizes = [rows.stop - rows.start for rows in split_into_batches(n, training_config.batch)]
+    passes, rest = divmod(training_config.steps, len(sizes))
+    return passes * n + sum(sizes[:rest])
 
 
 def spread_shift(
@@ -46,10 +42,9 @@ def spread_shift(
         shift: see `CurrentData.shift`; elements behind those of `layout` are left out
     """
     steps = np.zeros(layout.size, np.float32)
-    for phase in plan.phases:
-        count = sum(1 for _ in iterate_batches(n, training_config, phase)) if n else 0
-        for start, stop in layout.ranges(phase.trained):
-            steps[start:stop] += count
+    count = sum(1 for _ in iterate_batches(n, training_config, plan.phase)) if n else 0
+    for start, stop in layout.ranges(plan.phase.trained):
+        steps[start:stop] = count
     return np.divide(shift[: layout.size], steps, out=steps, where=steps > 0)
 
 

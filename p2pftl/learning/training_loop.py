@@ -149,7 +149,7 @@ def train_network(
             fix="give every twin at least one patient",
         )
     network.load(start)
-    trained = frozenset(name for phase in plan.phases for name in phase.trained)
+    trained = frozenset(plan.phase.trained)
     trained &= network.parameters.keys() | network.statistics
     anchor = {
         name: tensor.detach().clone()
@@ -165,9 +165,7 @@ def train_network(
     torch_seed = derive_seed(seed, objective.random_purpose, twin, round)
     try:
         with use_own_random_state(network.device, torch_seed):
-            for phase in plan.phases:
-                last = training_config.reset_optimizer and phase is plan.phases[-1]
-                state = training.run_phase(phase, state, last=last)
+            state = training.run_phase(plan.phase, state)
     finally:  # the next model may be scored with this network, without dropout
         network.set_trainable(())
     vector = network.to_vector()
@@ -238,7 +236,7 @@ class BatchOrder:
 
 @dataclass
 class _Training:
-    """What all phases of local training have in common, and its running totals.
+    """The inputs and running totals of one round of local training.
 
     Attributes:
         key: seed, twin and round
@@ -266,13 +264,11 @@ class _Training:
     def steps(self) -> int:
         return self.order.steps
 
-    def run_phase(
-        self, phase: Phase, optimizer_state: FlatOptimizerState, *, last: bool
-    ) -> FlatOptimizerState:
+    def run_phase(self, phase: Phase, optimizer_state: FlatOptimizerState) -> FlatOptimizerState:
         """Run one phase.
 
         Returns:
-            The optimizer state after the phase; empty if `last`, when nobody needs it.
+            The optimizer state after the phase; empty if the optimizer is reset in each round.
         """
         network = self.network
         objective = self.objective
@@ -306,7 +302,7 @@ class _Training:
             optimizer.step(objective.max_gradient_norm)
             self.loss += value * len(rows)
             self.samples += len(rows)
-        return {} if last else optimizer.collect_state()
+        return {} if self.training_config.reset_optimizer else optimizer.collect_state()
 
     def check_finite(self, finite: bool) -> None:
         """Raise TrainingDiverged unless `finite`."""

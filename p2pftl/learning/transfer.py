@@ -42,12 +42,21 @@ class TrainingPlan:
     """Parameters that one twin trains and shares in one round.
 
     Attributes:
-        phases: parts of local training, in order
+        phase: the parameters that local training updates, and for how many epochs
         shared: names of the parameters that are sent afterwards
     """
 
-    phases: tuple[Phase, ...]
+    phase: Phase
     shared: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.phase, Phase):
+            raise ScenarioError(
+                codes.USER_CODE_FAILED,
+                "a TrainingPlan takes a single Phase",
+                where="transfer",
+                fix="write TrainingPlan(Phase(trained), shared)",
+            )
 
 
 class Transfer(Component, ABC):
@@ -70,7 +79,7 @@ class Transfer(Component, ABC):
         ...     fixed = False
         ...     def plan(self, round, layout):
         ...         names = layout.names_in_groups(max(0, layout.depth - 1 - round))
-        ...         return TrainingPlan((Phase(trained=names),), shared=names)
+        ...         return TrainingPlan(Phase(trained=names), shared=names)
         >>> layout = ParameterLayout(("body", "head"), ((4,), (2,)), ("weight",) * 2, groups=(0, 1))
         >>> [GradualUnfreezing().plan(round, layout).shared for round in (0, 1)]
         [('head',), ('body', 'head')]
@@ -115,7 +124,7 @@ class Full(Transfer):
     """Train and share all parameters (FedAvg, D-PSGD)."""
 
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        return TrainingPlan((Phase(layout.names),), layout.names)
+        return TrainingPlan(Phase(layout.names), layout.names)
 
 
 class PartialTransfer(Transfer):
@@ -148,7 +157,7 @@ class PartialTransfer(Transfer):
         chosen = {*self.select(layout), *head}
         trained = tuple(name for name in layout.names if name in chosen)
         shared = tuple(name for name in trained if self.shares_head or name not in head)
-        return TrainingPlan((Phase(trained),), shared)
+        return TrainingPlan(Phase(trained), shared)
 
 
 @dataclass(frozen=True)
@@ -234,7 +243,7 @@ class FedPer(Transfer):
             )
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=f"use at most {layout.depth - 1}")
         return TrainingPlan(
-            (Phase(layout.names),), layout.names_in_groups(0, layout.depth - 1 - self.layers)
+            Phase(layout.names), layout.names_in_groups(0, layout.depth - 1 - self.layers)
         )
 
 
@@ -249,7 +258,7 @@ class FedBN(Transfer):
         shared = tuple(
             name for name, kind in zip(layout.names, layout.kinds, strict=True) if kind == "weight"
         )
-        return TrainingPlan((Phase(layout.names),), shared)
+        return TrainingPlan(Phase(layout.names), shared)
 
 
 @dataclass(frozen=True)
@@ -265,7 +274,7 @@ class FedProx(Transfer):
     mu: Annotated[float, Ge(0), Le(1000)] = 0.01
 
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        return TrainingPlan((Phase(layout.names),), layout.names)
+        return TrainingPlan(Phase(layout.names), layout.names)
 
     def loss(
         self, task_loss: Tensor, params: Mapping[str, Tensor], start: Mapping[str, Tensor]

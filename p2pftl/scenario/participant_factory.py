@@ -140,9 +140,7 @@ class ParticipantFactory:
         transfer = extend_transfer(self.scenario.transfer, self.settings.knowledge)
         plans = [transfer.plan(r, self.layout) for r in range(self.settings.rounds)]
         return all(
-            {name for phase in plan.phases if phase.epochs != 0 for name in phase.trained}
-            <= {*plan.shared}
-            for plan in plans
+            plan.phase.epochs == 0 or set(plan.phase.trained) <= set(plan.shared) for plan in plans
         )
 
     def _build_cloud_task(self) -> Task:

@@ -135,7 +135,7 @@ def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
         [d.source for d in source.domains.values()] if isinstance(source, Domains) else [source]
     )
     kept = ["decoded images"] * any(isinstance(one, SiteSource | MedMnist) for one in sources)
-    trained = set(scenario.transfer.plan(0, layout).phases[0].trained)
+    trained = set(scenario.transfer.plan(0, layout).phase.trained)
     if trained <= {*layout.names_in_groups(layout.depth - 1)}:
         kept += ["features"] * bool(find_feature_folder(scenario.model, scenario.feature_cache))
     place = f"are kept in {get_cache_folder()} (patient data; see p2pftl cache)"

@@ -25,7 +25,7 @@ from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import Full, Head, Transfer
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import build_classifier, fit_model, score_model
-from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
+from tests.learning.unfreezing import BodyOnly, GradualUnfreezing
 from tests.runs import keep_fast
 
 prepare_torch()
@@ -114,7 +114,7 @@ def test_cached_features_equal_recomputed_features_at_every_depth(
 
 
 @pytest.mark.parametrize(
-    "policy", [Head(), GradualUnfreezing(every=1), HeadThenBody(head_epochs=2)], ids=str
+    "policy", [Head(), GradualUnfreezing(every=1), BodyOnly(epochs=2)], ids=str
 )
 @pytest.mark.parametrize(
     "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")

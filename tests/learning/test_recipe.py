@@ -101,7 +101,7 @@ def test_training_with_restored_optimizer_state_matches_plain_pytorch_loop(
     vector, state = network.to_vector(), None
     for round in range(4):
         trained = network.layout.names if round % 2 else ("3.weight", "3.bias")
-        plan = TrainingPlan((Phase(trained),), ())
+        plan = TrainingPlan(Phase(trained), ())
         objective = Regression(network)
         result = train_network(
             network, vector, objective, training_config, plan, Full(), KEY, state

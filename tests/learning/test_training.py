@@ -19,10 +19,10 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
-from p2pftl.learning.transfer import Full, TrainingPlan, Transfer
+from p2pftl.learning.transfer import Full, Phase, TrainingPlan, Transfer
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, score_model
-from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
+from tests.learning.unfreezing import BodyOnly, GradualUnfreezing
 
 prepare_torch()
 COHORT = blobs(20)
@@ -221,7 +221,7 @@ def test_epoch_uses_every_image_and_handles_single_leftover_image(
         replace(TRAINING_CONFIG, steps=7),
     ],
 )
-@pytest.mark.parametrize("policy", [Full(), HeadThenBody(head_epochs=2)], ids=str)
+@pytest.mark.parametrize("policy", [Full(), BodyOnly(epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
 def test_predicted_sample_count_matches_actual_training(
     model: FlatModule, start: Vector, training_config: TrainingConfig, policy: Transfer, n: int
@@ -245,7 +245,7 @@ def test_empty_training_plan_leaves_weights_unchanged(model: FlatModule, start: 
         start,
         COHORT,
         TRAINING_CONFIG,
-        TrainingPlan((), model.layout.names),
+        TrainingPlan(Phase((), epochs=0), model.layout.names),
         Full(),
         seed=1,
         twin="a",

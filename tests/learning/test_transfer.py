@@ -23,7 +23,7 @@ from p2pftl.learning.transfer import (
 )
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model
-from tests.learning.unfreezing import FrozenStatistics, GradualUnfreezing, HeadThenBody
+from tests.learning.unfreezing import BodyOnly, FrozenStatistics, GradualUnfreezing
 
 prepare_torch()
 COHORT = blobs(20)
@@ -33,7 +33,7 @@ POLICIES: tuple[Transfer, ...] = (
     GradualUnfreezing(every=2),
     FedPer(),
     FedPer(layers=2),
-    HeadThenBody(),
+    BodyOnly(),
     FedBN(),
     FrozenStatistics(),
     FedProx(mu=0.1),
@@ -87,7 +87,7 @@ def test_transfer_policy_shares_only_trained_parameters(
     seen: set[str] = set()
     for round in range(12):
         lesson = policy.plan(round, model.layout)
-        seen |= {name for phase in lesson.phases for name in phase.trained}
+        seen |= set(lesson.phase.trained)
         assert set(lesson.shared) <= seen
         if policy.fixed:
             assert lesson.shared == policy.plan(0, model.layout).shared
@@ -107,7 +107,7 @@ def test_head_only_transfer_shares_head_and_freezes_batch_norm_statistics(
 def test_fedper_keeps_last_layer_groups_local() -> None:
     assert FedPer().plan(0, PLAIN).shared == ("a", "b")
     assert FedPer(layers=2).plan(0, PLAIN).shared == ("a",)
-    assert FedPer(layers=2).plan(0, PLAIN).phases[0].trained == ("a", "b", "c")
+    assert FedPer(layers=2).plan(0, PLAIN).phase.trained == ("a", "b", "c")
     with pytest.raises(ScenarioError, match="at most 2"):
         FedPer(layers=3).plan(0, PLAIN)
 

@@ -18,19 +18,18 @@ class GradualUnfreezing(Transfer):
         head = layout.depth - 1
         first = head - min(head, round // self.every)
         trained = layout.names_in_groups(first)
-        return TrainingPlan((Phase(trained),), trained)
+        return TrainingPlan(Phase(trained), trained)
 
 
 @dataclass(frozen=True)
-class HeadThenBody(Transfer):
-    """Train in two phases: the private head, then the shared body."""
+class BodyOnly(Transfer):
+    """Train and share the body under a frozen head, for the policy's own number of epochs."""
 
-    head_epochs: int = 1
+    epochs: int = 1
 
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        head = layout.names_in_groups(layout.depth - 1)
         body = layout.names_in_groups(0, layout.depth - 2)
-        return TrainingPlan((Phase(head, self.head_epochs), Phase(body, 1)), body)
+        return TrainingPlan(Phase(body, self.epochs), body)
 
 
 @dataclass(frozen=True)
@@ -40,4 +39,4 @@ class FrozenStatistics(Transfer):
     def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
         kinds = zip(layout.names, layout.kinds, strict=True)
         trained = tuple(name for name, kind in kinds if kind != "statistic")
-        return TrainingPlan((Phase(trained),), trained)
+        return TrainingPlan(Phase(trained), trained)

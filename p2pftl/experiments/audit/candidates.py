@@ -65,8 +65,7 @@ class Candidates:
         objective = task.make_objective(
             task.cohorts["train"], training_config, (task.seed, task.name, 0)
         )
-        phases = task.training_plan(round).phases
-        frozen = count_frozen_groups(task.layout, (n for phase in phases for n in phase.trained))
+        frozen = count_frozen_groups(task.layout, task.training_plan(round).phase.trained)
         losses = np.zeros((len(objective), self.draws))
         with task.use_model(), torch.no_grad():
             network.load(vector)

@@ -214,7 +214,7 @@ def _select_saved_names(plan: Plan) -> frozenset[str]:
     names: set[str] = set()
     for round in range(plan.scenario.rounds):
         training_plan = plan.transfer.plan(round, plan.layout)
-        names.update(training_plan.shared, *(phase.trained for phase in training_plan.phases))
+        names.update(training_plan.shared, training_plan.phase.trained)
     return frozenset(names)
 
 

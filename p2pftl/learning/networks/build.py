@@ -237,7 +237,7 @@ class NetworkBuilder:
                 structure = find_structure()
             if transfer.is_standardised and standardise_head(module, structure.layout, inputs):
                 structure = find_structure()
-            (phase,) = transfer.plan(0, structure.layout).phases
+            phase = transfer.plan(0, structure.layout).phase
             return replace(structure, trained=phase.trained)
         return replace(structure, trained=structure.layout.names)
 

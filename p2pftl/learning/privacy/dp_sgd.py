@@ -121,13 +121,12 @@ class PrivateTraining:
         network = self.network
         keeps_state = not self.training_config.reset_optimizer
         network.load(start)
-        phases = [drop_statistics(phase, network) for phase in plan.phases]
-        anchor = {n: network.parameters[n].detach().clone() for p in phases for n in p.trained}
+        phase = drop_statistics(plan.phase, network)
+        anchor = {name: network.parameters[name].detach().clone() for name in phase.trained}
         state = optimizer_state if optimizer_state and keeps_state else {}
         try:
             with use_own_random_state(network.device, int(self.source.draw_integers(1)[0])):
-                for phase in phases:
-                    state = self._run_phase(phase, anchor, state)
+                state = self._run_phase(phase, anchor, state)
         finally:
             network.set_trainable(())
         vector = network.to_vector()

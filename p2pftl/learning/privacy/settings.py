@@ -157,7 +157,7 @@ def group_privacy_units(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRow
 
 def count_steps(images: int, training_config: TrainingConfig, plan: TrainingPlan) -> int:
     """Return the optimizer steps of one round on `images` images, the same as without privacy."""
-    return sum(1 for phase in plan.phases for _ in iterate_batches(images, training_config, phase))
+    return sum(1 for _ in iterate_batches(images, training_config, plan.phase))
 
 
 def report_leak(key: str, leak: str, fix: str) -> Conflict:

@@ -253,8 +253,7 @@ class NetworkLearner(Learner):
 
     def count_frozen(self, round: int) -> int:
         """Return the number of layer groups at the input whose output is worth caching."""
-        phases = self.training_plan(round).phases
-        trained = (name for phase in phases for name in phase.trained)
+        trained = self.training_plan(round).phase.trained
         return count_frozen_groups(self.layout, trained) if self.policy.repeats_inputs else 0
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:

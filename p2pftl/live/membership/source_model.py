@@ -46,7 +46,7 @@ def list_omitted_tensors(plan: Plan) -> list[str] | None:
     layout = strip_extra_layout(plan.layout)
     head = layout.names_in_groups(layout.depth - 1)
     rounds = [plan.transfer.plan(number, layout) for number in range(scenario.rounds)]
-    trained = {name for one in rounds for phase in one.phases for name in phase.trained} - {*head}
+    trained = {name for one in rounds for name in one.phase.trained} - {*head}
     ends_in_cloud = scenario.cloud and scenario.rounds % scenario.cloud.every == 0
     ends_in_mean = ends_in_cloud or (scenario.exchange and scenario.exchange.is_exact_mean)
     is_common = ends_in_mean and not scenario.fine_tune and trained <= {*rounds[-1].shared}

@@ -181,8 +181,8 @@ class LdaHead(ParameterExtension):
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         model = strip_extra_layout(layout)
         head = model.names_in_groups(model.depth - 1)
-        if all({*phase.trained} <= {*head} for phase in plan.phases):  # the features are frozen
-            return TrainingPlan((Phase(head, epochs=0),), layout.extra_names)
+        if set(plan.phase.trained) <= set(head):  # the features are frozen
+            return TrainingPlan(Phase(head, epochs=0), layout.extra_names)
         return replace(plan, shared=(*plan.shared, *layout.extra_names))
 
     def extend_task(

@@ -22,7 +22,7 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, score_model
-from tests.learning.unfreezing import HeadThenBody
+from tests.learning.unfreezing import BodyOnly
 
 prepare_torch()
 SIZE = 32
@@ -88,9 +88,7 @@ def refusal(chosen: CustomModelSpec) -> str:
     return str(caught.value)
 
 
-@pytest.mark.parametrize(
-    "policy", [Full(), Head(), HeadThenBody()], ids=lambda policy: type(policy)
-)
+@pytest.mark.parametrize("policy", [Full(), Head(), BodyOnly()], ids=lambda policy: type(policy))
 def test_custom_network_trains_like_equivalent_built_in_network(policy: Transfer) -> None:
     built_in, custom = build_model(ModelSpec(), 2, 1), build_model(spec("compact"), 2, 1)
     start = built_in.layout.unflatten(built_in.to_vector())

@@ -113,7 +113,7 @@ def test_dp_sgd_uses_poisson_sampling_of_patients(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("units", [PATIENTS, [(row,) for row in range(4)]])
 def test_per_patient_gradients_from_vmap_match_loop(units: Any) -> None:
-    (phase,) = FrozenStatistics().plan(0, LAYOUT).phases
+    phase = FrozenStatistics().plan(0, LAYOUT).phase
     objective, found = make_objective(MODEL, COHORT, ONE_STEP, KEY), []
     MODEL.load(START)
     MODEL.set_trainable(phase.trained)

@@ -68,7 +68,7 @@ def learn(
 ) -> Vector:
     """Steps of SGD on batches in order, in company."""
     model, cohort = pupil.model, pupil.cohort
-    phase = phase or Full().plan(0, model.layout).phases[0]
+    phase = phase or Full().plan(0, model.layout).phase
     model.load(company.start)
     model.set_trainable(phase.trained)
     company.begin_phase(phase)
@@ -230,7 +230,7 @@ def test_mutual_learning_leaves_frozen_layers_of_peer_model_unchanged(
         pupil,
         Mutual().build_loss(pupil, [tutor(other)]),
         steps=3,
-        phase=Head().plan(0, model.layout).phases[0],
+        phase=Head().plan(0, model.layout).phase,
     )
     assert kept[:start].tobytes() == other[:start].tobytes()
     assert (kept[start:stop] != other[start:stop]).any()
@@ -244,7 +244,7 @@ def test_single_image_batch_does_not_update_batch_norm_of_peer_model(
     company = Mutual().build_loss(pupil, [tutor(other)])
     pair[0].load(one)
     pair[0].freeze()
-    company.begin_phase(Full().plan(0, pair[0].layout).phases[0])
+    company.begin_phase(Full().plan(0, pair[0].layout).phase)
     x, y = torch.from_numpy(COHORT.images([3])), torch.from_numpy(COHORT.labels[[3]])
     logits = pair[0](x)
     company.loss(cross_entropy(logits, y), logits, Batch(x, y))

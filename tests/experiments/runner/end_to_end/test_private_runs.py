@@ -210,7 +210,7 @@ TASKS: dict[str, dict[str, Any]] = {
     "own task": {"task": "own_task:TissueShare", "data": SYNTHETIC},
     "own functions": {
         "data": SYNTHETIC,
-        "transfer": "unfreezing:HeadThenBody",
+        "transfer": "unfreezing:BodyOnly",
         "privacy": {"noise": 1, "unit": "image"},
         "training": {
             "loss": "own_functions:focal",

@@ -26,7 +26,7 @@ from p2pftl.learning.transfer import (
     Transfer,
 )
 from tests.learning.tasks.segmentation.spheres import STRUCTURES, make_spheres
-from tests.learning.unfreezing import GradualUnfreezing, HeadThenBody
+from tests.learning.unfreezing import BodyOnly, GradualUnfreezing
 
 FAST = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=2, reset_optimizer=False, flip=True)
 COHORTS = {"train": make_spheres(6), "validation": make_spheres(0), "test": make_spheres(3, seed=1)}
@@ -88,7 +88,7 @@ def test_optimizer_state_carries_over_to_the_next_round() -> None:
 
 
 @pytest.mark.parametrize(
-    "transfer", [Full(), Head(), FedPer(), HeadThenBody(), FedBN(), FedProx(), GradualUnfreezing()]
+    "transfer", [Full(), Head(), FedPer(), BodyOnly(), FedBN(), FedProx(), GradualUnfreezing()]
 )
 def test_segmentation_updates_only_parameters_selected_by_transfer_policy(
     transfer: Transfer,
@@ -96,7 +96,7 @@ def test_segmentation_updates_only_parameters_selected_by_transfer_policy(
     task = build(transfer)
     start, plan = task.initial_parameters(), transfer.plan(0, task.layout)
     fitted = task.train_locally(start, 0, CurrentData(), None).vector
-    trained = {name for phase in plan.phases for name in phase.trained}
+    trained = set(plan.phase.trained)
     changed = task.layout.unflatten(fitted != start)  # type: ignore[arg-type]
     assert {name for name, part in changed.items() if part.any()} <= trained
     assert any(part.any() for part in changed.values())
