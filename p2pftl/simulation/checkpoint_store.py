@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import errno
-import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -14,7 +13,7 @@ from typing import Any, cast
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent
-from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
 from p2pftl.learning.privacy.ledger import LEDGER_TYPES, LedgerContent
 from p2pftl.simulation.participant_state import SavedParticipant, SchedulerState
@@ -216,7 +215,7 @@ class CheckpointHistory:
         with translate_disk_errors("a checkpoint"):
             # Older checkpoints may go only once this one would survive a power failure.
             for folder in (checkpoint.folder, self.folder):
-                _sync_folder(folder)
+                sync_folder(folder)
         valid = [folder for folder in self._list_folders() if (folder / CONTENTS_FILE).exists()]
         self.keep_only([*valid[-2:], *keep])
 
@@ -309,13 +308,3 @@ def _read_file(file: Path, what: str) -> bytes:
         return file.read_bytes()
     except OSError as error:
         raise CheckpointError(codes.RUN_NOT_FOUND, f"no {what} (errno {error.errno})") from None
-
-
-def _sync_folder(folder: Path) -> None:
-    """Wait until the entries of a folder are on the disk, where the file system can do that."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        with suppress(OSError):
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
