@@ -61,8 +61,7 @@ def bisect_by_similarity(
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Divide n >= 2 members into two groups; the first holds member 0.
 
-    Agglomerative clustering: the two most similar groups are joined until two are left. Ties go to
-    the lowest numbers.
+    Agglomerative clustering: the two most similar groups are joined until two are left.
 
     Args:
         similarity: similarity of each pair, [n, n]
@@ -70,19 +69,11 @@ def bisect_by_similarity(
             exactly the two groups with the smallest largest similarity between them (Sattler 2020,
             eq. 26); "complete": as their least similar members, as in the authors' code
     """
-    remaining = similarity.copy()
-    removed = -np.inf
-    np.fill_diagonal(remaining, removed)
-    groups: dict[int, tuple[int, ...]] = {member: (member,) for member in range(len(remaining))}
-    combine = np.maximum if linkage == "single" else np.minimum
-    while len(groups) > 2:
-        a, b = sorted(divmod(int(remaining.argmax()), len(remaining)))
-        groups[a] += groups.pop(b)
-        joined = combine(remaining[a], remaining[b])
-        remaining[a] = joined
-        remaining[:, a] = joined
-        remaining[b] = removed
-        remaining[:, b] = removed
-        remaining[a, a] = removed
-    first, second = sorted(tuple(sorted(group)) for group in groups.values())
+    from scipy.cluster import hierarchy  # slow to import, and rarely needed
+
+    pairs = similarity[np.triu_indices(len(similarity), k=1)]
+    distances = pairs.max() - pairs  # SciPy requires distances that are not negative
+    root = hierarchy.to_tree(hierarchy.linkage(distances, linkage))
+    groups = (root.get_left().pre_order(), root.get_right().pre_order())
+    first, second = sorted(tuple(sorted(group)) for group in groups)
     return first, second
