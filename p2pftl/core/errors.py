@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Iterable
 
 
@@ -67,3 +68,11 @@ def suggest_name(found: str, allowed: Iterable[str]) -> str:
     options = sorted(set(allowed))
     matches = difflib.get_close_matches(found, options, n=1, cutoff=0.6)
     return f"did you mean {matches[0]}?" if matches else "allowed: " + ", ".join(options)
+
+
+def describe_os_error(error: OSError) -> str:
+    """Return the operating system's description of an error, such as "Permission denied".
+
+    Unlike `str(error)`, the result never contains a path, which could name a patient.
+    """
+    return os.strerror(error.errno) if error.errno else type(error).__name__

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.events import EVENT_TYPES, PrivacySpent
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
 from p2pftl.core.utils.state_codec import check_state_file, pack_state, unpack_state
@@ -295,7 +295,7 @@ def translate_disk_errors(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        reason = "the disk is full" if error.errno in DISK_FULL else f"errno {error.errno}"
+        reason = "the disk is full" if error.errno in DISK_FULL else describe_os_error(error)
         raise CheckpointError(
             codes.DISK_FULL,
             f"{what} cannot be written ({reason})",
@@ -307,4 +307,6 @@ def _read_file(file: Path, what: str) -> bytes:
     try:
         return file.read_bytes()
     except OSError as error:
-        raise CheckpointError(codes.RUN_NOT_FOUND, f"no {what} (errno {error.errno})") from None
+        raise CheckpointError(
+            codes.RUN_NOT_FOUND, f"no {what} ({describe_os_error(error)})"
+        ) from None

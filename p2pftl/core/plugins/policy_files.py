@@ -27,7 +27,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from p2pftl.core import codes
-from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.errors import ScenarioError, describe_os_error, suggest_name
 from p2pftl.core.utils.optional import suggest_install
 
 CODE_FOLDER = "code"
@@ -274,7 +274,7 @@ def _read_policy_file(stem: str, folder: Path) -> PolicyFile:
     except OSError as error:
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
-            f"{paths[0]} cannot be read (errno {error.errno})",
+            f"{paths[0]} cannot be read ({describe_os_error(error)})",
             fix="check its permissions",
         ) from None
 

@@ -19,7 +19,7 @@ from safetensors.numpy import load_file
 from scipy.stats import norm
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.errors import CheckpointError, UsageError, describe_os_error
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.rng import make_generator
@@ -111,7 +111,7 @@ def audit_run(
     try:
         write_atomically(run / AUDIT_FILE, json.dumps(document, indent=2) + "\n")
     except OSError as error:
-        problem = f"cannot be written (errno {error.errno})"
+        problem = f"cannot be written ({describe_os_error(error)})"
         raise CheckpointError(
             codes.OUTPUT_NOT_WRITABLE, problem, where=str(run / AUDIT_FILE)
         ) from None

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pftl.core import codes
-from p2pftl.core.errors import P2pftlError, UsageError, suggest_name
+from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error, suggest_name
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.log_file import LogFile
 from p2pftl.core.utils.resources import count_usable_cores
@@ -553,7 +553,7 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
     except OSError as error:
         raise UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            f"cannot be written (errno {error.errno})",
+            f"cannot be written ({describe_os_error(error)})",
             where=where,
             fix="choose another --out",
         ) from error

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import p2pftl
 from p2pftl.core import codes
-from p2pftl.core.errors import P2pftlError, UsageError
+from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
@@ -141,7 +141,7 @@ class RunProcessPool:
         except OSError as error:
             raise UsageError(
                 codes.PROCESS_DIED,
-                f"the process of a run did not start (errno {error.errno})",
+                f"the process of a run did not start ({describe_os_error(error)})",
                 where=str(cell.folder),
                 fix="lower --jobs",
             ) from error

@@ -17,7 +17,13 @@ from pathlib import Path
 from typing import Any, Literal
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, ScenarioError, UsageError, suggest_name
+from p2pftl.core.errors import (
+    CheckpointError,
+    ScenarioError,
+    UsageError,
+    describe_os_error,
+    suggest_name,
+)
 from p2pftl.core.plugins.policy_files import copy_policy_files
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.grid_points import (
@@ -166,7 +172,7 @@ class RunSpec:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written (errno {error.errno})",
+                f"cannot be written ({describe_os_error(error)})",
                 where=str(self.folder),
                 fix="choose another --out",
             ) from error

@@ -12,7 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError, suggest_name
+from p2pftl.core.errors import (
+    CheckpointError,
+    P2pftlError,
+    ScenarioError,
+    UsageError,
+    describe_os_error,
+    suggest_name,
+)
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.policy_files import (
     CODE_FOLDER,
@@ -313,7 +320,7 @@ def find_model_file(run: Path, twin: str, best: bool = False) -> Path:
 
 def make_write_error(path: Path, error: OSError) -> CheckpointError:
     """Return the error for a table, mask or exported model that cannot be written."""
-    problem = f"cannot be written (errno {error.errno})"
+    problem = f"cannot be written ({describe_os_error(error)})"
     return CheckpointError(
         codes.OUTPUT_NOT_WRITABLE, problem, where=str(path), fix="choose another place for it"
     )

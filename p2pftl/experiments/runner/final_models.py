@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
@@ -229,7 +229,7 @@ def _write_safetensors(
 
 def _make_disk_error(folder: Path, size: int, error: OSError) -> CheckpointError:
     """Return the error for models that need `size` bytes altogether and cannot be written."""
-    problem = f"the models cannot be written (errno {error.errno})"
+    problem = f"the models cannot be written ({describe_os_error(error)})"
     if error.errno in DISK_FULL:
         free = shutil.disk_usage(folder.parent).free
         problem = f"the models need {format_bytes(size)}, {format_bytes(free)} are free"

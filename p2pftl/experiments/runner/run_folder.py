@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, PolicyFile, copy_policy_files
 from p2pftl.core.utils.log_file import LOG_FILE, OLD_LOG_FILE, LogFile
 from p2pftl.reporting.report.figures.folder import remove_figures
@@ -195,7 +195,7 @@ class RunFolder:
     def _build_access_error(self, action: str, error: OSError) -> UsageError:
         return UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            f"cannot be {action} (errno {error.errno})",
+            f"cannot be {action} ({describe_os_error(error)})",
             where=str(self.path),
             fix="choose another --out",
         )

@@ -14,7 +14,13 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError, suggest_name
+from p2pftl.core.errors import (
+    P2pftlError,
+    ScenarioError,
+    UsageError,
+    describe_os_error,
+    suggest_name,
+)
 from p2pftl.core.events.facts import SourceFacts
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
@@ -203,7 +209,7 @@ class SourceStage:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written (errno {error.errno})",
+                f"cannot be written ({describe_os_error(error)})",
                 where=str(file),
                 fix="free some space",
             ) from error

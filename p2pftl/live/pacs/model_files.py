@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, describe_os_error
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, locate_error
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.learning.networks.model_file import (
@@ -85,7 +85,7 @@ def copy_model(file: Path, copy: Path) -> None:
                 _write_durably(copy.parent / CODE_FOLDER / f"{code.stem}.py", code.source)
         _write_durably(copy, file.read_bytes())
     except OSError as error:
-        problem = f"the model cannot be copied (errno {error.errno})"
+        problem = f"the model cannot be copied ({describe_os_error(error)})"
         raise CheckpointError(codes.DISK_FULL, problem, fix="free some space") from None
 
 

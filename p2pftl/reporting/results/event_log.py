@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 import msgpack
 
 from p2pftl.core import codes, events
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.events import Event
 
 EVENTS_FILE = "events.msgpack"
@@ -270,4 +270,4 @@ def _describe_os_error(error: OSError) -> str:
         21: "is a folder",
         22: "not a regular file",
         20: "not a folder",
-    }.get(error.errno or 0, f"errno {error.errno}")
+    }.get(error.errno or 0, describe_os_error(error))

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from p2pftl.core.errors import describe_os_error
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.scanner.monitor.alarm_channels import AlarmChannel
 from p2pftl.scanner.monitor.alarms import Alarm, find_alarms
@@ -146,7 +147,8 @@ class AlarmDispatcher:
             write_atomically(self._file, json.dumps(self._delivered), mode=0o600, durable=True)
         except OSError as failure:
             self._say(
-                f"{ALARMS_FILE} cannot be written (errno {failure.errno}); a restart repeats alarms"
+                f"{ALARMS_FILE} cannot be written ({describe_os_error(failure)});"
+                " a restart repeats alarms"
             )
 
     def _load_delivered(self) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.errors import CheckpointError, UsageError, describe_os_error
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.irradiation import SeriesSummary
 from p2pftl.scanner.readers.rdsr import DoseReport
@@ -237,7 +237,7 @@ class IngestStore:
             problem = f"{STORE_FILE} is damaged"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=where, fix=restart) from None
         except OSError as failure:
-            problem = f"the folder cannot be written (errno {failure.errno})"
+            problem = f"the folder cannot be written ({describe_os_error(failure)})"
             raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
         if stored_format and bytes(stored_format[0]) == STORE_FORMAT:
             return db

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.errors import DataError, UsageError, describe_os_error
 from p2pftl.core.utils.connections import WaitingConnections, is_loopback
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
@@ -369,7 +369,7 @@ def _make_server(entity: AE, host: str, port: int, **options: Any) -> GuardedSer
     except OSError as failure:
         problem = UsageError(
             codes.PORT_UNAVAILABLE,
-            f"cannot listen on this address and port (errno {failure.errno})",
+            f"cannot listen on this address and port ({describe_os_error(failure)})",
             where=f"{host}:{port}",
             fix="choose another port",
         )

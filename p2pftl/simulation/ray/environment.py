@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.simulation.reaper import start_reaper
 
 MAX_TEMPORARY_PATH = 24  # letters, so that Ray's sockets in a folder below it can be opened
@@ -68,7 +68,7 @@ def create_private_folder() -> Path:
     except OSError as error:
         raise UsageError(
             codes.INVALID_TEMP_FOLDER,
-            f"Ray has no temporary folder (errno {error.errno})",
+            f"Ray has no temporary folder ({describe_os_error(error)})",
             fix=f"set TMPDIR to a folder that can be written, with up to {MAX_TEMPORARY_PATH}"
             " letters in its path, all of them ASCII",
         ) from None

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.metrics import HEADLINE_SIZE
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.experiments.comparison.analysis.gap import describe_gap
@@ -50,7 +50,7 @@ def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Pa
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written (errno {error.errno})",
+                f"cannot be written ({describe_os_error(error)})",
                 where=str(out / name),
                 fix="free some space",
             ) from error

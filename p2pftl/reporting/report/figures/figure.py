@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.reporting.results.table import Table
 
@@ -139,7 +139,7 @@ class Figure:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written (errno {error.errno})",
+                f"cannot be written ({describe_os_error(error)})",
                 where=str(file),
                 fix="choose another folder",
             ) from error

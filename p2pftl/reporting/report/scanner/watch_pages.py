@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.reporting.report.figures.devices import build_states_figure, list_page_figures
 from p2pftl.reporting.report.figures.figure import Figure
@@ -109,7 +109,7 @@ def write_watch_pages(
             make_private_folder(folder)
             write_atomically(folder / name, text)
         except OSError as failure:  # such as a table that a spreadsheet holds open on a share
-            problems.append(f"{name} cannot be written (errno {failure.errno})")
+            problems.append(f"{name} cannot be written ({describe_os_error(failure)})")
     if problems:
         fix = "is the folder yours and the disk not full?"
         raise UsageError(codes.OUTPUT_NOT_WRITABLE, problems[0], where=folder.name, fix=fix)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.events import DeviceLogged, Event
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
@@ -77,7 +77,7 @@ class DeviceLogWriter:
     def _make_write_error(self, twin: str, error: OSError) -> CheckpointError:
         return CheckpointError(
             codes.DISK_FULL,
-            f"the device log cannot be written (errno {error.errno})",
+            f"the device log cannot be written ({describe_os_error(error)})",
             where=f"{twin}{DEVICE_LOG_SUFFIX}",
             fix="free some space",
         )
