@@ -5,11 +5,14 @@
 #       -v "$PWD":/node -v /data/ct:/data/ct:ro p2pftl run lung.federation
 #
 # Run `site init` in the same way, so that site.yaml has the container's paths.
+#
+# The extra `pacs` includes the JPEG decoder pylibjpeg-libjpeg, which is under GPL-3.0. Its terms
+# apply if you distribute the image.
 FROM python:3.11-slim
 
 COPY pyproject.toml constraints.txt README.md LICENSE /src/
 COPY p2pftl /src/p2pftl
-RUN pip install --no-cache-dir --constraint /src/constraints.txt '/src[compressed,volumes]' \
+RUN pip install --no-cache-dir --constraint /src/constraints.txt '/src[pacs,pretrained,volumes]' \
     && rm -r /src \
     && useradd --uid 1000 node
 
