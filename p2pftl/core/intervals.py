@@ -135,6 +135,18 @@ def estimate_proportion(hits: Floats, trials: Floats, patients: Integers) -> Est
     return Estimate(share, influence, int(np.count_nonzero(own_trials)), sizes)
 
 
+def compute_auroc(positives: Floats, negatives: Floats) -> float:
+    """Return the probability that a positive case scores above a negative one.
+
+    A tie counts one half. This is the area under the ROC curve.
+
+    Args:
+        positives: scores of the positive cases, [P] with P >= 1
+        negatives: scores of the negative cases, [N] with N >= 1
+    """
+    return float(_find_share_below(positives, negatives).mean())
+
+
 def estimate_auroc(
     scores: Floats, is_positive: Bools, patients: Integers, folds: Integers | None = None
 ) -> Estimate | None:

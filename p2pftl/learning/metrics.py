@@ -10,6 +10,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pftl.core.intervals import compute_auroc
 from p2pftl.core.metrics import ImageMetric, compute_metrics
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
@@ -202,7 +203,7 @@ def compute_classification_metrics(logits: Tensor, labels: Tensor) -> Score:
         precision=_round_to_float32(_safe_divide(correct, predicted).mean()),
         recall=_round_to_float32(recall.mean()),
         f1=_round_to_float32(_safe_divide(2 * correct, true + predicted).mean()),
-        auroc=_compute_auroc(logits, labels),
+        auroc=_compute_macro_auroc(logits, labels),
         loss=_round_to_float32(torch.nn.functional.cross_entropy(logits.double(), labels)),
         confusion=matrix.tolist(),
     )
@@ -213,7 +214,7 @@ def _safe_divide(counts: Tensor, totals: Tensor) -> Tensor:
     return (counts.float() / totals.clamp(min=1).float()).double()
 
 
-def _compute_auroc(logits: Tensor, labels: Tensor) -> float | None:
+def _compute_macro_auroc(logits: Tensor, labels: Tensor) -> float | None:
     classes: list[int] = torch.unique(labels).tolist()
     if len(classes) < 2 or not bool(torch.isfinite(logits).all()):
         return None
@@ -221,29 +222,12 @@ def _compute_auroc(logits: Tensor, labels: Tensor) -> float | None:
     probabilities = torch.softmax(logits.double(), 1)
     if logits.shape[1] == 2:
         classes = [1]
-    areas = [compute_binary_auroc(probabilities[:, c], labels == c) for c in classes]
-    return _round_to_float32(torch.stack(areas).mean())
-
-
-def compute_binary_auroc(scores: Tensor, positive: Tensor) -> Tensor:
-    """Compute the area under the ROC curve; tied scores are one point of the curve.
-
-    Gives the same bits as `torchmetrics.functional.classification.binary_auroc`, whose import
-    takes longer than a short run.
-
-    Args:
-        scores: [N], higher for positive
-        positive: [N] bool, with at least one of each
-    """
-    order = scores.argsort(descending=True)
-    ends = torch.cat([scores[order].diff().nonzero()[:, 0], torch.tensor([len(order) - 1])])
-    true_positives = positive[order].cumsum(0)[ends]
-    false_positives = ends + 1 - true_positives
-    rates = [
-        torch.cat([torch.zeros(1), counts / counts[-1]])
-        for counts in (true_positives, false_positives)
-    ]
-    return torch.trapezoid(*rates)
+    areas = []
+    for label in classes:
+        scores = probabilities[:, label].numpy()
+        is_positive = (labels == label).numpy()
+        areas.append(compute_auroc(scores[is_positive], scores[~is_positive]))
+    return _round_to_float32(torch.tensor(areas, dtype=torch.float64).mean())
 
 
 def _round_to_float32(number: Tensor) -> float | None:

@@ -8,9 +8,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pftl.core.intervals import compute_auroc
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.metrics import (
-    compute_binary_auroc,
     compute_classification_metrics,
     encode_predictions,
 )
@@ -120,7 +120,7 @@ def pairwise_area(given_logits: torch.Tensor, labels: torch.Tensor) -> float:
 
 
 @pytest.mark.parametrize("levels", [3, 10, 1000])
-def test_auroc_matches_torchmetrics_exactly(levels: int) -> None:
+def test_auroc_matches_torchmetrics(levels: int) -> None:
     from torchmetrics.functional.classification import binary_auroc
 
     rng = np.random.default_rng(levels)
@@ -128,7 +128,8 @@ def test_auroc_matches_torchmetrics_exactly(levels: int) -> None:
         scores = torch.from_numpy(rng.integers(0, levels + 1, 30) / levels)
         positive = torch.from_numpy(np.append(rng.random(28) < 0.3, [True, False]))
         expected = binary_auroc(scores, positive.long())
-        assert compute_binary_auroc(scores, positive).item() == expected.item()
+        found = compute_auroc(scores[positive].numpy(), scores[~positive].numpy())
+        assert found == pytest.approx(expected.item(), abs=2e-7)  # torchmetrics uses float32
 
 
 def test_evaluation_is_independent_of_batch_size_and_leaves_model_unchanged() -> None:

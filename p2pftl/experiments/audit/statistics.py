@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy.stats import beta, binom, mannwhitneyu
 
+from p2pftl.core.intervals import compute_auroc
 from p2pftl.core.utils.rng import make_generator
 
 Scores = npt.NDArray[np.float64]
@@ -66,13 +67,6 @@ def compute_likelihood_ratios(
     trust = max(0.0, 1 - 4 * variance / models / max(float(gaps.var()), 1e-12))
     gaps = np.maximum(gaps.mean() + trust * (gaps - gaps.mean()), MIN_GAP * variance**0.5)
     return np.asarray(gaps * (target - (mean_in + mean_out) / 2) / variance)
-
-
-def compute_auc(members: Scores, others: Scores) -> float:
-    """Return the probability that a member scores higher than another patient; a tie is half."""
-    ordered = np.sort(others)
-    below = np.searchsorted(ordered, members, "left") + np.searchsorted(ordered, members, "right")
-    return float(below.mean() / 2 / len(others))
 
 
 def compute_true_positive_rate(members: Scores, others: Scores) -> float:
@@ -138,11 +132,13 @@ def measure_attack(members: Scores, others: Scores, delta: float, risk: float) -
     """
     generator = make_generator(0, "audit", "bootstrap")
     resampled = [
-        compute_auc(generator.choice(members, len(members)), generator.choice(others, len(others)))
+        compute_auroc(
+            generator.choice(members, len(members)), generator.choice(others, len(others))
+        )
         for _ in range(RESAMPLES)
     ]
     figures: dict[str, Any] = {
-        "auc": round(compute_auc(members, others), 4),
+        "auc": round(compute_auroc(members, others), 4),
         "auc_interval": np.quantile(resampled, [0.025, 0.975]).round(4).tolist(),
         "tpr": round(compute_true_positive_rate(members, others), 4),
         "tpr_interval": np.round(bound_true_positive_rate(members, others), 4).tolist(),

@@ -12,6 +12,7 @@ from scipy.stats import norm
 from typer.testing import CliRunner, Result
 
 from p2pftl.cli.main import app
+from p2pftl.core.intervals import compute_auroc
 from p2pftl.experiments.audit import statistics
 from p2pftl.learning.privacy.dp_sgd import NoiseSource
 from tests.private_data import write_private_scenario
@@ -86,7 +87,7 @@ def test_audit_command_rejects_invalid_options_and_unauditable_runs(tmp_path: Pa
 
 def test_attack_auc_and_true_positive_rate_match_hand_computed_values() -> None:
     members, others = np.array([1.0, 150, 197.5, 300]), np.arange(200.0)
-    assert statistics.compute_auc(members, others) == (1.5 + 150.5 + 198 + 200) / 800
+    assert compute_auroc(members, others) == (1.5 + 150.5 + 198 + 200) / 800
     assert statistics.compute_true_positive_rate(members, others) == 0.5  # 198, 199 are above too
 
 
@@ -126,5 +127,5 @@ def test_likelihood_ratio_attack_corrects_for_per_patient_difficulty() -> None:
     ease, is_member = generator.normal(0, 10, 400), np.arange(400) < 200
     target, shadows = (ease + 3 * m + generator.normal(size=m.shape) for m in (is_member, inside))
     ratios = statistics.compute_likelihood_ratios(target, shadows, inside)
-    assert statistics.compute_auc(*np.split(target, 2)) < 0.7
-    assert statistics.compute_auc(*np.split(ratios, 2)) > 0.95
+    assert compute_auroc(*np.split(target, 2)) < 0.7
+    assert compute_auroc(*np.split(ratios, 2)) > 0.95

@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 import numpy.typing as npt
-from scipy.stats import rankdata
+
+from p2pftl.core.intervals import compute_auroc
 
 Scores = npt.NDArray[np.float64]
 Labels = npt.NDArray[np.bool_]
@@ -40,14 +41,6 @@ def compute_label_metrics(
     return scores
 
 
-def compute_auroc(scores: Scores, labels: Labels) -> float:
-    """Return the probability that a positive scores above a negative; a tie counts one half."""
-    positives = int(labels.sum())
-    negatives = int((~labels).sum())
-    ranks = float(rankdata(scores)[labels].sum())
-    return (ranks - positives * (positives + 1) / 2) / (positives * negatives)
-
-
 def compute_average_precision(scores: Scores, labels: Labels) -> float:
     """Return the precision at each threshold, weighted by the recall that is gained there."""
     order = np.argsort(-scores, kind="stable")
@@ -64,7 +57,7 @@ def compute_f1(scores: Scores, labels: Labels) -> float:
 
 
 METRICS: Mapping[str, Callable[[Scores, Labels], float]] = {
-    "auroc": compute_auroc,
+    "auroc": lambda scores, labels: compute_auroc(scores[labels], scores[~labels]),
     "average_precision": compute_average_precision,
     "f1": compute_f1,
 }
