@@ -4,9 +4,8 @@ round     wall time of a round of `run --live`, against the same round in the si
 large     the same with ResNet-18, whose messages have 45 MB
 nodes     12 nodes on this machine, one of them the relay of all others
 memory    peak memory of the gateways with a model of 400 MB; needs about 16 GB
-predict   duration and bytes of `measured.yaml` against the live run; needs root and iproute2
 
-python -m benchmarks.live round|large|nodes|memory|predict [--repeats 3] [--out FILE.json]
+python -m benchmarks.live round|large|nodes|memory [--repeats 3] [--out FILE.json]
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ import yaml
 
 from benchmarks.results import save
 from benchmarks.workload import Workload, scenario, write_noise
-from p2pftl.core.events import RoundDone, TrainingStarted, TwinDone
+from p2pftl.core.events import RoundDone
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
 P2PFTL = (sys.executable, "-m", "p2pftl")
@@ -182,69 +181,11 @@ def measure_memory(folder: Path, repeats: int) -> Iterator[Row]:
         }
 
 
-def measure_prediction(folder: Path, repeats: int) -> Iterator[Row]:
-    for repeat in range(repeats):
-        for outage in (0.0, 40.0):
-            (folder / f"{repeat}-{outage}").mkdir()
-            yield predict_run(folder / f"{repeat}-{outage}", outage)
-
-
-def predict_run(folder: Path, outage: float) -> Row:
-    """Run three sites with uplinks of 30, 4 and 1 Mbit/s; cut the second off for `outage` s."""
-    from tests.hosts.namespaces import Network
-
-    work = Workload("M1", 3, rounds=30, images=64)
-    rates = {"north": 30e6, "south": 4e6, "west": 1e6}
-    with Network() as network:
-        hosts = {name: network.add_host(name) for name in rates}
-        places = {name: f"--url=https://{host.address}" for name, host in hosts.items()}
-        command = federate(folder, work, places, pace={"use": "synchronous", "deadline": 12})
-        nodes = []
-        for name, host in hosts.items():
-            host.limit_uplink(rates[name])
-            log = folder / name / "log"
-            arguments = [*command, "--executor=local"]
-            nodes.append(host.start(arguments, log=log, cwd=folder / name))
-        while (
-            outage
-            and nodes[0].poll() is None
-            and "round 4/" not in (folder / "north/log").read_text()
-        ):
-            time.sleep(0.1)
-        if outage:
-            hosts["south"].cut()
-            time.sleep(outage)
-            hosts["south"].restore()
-        if any(node.wait(PATIENCE) not in (0, 3) for node in nodes):
-            raise RuntimeError("\n".join((folder / name / "log").read_text() for name in hosts))
-    call(folder / "north", "site", "status", "--scenario=measured.yaml")
-    call(folder / "north", "run", "measured.yaml", "--executor=local", "--out=simulated")
-    simulated = read_summary(folder / "north/simulated")
-    seconds = 0.0
-    size = 0
-    for number, name in enumerate(rates, 1):
-        run = find_run(folder, name)
-        twin = f"ct-{number:02}"
-        own = [event for _, event in read_events(run / EVENTS_FILE) if event.twin == twin]
-        first, last = (
-            next(e.t for e in own if isinstance(e, kind)) for kind in (TrainingStarted, TwinDone)
-        )
-        seconds = max(seconds, last - first)
-        size = size + read_summary(run)["twins"][twin]["bytes_sent"]
-    return {
-        "outage": outage,
-        "live_seconds": round(seconds, 1),
-        "duration_error": round(simulated["virtual_seconds"] / seconds - 1, 3),
-        "bytes_error": round(simulated["bytes_sent"] / size - 1, 4),
-    }
-
-
 BENCHMARKS: dict[str, Callable[[Path, int], Iterator[Row]]] = {
     "round": partial(measure_round, Workload("M1", 4, rounds=22)),
     "large": partial(measure_round, Workload("R18", 3, rounds=8, images=128)),
     "nodes": measure_nodes,
     "memory": measure_memory,
-    "predict": measure_prediction,
 }
 
 

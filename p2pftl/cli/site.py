@@ -188,12 +188,6 @@ def check(
 def status(
     folder: SiteFolder = DEFAULT_FOLDER,
     federation: Which = None,
-    scenario: Annotated[
-        Path | None,
-        option(
-            "--scenario", metavar="FILE", help="Write a scenario with the measured times and links."
-        ),
-    ] = None,
 ) -> int:
     """Show all sites as this one knows them."""
     from p2pftl.live.admission import find_run_folder
@@ -225,11 +219,6 @@ def status(
             print_text(line)
     if site.config.name not in {card.site for card in consent.load_members().listed.cards}:
         print_text(f"the organiser has removed {site.config.name} from this federation")
-    if scenario:
-        from p2pftl.live.measured import write_measured_scenario
-
-        write_measured_scenario(site, terms, view, scenario)
-        print_text(f"wrote {scenario}; next: p2pftl run {scenario}")
     return 0
 
 

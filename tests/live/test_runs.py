@@ -16,7 +16,6 @@ import yaml
 from p2pftl.core import codes, events
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.reporting.results.event_log import read_events
-from p2pftl.scenario.load import load_scenario
 from tests.data.ct_volume import make_volume, write_nifti
 from tests.live.nodes import (
     SCENARIO,
@@ -119,11 +118,10 @@ def test_single_site_dp_federation_runs_end_to_end_and_tracks_budget(tmp_path: P
     predicted = p2pftl(tmp_path, "predict", folder / "models/ct-02.safetensors", "north/ct1")
     assert predicted.exit_code == 0, predicted.output
     assert p2pftl(tmp_path, "run", "lung.federation", "--site=north/site").exit_code == 0
-    status = p2pftl(tmp_path, "site", "status", "--site=north/site", "--scenario=measured.yaml")
+    status = p2pftl(tmp_path, "site", "status", "--site=north/site")
     assert status.output.count("2/2") == 3
     spent = max(event.epsilon for event in log if isinstance(event, events.PrivacySpent))
     assert f"spent up to {spent:g}" in status.output
-    assert load_scenario(tmp_path / "measured.yaml").twins.keys() == {"ct-01", "ct-02", "ct-03"}
     write_pictures(tmp_path / "new", 4)
     for file in (tmp_path / "new").rglob("*.png"):
         file.rename(tmp_path / "north/ct1" / file.parent.name / f"new-{file.name}")

@@ -25,7 +25,7 @@ from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from tests.hub import require_hub_model
-from tests.live.nodes import find_free_port, p2pftl, read_error, read_fingerprint, write_pictures
+from tests.live.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
 from tests.live.pacs.pull.archives import FakeArchive, serve_dimse
 from tests.live.pacs.studies import make_series
 from tests.project.test_docs import blocks, commands
@@ -126,7 +126,6 @@ def test_three_hospital_tutorial_runs_without_differential_privacy(tmp_path: Pat
     reader.run("north", "federate *privacy=null")
     assert STAYS_AT_SITE not in run_federation(reader)
     assert "without differential privacy" in p2pftl(tmp_path / "south", "site", "status").output
-    reader.run("south", "site status --scenario")
 
 
 def test_three_hospital_tutorial_and_node_guide_run_with_differential_privacy(
@@ -141,8 +140,6 @@ def test_three_hospital_tutorial_and_node_guide_run_with_differential_privacy(
     assert STAYS_AT_SITE in run_federation(reader)
     assert "[Service]" in reader.run("south", "site service")
     assert reader.run("south", "site status").count("3/3") == 3
-    refusal = p2pftl(tmp_path / "south", *reader.find("south", "site status --scenario"))
-    assert "private statistics" in read_error(refusal)
     reader.run("north", "federate --update lung.federation --remove")
     (east := tmp_path / "east").mkdir()
     options = "--twin=ct-03=../west/data/ct", "--via=north"

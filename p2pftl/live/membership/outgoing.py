@@ -30,7 +30,7 @@ STATUS_VALUES = {
         "copies",
     ),
     "the time of computation": ("busy_seconds",),
-    "traffic": ("bytes_sent", "rates", "partners", "heard"),
+    "traffic": ("bytes_sent", "partners", "heard"),
     "counts of error codes": ("refused",),
     "the privacy spent": ("steps", "epsilon"),
     "a hash of the final model": ("model",),

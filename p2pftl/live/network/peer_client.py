@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -68,9 +68,6 @@ class PeerClient:
         )
         self._piece_bytes: dict[str, int] = defaultdict(lambda: FIRST_PIECE_BYTES)
         self._next_swaps: dict[str, float] = {}
-        # bytes and seconds by pair, and by whether all members were present
-        self._bytes: Counter[tuple[str, str, bool]] = Counter()
-        self._seconds: dict[tuple[str, str, bool], float] = defaultdict(float)
 
     @property
     def is_cut_off(self) -> bool:
@@ -109,14 +106,6 @@ class PeerClient:
         sender = self._senders.get(message.pair)
         if sender is None or sender.done():
             self._senders[message.pair] = self._tasks.create_task(self._send_all(message.pair))
-
-    def measure_rates(self, sender: str) -> dict[str, float]:
-        """Return the bytes per second of a twin's unbroken transfers, by receiver.
-
-        Partners share an uplink, so transfers while a site was absent count only if no others do.
-        """
-        keys = sorted(key for key, seconds in self._seconds.items() if key[1] == sender and seconds)
-        return {key[0]: float(round(self._bytes[key] / self._seconds[key])) for key in keys}
 
     async def swap_with_all(self) -> None:
         """Swap statuses once with every member that listens."""
@@ -217,7 +206,6 @@ class PeerClient:
         """Send a message in pieces, and resume it as long as each attempt gets further."""
         site = remote.card.site
         size = file.seek(0, 2)
-        started = time.monotonic()
         failed_at = None
         offset = 0
         # An empty piece asks how much of an earlier attempt has arrived.
@@ -243,13 +231,6 @@ class PeerClient:
                 self._piece_bytes[site] = max(FIRST_PIECE_BYTES, min(grown, MAX_PIECE_BYTES))
             asks = False
             offset = held
-        if failed_at is None:
-            key = (
-                *message.pair,
-                all(map(self.transport_state.board.is_present, self.transport_state.members.cards)),
-            )
-            self._bytes[key] += size
-            self._seconds[key] += time.monotonic() - started
 
     async def _collect_forever(self, remote: Remote) -> None:
         while True:

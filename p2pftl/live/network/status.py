@@ -49,7 +49,6 @@ class TwinStatus(StrictModel):
         train: number of training samples, 0 if it stays at its site
         busy_seconds: mean time per round for training and evaluation
         partners: whose updates it merged last
-        rates: bytes per second to each partner, measured during the rounds
         heard: number of rounds in which it accepted a message, by sender
         refused: number of refused messages, by error code
         steps: steps of DP-SGD spent
@@ -67,7 +66,6 @@ class TwinStatus(StrictModel):
     busy_seconds: Amount = 0.0
     bytes_sent: Count = 0
     partners: tuple[Name, ...] = ()
-    rates: dict[Name, Amount] = Field(default_factory=dict)
     heard: dict[Name, Count] = Field(default_factory=dict)
     refused: dict[Annotated[str, Field(pattern="^E[0-9]{3}$")], Count] = Field(default_factory=dict)
     steps: Count = 0

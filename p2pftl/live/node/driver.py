@@ -128,7 +128,6 @@ class Driver:
             goal=self._shown_goal,
             scanner=self._scanner,
             busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
-            rates=self.node.client.measure_rates(self.name),
         )
         # The other sites keep only the newest status, and a restored site depends on these.
         earlier = self._recall_earlier()
