@@ -123,12 +123,16 @@ def _check_feature(scenario: Scenario, key: str, feature: Component) -> Iterator
 
 
 def _check_unsupported(scenario: Scenario) -> Iterator[Conflict]:
+    task_name = get_policy_name(scenario.task)
+    if scenario.compute.precision == "bf16" and not scenario.task.supports_bf16:
+        yield Conflict("compute.precision", f"the task {task_name} does not support bfloat16")
     for setting, reason in scenario.task.unsupported.items():
         key, _, refused = setting.partition("=")
         value, default = _read_setting(scenario, key)
         if _format_value(value) == refused if refused else value != default:
             is_policy = refused and is_dataclass(value)
-            yield Conflict(key, reason, "use another policy" if is_policy else LEAVE_OUT)
+            problem = f"the task {task_name} does not support {setting}: {reason}"
+            yield Conflict(key, problem, "use another policy" if is_policy else LEAVE_OUT)
 
 
 def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
@@ -186,7 +190,6 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
     if knowledge is None:
         return
     name = get_policy_name(knowledge)
-    has_embeddings = "model.embedding" not in task.unsupported
     if not (knowledge.needs_common_classes or task.is_classifier):
         yield Conflict("knowledge", f"{name} is for classifiers, and the task is another one")
     elif not task.has_class_logits:
@@ -194,7 +197,7 @@ def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
         is_own = get_policy_file(type(task).__module__) is not None
         fix = "if they do, write has_class_logits: ClassVar = True in the task"
         yield Conflict("knowledge", problem, fix if is_own else LEAVE_OUT)
-    elif has_extra_parameters(knowledge) and not has_embeddings:
+    elif has_extra_parameters(knowledge) and not task.is_classifier:
         problem = f"{name} shares parameters of its own, which is for classifiers"
         yield Conflict("knowledge", problem, "use mutual or distil")
 

@@ -280,7 +280,7 @@ class Federation:
                 else wanted
             )
             and self._has_common_classes
-            and "save_predictions=true" not in self.scenario.task.unsupported
+            and (self.scenario.task.is_classifier or self.scenario.task.is_detector)
         )
 
     @property

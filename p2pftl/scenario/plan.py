@@ -152,7 +152,7 @@ class Plan(Federation):
         twins = {name: self._describe_twin(name) for name in self.topology.names}
         labels = {name: twin.get("labels", {}) for name, twin in twins.items()}
         has_common_classes = (
-            "training.loss=balanced" not in scenario.task.unsupported
+            scenario.task.is_classifier
             and not self.catalogue.classes_by_twin
             and not scenario.at_site  # it knows only its own
         )

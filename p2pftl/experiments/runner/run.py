@@ -423,9 +423,7 @@ def _start_executor(
     from p2pftl.simulation.ray.executor import RayExecutor
 
     scenario = federation.scenario
-    # a task that runs on the CPU reserves no GPU
-    on_cpu = "compute.device=cuda" in scenario.task.unsupported
-    device = "cpu" if on_cpu else scenario.compute.device
+    device = scenario.compute.device
     executor = previous.executor if previous else None
     if isinstance(executor, RayExecutor) and address is None and executor.device == device:
         executor.notice = view.show_status

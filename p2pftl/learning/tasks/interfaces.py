@@ -41,16 +41,15 @@ DataKind = Literal[
 """Images with a class; with other values; with a class, but with other classes at each twin; images
 with boxes; volumes with masks; with a class; with other values."""
 
-_FOR_CLASSIFIERS = "this is for classifiers, and the task is another one"
+_FOR_CLASSIFIERS = "this setting requires classification"
 UNSUPPORTED_SETTINGS: Mapping[str, str] = {
-    "model.backbone": "the built-in networks are classifiers, and the task is another one",
+    "model.backbone": "the built-in networks are classifiers",
     "model.embedding": _FOR_CLASSIFIERS,
     "model.windows": "this task chooses the channels of its input itself",
     "model.crop": "this task needs the whole image",
     "model.covariates": "this task has no head for the whole image",
     "evaluate.subgroups": _FOR_CLASSIFIERS,
     "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
-    "compute.precision=bf16": _FOR_CLASSIFIERS,
     "training.views": _FOR_CLASSIFIERS,
     "training.loss=balanced": _FOR_CLASSIFIERS,
     "training.own_prior": _FOR_CLASSIFIERS,
@@ -139,6 +138,7 @@ class TaskPolicy(Component, ABC):
         has_private_heads: whether each twin fits the last layer to its own classes, which are the
             first of its outputs
         checks_inputs: whether a saved model flags inputs that are unlike its training data
+        supports_bf16: whether the task can train with `compute.precision: bf16`
         output_names: what a saved network returns, in order; see `is_detector`
         has_own_weights: whether its field `weights` names the initial weights, instead of
             `model.weights`
@@ -171,6 +171,7 @@ class TaskPolicy(Component, ABC):
     answer_kind: ClassVar[AnswerKind | None] = None
     has_private_heads: ClassVar[bool] = False
     checks_inputs: ClassVar[bool] = False
+    supports_bf16: ClassVar[bool] = False
     output_names: ClassVar[tuple[str, ...]] = ("outputs",)
     has_own_weights: ClassVar[bool] = False
 

@@ -81,12 +81,10 @@ def inspect_network(
             where=f"model.use = {data.model.backbone}",
             fix="rename it",
         )
-    if "compute.precision=bf16" in task.unsupported:
+    if not task.supports_bf16:
         compute = replace(compute, precision="fp32")
     else:
         compute = replace(compute, precision=choose_precision(compute, data.model.backbone))
-    if "compute.device=cuda" in task.unsupported:
-        compute = replace(compute, device="cpu")
     normalisation = {} if network is None else describe_normalisation(network)
     has_constants = network is not None and bool(network.list_constants())
     layout = extend_layout(layout, data.model, knowledge)

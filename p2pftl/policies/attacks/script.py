@@ -17,9 +17,7 @@ from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
 
 def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Conflict]:
     """Yield what is wrong with the attacks of a scenario whose topology has `twins`."""
-    has_classes = "data.permuted_labels" not in scenario.task.unsupported and not isinstance(
-        scenario.data.source, Domains
-    )
+    has_classes = scenario.task.is_classifier and not isinstance(scenario.data.source, Domains)
     for index, scripted in enumerate(scenario.attacks):
         for place, name in enumerate(scripted.twins):
             path = ("attacks", index, "twins", place)

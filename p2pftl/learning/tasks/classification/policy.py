@@ -50,6 +50,7 @@ class Classification(NetworkTask):
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
     has_class_logits: ClassVar[bool] = True
     is_classifier: ClassVar[bool] = True
+    supports_bf16: ClassVar[bool] = True
     checks_inputs: ClassVar[bool] = True
     max_gradient_norm: ClassVar[float] = math.inf
     unsupported: ClassVar[Mapping[str, str]] = {}
