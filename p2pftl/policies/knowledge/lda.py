@@ -55,7 +55,7 @@ from p2pftl.learning.lda.projection import Floats, Projection, count_axes
 from p2pftl.learning.lda.statistics_checks import Checks
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
 from p2pftl.learning.privacy.settings import Privacy, report_leak
-from p2pftl.learning.tasks.classification.extended import ExtendedLearner
+from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import Phase, TrainingPlan
 from p2pftl.policies.codecs import Dense

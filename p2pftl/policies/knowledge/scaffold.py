@@ -29,7 +29,7 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     Teacher,
 )
-from p2pftl.learning.tasks.classification.extended import ExtendedLearner
+from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.transfer import (
     Phase,
