@@ -13,7 +13,6 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, suggest_name
-from p2pftl.core.plugins.policy_files import get_policy_file
 from p2pftl.core.plugins.registry import find_policy, get_policy_name, list_policies
 from p2pftl.core.plugins.requirements import LEAVE_OUT, Component, Conflict
 from p2pftl.core.utils.terminal_text import join_names
@@ -73,7 +72,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from find_window_conflicts(scenario)
     yield from _check_columns(scenario)
     yield from _check_metrics(scenario)
-    yield from _caused_by("task", _check_knowledge(scenario))
+    yield from _caused_by("task", _check_extension(scenario))
     for key in dict.fromkeys((*_LEADING_KEYS, *vars(scenario))):
         for feature in _list_features(getattr(scenario, key)):
             if isinstance(feature, Component):
@@ -184,22 +183,13 @@ def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:
         yield Conflict("metrics", f"the task already measures {name}", fix)
 
 
-def _check_knowledge(scenario: Scenario) -> Iterator[Conflict]:
-    knowledge = scenario.knowledge
-    task = scenario.task
-    if knowledge is None:
-        return
-    name = get_policy_name(knowledge)
-    if not (knowledge.needs_common_classes or task.is_classifier):
-        yield Conflict("knowledge", f"{name} is for classifiers, and the task is another one")
-    elif not task.has_class_logits:
-        problem = f"{name} compares which class twins predict, and they learn no common classes"
-        is_own = get_policy_file(type(task).__module__) is not None
-        fix = "if they do, write has_class_logits: ClassVar = True in the task"
-        yield Conflict("knowledge", problem, fix if is_own else LEAVE_OUT)
-    elif has_extra_parameters(knowledge) and not task.is_classifier:
-        problem = f"{name} shares parameters of its own, which is for classifiers"
-        yield Conflict("knowledge", problem, "use mutual or distil")
+def _check_extension(scenario: Scenario) -> Iterator[Conflict]:
+    """Check that the task can apply a knowledge policy that adds parameters."""
+    if has_extra_parameters(scenario.knowledge) and not scenario.task.applies_extensions:
+        name = get_policy_name(scenario.knowledge)
+        problem = f"{name} adds parameters to the model, which a custom build_task does not apply"
+        fix = "leave it out, or derive the task from NetworkTask and override build_learner instead"
+        yield Conflict("knowledge", problem, fix)
 
 
 def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:

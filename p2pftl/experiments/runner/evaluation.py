@@ -168,6 +168,7 @@ def choose_threshold(
     if rule is None:
         return None
     if detector := _find_detector(task):
+        vector = vector[: detector.layout.size]  # without a knowledge policy's parameters
         threshold: Threshold = detector.choose_threshold(rule, vector, data)
         return threshold
     return rule.choose(*_compute_probabilities(task, vector, "validation", data, round))
@@ -205,6 +206,7 @@ def _answer_test_images(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> TwinPredictions | DetectorPredictions:
     if rule and (detector := _find_detector(task)):
+        vector = vector[: detector.layout.size]  # without a knowledge policy's parameters
         test = detector.cohort("test", data)
         threshold = detector.choose_threshold(rule, vector, data)
         return DetectorPredictions(detector.detect(vector, test), test.without_pixels(), threshold)

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector
-from p2pftl.core.plugins.requirements import Component
+from p2pftl.core.plugins.registry import get_policy_name
+from p2pftl.core.plugins.requirements import LEAVE_OUT, Component, Requires
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.interfaces import Batch, Teacher
 from p2pftl.learning.transfer import Phase
@@ -43,6 +44,15 @@ class Student:
     training_config: TrainingConfig
     key: tuple[int, str, int]
     make_objective: Callable[[FlatModule], Objective]
+
+
+def require_task(
+    is_suitable: Callable[[Any], bool], because: str, fix: str = LEAVE_OUT
+) -> Requires:
+    """Return a requirement that refuses a knowledge policy unless the task is suitable."""
+    return Requires(
+        "knowledge", None, because, fix, unless=lambda scenario: is_suitable(scenario.task)
+    )
 
 
 class DistillationPolicy(Component, ABC):
@@ -82,6 +92,13 @@ class DistillationPolicy(Component, ABC):
     needs_common_classes: ClassVar[bool] = True
     disclosure: ClassVar[str] = ""
     min_patients: int | None = None
+
+    @property
+    def requires(self) -> tuple[Requires, ...]:
+        """Conditions on the scenario. By default, the task must output class logits."""
+        problem = f"{get_policy_name(self)} compares class logits, which this task does not output"
+        fix = "leave it out. A custom task with logits declares has_class_logits: ClassVar = True"
+        return (require_task(lambda task: task.has_class_logits, problem, fix),)
 
     def with_privacy(self, privacy: Privacy | None) -> DistillationPolicy:
         """Return the policy for an exchange that releases its statistics once, with `privacy`."""

@@ -176,6 +176,11 @@ class TaskPolicy(Component, ABC):
     has_own_weights: ClassVar[bool] = False
 
     @property
+    def applies_extensions(self) -> bool:
+        """Whether `build_task` applies a `ParameterExtension`, such as SCAFFOLD."""
+        return False
+
+    @property
     def needs_target_scale(self) -> bool:
         """Whether it uses `TwinSetup.target_scale`, which no live site can compute."""
         return False

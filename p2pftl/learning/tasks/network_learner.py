@@ -228,7 +228,9 @@ class NetworkLearner(Learner):
         key = self.seed, self.name, round
 
         def make_objective(network: FlatModule) -> NetworkObjective:
-            cache = self.cache if network is self.model else CachedFeatures(network, NO_CACHE)
+            if network is self.model:
+                return self.make_objective(cohort, training_config, key)
+            cache = CachedFeatures(network, NO_CACHE)
             return _choose_objective(cohort)(cache, self.policy, cohort, training_config, key)
 
         vector = self.measure_features(vector, round, data)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from p2pftl.core.intervals import Floats
 from p2pftl.core.metrics import ImageMetric
 from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.config import Compute
+from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
 from p2pftl.learning.tasks.estimates import PredictedCases, Scores
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
@@ -42,6 +44,11 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
     unsupported: ClassVar[Mapping[str, str]] = {
         key: reason for key, reason in UNSUPPORTED_SETTINGS.items() if key != "feature_cache.memory"
     }
+    supports_bf16: ClassVar[bool] = True
+
+    @property
+    def applies_extensions(self) -> bool:
+        return type(self).build_task is NetworkTask.build_task
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
         lists_answers = type(self).list_answers is not NetworkPolicy.list_answers
@@ -73,6 +80,18 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
         return self.build_flat_network(data, seed, Compute(device="cpu"))
 
     def build_task(self, setup: TwinSetup) -> Task:
+        """Build the learner, and extend it by the knowledge policy's parameters, if any."""
+        learner: Any = self.build_learner(setup)
+        if has_extra_parameters(setup.knowledge):
+            layout = extend_layout(learner.layout, setup.data.model, setup.knowledge)
+            extended = setup.knowledge.extend_task(learner, layout, setup)
+            start = setup.make_once("extended start", extended.initial_parameters)
+            learner = replace(extended, start=start)
+        task: Task = learner
+        return task
+
+    def build_learner(self, setup: TwinSetup) -> Task:
+        """Build the learner that trains and scores one twin's network."""
         from p2pftl.learning.tasks.network_learner import NetworkLearner, list_learner_fields
 
         return NetworkLearner(**list_learner_fields(self, setup))

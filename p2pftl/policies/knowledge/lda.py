@@ -20,6 +20,7 @@ from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
+from p2pftl.learning.distillation.interfaces import require_task
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
@@ -131,6 +132,10 @@ class LdaHead(ParameterExtension):
     @property
     def requires(self) -> tuple[Requires, ...]:
         return (
+            require_task(
+                lambda task: task.is_classifier,
+                "lda computes a mean embedding for each class, so it requires classification",
+            ),
             Requires(
                 "codec",
                 lambda codec: isinstance(codec, Dense),

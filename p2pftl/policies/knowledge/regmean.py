@@ -14,6 +14,7 @@ from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.distillation.interfaces import require_task
 from p2pftl.learning.interfaces import (
     CurrentData,
     FinishedModel,
@@ -62,6 +63,9 @@ class RegMean(ParameterExtension):
     @property
     def requires(self) -> tuple[Requires, ...]:
         return (
+            require_task(
+                lambda task: task.is_classifier, "regmean is implemented only for classifiers"
+            ),
             Requires(
                 "codec",
                 lambda codec: codec.exact,

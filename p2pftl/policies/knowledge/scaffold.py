@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -103,6 +103,11 @@ class Scaffold(ParameterExtension):
 @dataclass(frozen=True)
 class ScaffoldLearner(ExtendedLearner[Scaffold]):
     """The vector is [model | c_i | c]; the last part is c_i when it is sent, c after a merge."""
+
+    def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
+        """Return the task's metrics for the model, which the control variates do not affect."""
+        model, _ = self.split_vector(vector)
+        return self.base.score(model, split, data, round)
 
     def train_locally(
         self,

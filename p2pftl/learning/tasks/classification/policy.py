@@ -17,7 +17,6 @@ from annotated_types import Interval
 from p2pftl.core.metrics import ImageMetric, MetricSet
 from p2pftl.data.bags import KEY_SHARE, Floats, Pooling
 from p2pftl.learning.config import CLASSIFICATION_METRICS, Compute
-from p2pftl.learning.distillation.extension import extend_layout, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import (
     DataKind,
     DataShape,
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.data.cohort import Cohort
-    from p2pftl.learning.interfaces import Task
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
@@ -50,7 +48,6 @@ class Classification(NetworkTask):
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("labels", "volume_labels")
     has_class_logits: ClassVar[bool] = True
     is_classifier: ClassVar[bool] = True
-    supports_bf16: ClassVar[bool] = True
     checks_inputs: ClassVar[bool] = True
     max_gradient_norm: ClassVar[float] = math.inf
     unsupported: ClassVar[Mapping[str, str]] = {}
@@ -134,16 +131,6 @@ class Classification(NetworkTask):
             classes=len(setup.data.classes),
             own_test_rows=setup.own_test_rows,
         )
-
-    def build_task(self, setup: TwinSetup) -> Task:
-        task = self.build_learner(setup)
-        if not has_extra_parameters(setup.knowledge):
-            return task
-        layout = extend_layout(task.layout, setup.data.model, setup.knowledge)
-        extended = setup.knowledge.extend_task(task, layout, setup)
-        start = setup.make_once("extended start", extended.initial_parameters)
-        shared: Task = replace(extended, start=start)
-        return shared
 
 
 def choose_classes(

@@ -93,6 +93,7 @@ class Detection(NetworkTask):
     output_names: ClassVar[tuple[str, ...]] = ("boxes",)
     initial_settings: ClassVar[tuple[str, ...] | None] = ("channels", "hidden")
     answer_kind: ClassVar[AnswerKind | None] = "boxes"
+    supports_bf16: ClassVar[bool] = False
     repeats_inputs: ClassVar[bool] = False
     max_gradient_norm: ClassVar[float] = 5.0
     unsupported: ClassVar[Mapping[str, str]] = {
@@ -218,7 +219,7 @@ class Detection(NetworkTask):
         last = source.names_in_groups(source.depth - 1)
         return [name for name in source.names if name not in last]
 
-    def build_task(self, setup: TwinSetup) -> Task:
+    def build_learner(self, setup: TwinSetup) -> Task:
         from p2pftl.learning.tasks.detection.learner import DetectionLearner
         from p2pftl.learning.tasks.network_learner import list_learner_fields
 

@@ -90,9 +90,9 @@ class Regression(TargetTask):
             "deviation": self.deviation or deviation,
         }
 
-    def build_task(self, setup: TwinSetup) -> Task:
+    def build_learner(self, setup: TwinSetup) -> Task:
         chosen = replace(self, **self.describe_outputs(setup.target_scale))
-        return super(Regression, chosen).build_task(setup)
+        return super(Regression, chosen).build_learner(setup)
 
     def get_targets(self, cohort: Cohort, rows: RowIndices) -> Tensor:
         """Return the values of some images as the network learns them."""

@@ -1,0 +1,75 @@
+"""SCAFFOLD, FedProx and bfloat16 combine with other tasks and transfer policies."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load
+
+from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
+from p2pftl.scenario.load import load_scenario
+from tests.experiments.runner.end_to_end.test_gpu import BASE, CASES, SGD, predict, write_new_image
+from tests.runs import Ran, here, write_scenario
+
+CUSTOM_TASK = """
+from dataclasses import dataclass
+from p2pftl.learning.tasks.classification.policy import Classification
+
+@dataclass(frozen=True)
+class Custom(Classification):
+    def build_task(self, setup):
+        return self.build_learner(setup)
+"""
+
+
+def train(folder: Path, task: str, **changes: Any) -> Ran:
+    settings = CASES[task] | {"training": SGD} | changes
+    folder.mkdir()
+    result = here(write_scenario(folder, BASE, **settings), "-q", out=folder / "run")
+    assert result.code == 0, result.out + result.err
+    return result
+
+
+def read_weights(result: Ran) -> np.ndarray:
+    tensors = load((result.folder / "models/ct-01.safetensors").read_bytes())
+    return np.concatenate([tensors[name].ravel() for name in sorted(tensors)])
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("task", ["regression", "multilabel", "segmentation", "detection"])
+def test_scaffold_equals_fedavg_in_first_round_only(tmp_path: Path, task: str) -> None:
+    for rounds in (1, 2):
+        fedavg = train(tmp_path / f"fedavg-{rounds}", task, method="fedavg", rounds=rounds)
+        scaffold = train(tmp_path / f"scaffold-{rounds}", task, method="scaffold", rounds=rounds)
+        assert np.array_equal(read_weights(scaffold), read_weights(fedavg)) == (rounds == 1)
+    assert predict(scaffold, write_new_image(tmp_path, CASES[task]["data"]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", ["regression", "multilabel", "segmentation"])
+def test_bf16_training_is_close_to_fp32(tmp_path: Path, task: str) -> None:
+    fp32 = train(tmp_path / "fp32", task, rounds=1)
+    bf16 = train(tmp_path / "bf16", task, rounds=1, compute={"precision": "bf16"})
+    assert 0 < np.abs(read_weights(bf16) - read_weights(fp32)).max() < 0.05
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        (CASES["regression"] | {"knowledge": "mutual"}, "logits"),
+        (CASES["regression"] | {"knowledge": "lda"}, "each class"),
+        (CASES["detection"] | {"compute": {"precision": "bf16"}}, "bfloat16"),
+        ({"task": "custom:Custom", "method": "scaffold"}, "build_task"),
+    ],
+)
+def test_unsupported_task_combination_is_refused_with_its_reason(
+    tmp_path: Path, settings: dict[str, Any], reason: str
+) -> None:
+    (tmp_path / "custom.py").write_text(CUSTOM_TASK)
+    with pytest.raises(ScenarioError, match=reason) as caught:
+        load_scenario(write_scenario(tmp_path, BASE, **settings))
+    assert caught.value.code == codes.CONFLICTING_SETTINGS
