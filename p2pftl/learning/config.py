@@ -329,6 +329,8 @@ class TrainingConfig(Component):
             trained parameters; null: the task's own limit, if it has one
         drift_correction: share of the gap between a twin's trained and merged model that its later
             steps make up for, such as 0.5; it sends nothing. 0: no correction
+        proximal: the weight mu of the FedProx term, which keeps the trained parameters near their
+            values at the start of the round. 0 turns the term off
         rounds: number of rounds of the run; not a key of the file
     """
 
@@ -355,6 +357,7 @@ class TrainingConfig(Component):
     warmup: Annotated[int, Ge(0)] = 0
     max_gradient_norm: Annotated[float, Gt(0)] | None = None
     drift_correction: Annotated[float, Interval(ge=0, le=1)] = 0.0
+    proximal: Annotated[float, Interval(ge=0, le=1000)] = 0.0
     rounds: int = field(default=0, metadata={"key": False})
 
     def __post_init__(self) -> None:

@@ -180,6 +180,16 @@ def train_network(
     )
 
 
+def add_proximal_term(
+    loss: Tensor, parameters: Mapping[str, Tensor], start: Mapping[str, Tensor], mu: float
+) -> Tensor:
+    """Add the FedProx term mu/2 ||parameters - start||^2 to a loss (Li et al. 2020, eq. 2)."""
+    if mu == 0:
+        return loss
+    distance = sum((tensor - start[name]).square().sum() for name, tensor in parameters.items())
+    return loss + mu / 2 * distance
+
+
 def count_frozen_groups(layout: ParameterLayout, trained: Iterable[str]) -> int:
     """Return how many layer groups at the input have no parameter in `trained`."""
     names = frozenset(trained)
@@ -296,6 +306,7 @@ class _Training:
             gradient.zero_()
             if task_loss.requires_grad:
                 loss = self.transfer.loss(task_loss, parameters, start)
+                loss = add_proximal_term(loss, parameters, start, self.training_config.proximal)
                 if self.distillation:
                     loss = self.distillation.loss(loss, get_answer(outputs), batch)
                 loss.backward()  # type: ignore[no-untyped-call]

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, ClassVar, final
 
-from annotated_types import Ge, Le
+from annotated_types import Ge
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
@@ -259,30 +259,6 @@ class FedBN(Transfer):
             name for name, kind in zip(layout.names, layout.kinds, strict=True) if kind == "weight"
         )
         return TrainingPlan(Phase(layout.names), shared)
-
-
-@dataclass(frozen=True)
-class FedProx(Transfer):
-    """Train and share all parameters, with mu/2 ||y - x||^2 added to the loss.
-
-    x is the model at the start of local training (Li et al. 2020, eq. 2).
-
-    Attributes:
-        mu: weight of the added term; with 0 the result equals that of `full` bit for bit
-    """
-
-    mu: Annotated[float, Ge(0), Le(1000)] = 0.01
-
-    def plan(self, round: int, layout: ParameterLayout) -> TrainingPlan:
-        return TrainingPlan(Phase(layout.names), layout.names)
-
-    def loss(
-        self, task_loss: Tensor, params: Mapping[str, Tensor], start: Mapping[str, Tensor]
-    ) -> Tensor:
-        if self.mu == 0:
-            return task_loss
-        distance = sum((tensor - start[name]).square().sum() for name, tensor in params.items())
-        return task_loss + self.mu / 2 * distance
 
 
 def _check_has_body(layout: ParameterLayout) -> None:

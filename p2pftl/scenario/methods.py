@@ -19,6 +19,7 @@ POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "exchange", "aggreg
 DEFINING_KEYS = (*POLICY_KEYS, "pooled")
 """Keys by which `identify_method` tells methods apart."""
 
+_FEDPROX_MU = 0.01
 _GOSSIP_ONLY_KEYS = ("exchange", "aggregator")
 _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
 _OPTIONAL_TRAINING_KEYS = ("steps", "loss", "own_prior", "drift_correction")
@@ -80,7 +81,9 @@ METHODS = {
     ),
     "hybrid": _gossip("gossip plus a FedAvg server", cloud="fedavg"),
     "fedavg": _no_gossip("federated averaging on a server (McMahan 2017)", "fedavg"),
-    "fedprox": _no_gossip("FedAvg with a proximal term (Li 2020)", "fedavg", transfer="fedprox"),
+    "fedprox": _no_gossip(
+        "FedAvg with a proximal term (Li 2020)", "fedavg", training={"proximal": _FEDPROX_MU}
+    ),
     "scaffold": _no_gossip(
         "FedAvg with control variates (Karimireddy 2020)",
         "fedavg",
@@ -131,6 +134,7 @@ def expand_method(document: Document) -> Document:
     Raises:
         ScenarioError: E126 if there is no such method
     """
+    document = _translate_fedprox_transfer(document)
     name = document.value.get("method")
     if name is None:
         return document
@@ -144,6 +148,28 @@ def expand_method(document: Document) -> Document:
             for entry in entries.keys() - given.keys():
                 document = _set_preset(document, (key, entry), entries[entry], place)
     return document
+
+
+def _translate_fedprox_transfer(document: Document) -> Document:
+    """Rewrite `transfer: {use: fedprox, mu: X}`, the spelling of 0.3.0, as `training.proximal`.
+
+    Raises:
+        ScenarioError: E128 if the document also sets `training.proximal`
+    """
+    transfer = document.value.get("transfer")
+    keys = transfer if isinstance(transfer, dict) else {"use": transfer}
+    is_method = document.value.get("method") == "fedprox"
+    is_fedprox = keys.get("use") == "fedprox" or (is_method and keys.keys() == {"mu"})
+    if not is_fedprox or keys.keys() - {"use", "mu"}:
+        return document
+    place = document.place(("transfer",))
+    path = ("training", "proximal")
+    if _get_proximal(document.value) and not is_preset(document, path):
+        problem = "transfer: fedprox and training.proximal both set the proximal term"
+        fix = "keep only training.proximal"
+        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where=place, fix=fix)
+    mu = Document(keys.get("mu", _FEDPROX_MU), {(): place}, {})
+    return set_value(remove_value(document, ("transfer",)), path, mu, place)
 
 
 def is_preset(document: Document, path: KeyPath) -> bool:
@@ -180,9 +206,12 @@ def identify_method(values: Mapping[str, object]) -> str:
         and all(actual[key] == value for key, value in _list_defining_keys(method))
     ]
     fallback = str(actual["cloud"]).rpartition(":")[2]
-    return max(
+    best = max(
         matches, key=lambda name: len(METHODS[name].keys.keys() - {"training"}), default=fallback
     )
+    if best in ("fedavg", "fedprox"):  # these two differ only in a training setting
+        return "fedprox" if _get_proximal(values) else "fedavg"
+    return best
 
 
 def switch_method(document: Document, name: object, place: str) -> Document:
@@ -203,7 +232,9 @@ def switch_method(document: Document, name: object, place: str) -> Document:
         for path in list(_list_replaced_keys(document.value, method)):
             document = remove_value(document, path)
     document = set_value(document, ("method",), Document(name, {(): place}, {}), place)
-    # such as `transfer: fedprox` of a gossip scenario, which would turn FedAvg into FedProx
+    # Remove leftover keys that would turn the new method into another one.
+    if name == "fedavg":
+        document = remove_value(document, ("training", "proximal"))
     other = METHODS[identify_method(expand_method(document).value)]
     for key in (key for key in POLICY_KEYS if key in other.keys and key not in method.keys):
         document = remove_value(document, (key,))
@@ -262,9 +293,11 @@ def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
     name = identify_method(values)
     method = METHODS.get(name, METHODS["fedavg"])
     settings = {
-        "transfer": "full" if name == "fedprox" else _get_name(values["transfer"]),  # same layers
+        "transfer": _get_name(values["transfer"]),
         **{f"training.{key}": values["training"].get(key) for key in _SHARED_TRAINING_KEYS},
     }
+    if name != "fedprox":
+        settings["training.proximal"] = _get_proximal(values)
     if values["cloud"] and not method.gossips:
         settings["cloud.every"] = values["cloud"]["every"]
     if values["cloud"] or method.gossips:
@@ -285,6 +318,8 @@ def describe_overridden_method(values: Mapping[str, Any]) -> str:
     presets = (METHODS[name].keys, METHODS.get(actual, METHODS[name]).keys)
     keys = [key for key in DEFINING_KEYS if presets[0].get(key) != presets[1].get(key)]
     given = ", ".join(_format_key(values, key) for key in keys or ["cloud"])
+    if {name, actual} == {"fedavg", "fedprox"}:
+        given = f"training.proximal: {_get_proximal(values)}"
     return (
         f"method: {name} is overridden by {given}, so this is {actual}; leave such keys out"
         " (the option --method drops those of the file)"
@@ -317,8 +352,9 @@ def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[K
     yield from ((key,) for key in dropped - {"training", "cloud"})
     required = new.keys.get("training", {}).keys() - _OPTIONAL_TRAINING_KEYS
     yield from (("training", key) for key in required)
-    if "drift_correction" in old.keys.get("training", ()):
-        yield ("training", "drift_correction")
+    for key in ("drift_correction", "proximal"):
+        if key in old.keys.get("training", ()):
+            yield ("training", key)
     if "optimizer" in new.keys.get("training", ()):
         yield ("training", "optimizer_args")
     cloud = values.get("cloud")
@@ -333,6 +369,11 @@ def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[K
 
 def _set_preset(document: Document, path: KeyPath, value: object, place: str) -> Document:
     return set_value(document, path, Document(value, {(): _PresetPlace(place)}, {}), place)
+
+
+def _get_proximal(values: Mapping[str, object]) -> object:
+    training = values.get("training")
+    return training.get("proximal", 0.0) if isinstance(training, dict) else 0.0
 
 
 def _get_name(value: object) -> object:

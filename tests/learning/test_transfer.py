@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -11,13 +13,11 @@ from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.training_loop import TrainingResult
+from p2pftl.learning.training_loop import TrainingResult, add_proximal_term
 from p2pftl.learning.transfer import (
     FedBN,
     FedPer,
-    FedProx,
     Full,
-    # X
     Head,
     Transfer,
 )
@@ -36,7 +36,6 @@ POLICIES: tuple[Transfer, ...] = (
     BodyOnly(),
     FedBN(),
     FrozenStatistics(),
-    FedProx(mu=0.1),
 )
 PLAIN = ParameterLayout(
     ("a", "b", "c"), ((2,), (3,), (4,)), ("weight", "weight", "weight"), (0, 1, 2)
@@ -151,11 +150,9 @@ def test_fedbn_without_batch_norm_layers_equals_full_training() -> None:
     assert one.vector.tobytes() == two.vector.tobytes()
 
 
-def test_fedprox_with_zero_mu_equals_plain_training(model: FlatModule, start: np.ndarray) -> None:
-    assert (
-        fit_once(model, start, FedProx(mu=0)).vector.tobytes()
-        == fit_once(model, start, Full()).vector.tobytes()
-    )
+def test_fedprox_with_zero_mu_leaves_loss_unchanged() -> None:
+    loss = torch.tensor(10.0)
+    assert add_proximal_term(loss, {"a": torch.ones(2)}, {"a": torch.zeros(2)}, 0.0) is loss
 
 
 def test_fedprox_with_larger_mu_stays_closer_to_initial_weights(
@@ -166,13 +163,11 @@ def test_fedprox_with_larger_mu_stays_closer_to_initial_weights(
         TrainingConfig(lr=0.01, epochs=4, momentum=0),
     )
     lesson = Full().plan(0, model.layout)
-    pulls = [FedProx(mu=mu) for mu in (0.0, 1.0, 5.0, 20.0)]
+    configs = [replace(training_config, proximal=mu) for mu in (0.0, 1.0, 5.0, 20.0)]
     moved = [
-        fit_model(
-            model, start, COHORT, training_config, lesson, pull, seed=1, twin="a", round=0
-        ).vector
+        fit_model(model, start, COHORT, config, lesson, Full(), seed=1, twin="a", round=0).vector
         - start
-        for pull in pulls
+        for config in configs
     ]
     distances = [sum(float(np.square(step[a:b]).sum()) for a, b in weights) for step in moved]
     assert distances == sorted(distances, reverse=True)
@@ -182,7 +177,9 @@ def test_fedprox_with_larger_mu_stays_closer_to_initial_weights(
 def test_fedprox_penalty_is_half_mu_times_squared_distance() -> None:
     params = {"a": torch.tensor([1.0, 2.0]), "b": torch.tensor([[3.0]])}
     start = {"a": torch.tensor([0.0, 0.0]), "b": torch.tensor([[1.0]])}
-    assert float(FedProx(mu=0.5).loss(torch.tensor(10.0), params, start)) == 10 + 0.25 * (1 + 4 + 4)
+    assert float(add_proximal_term(torch.tensor(10.0), params, start, 0.5)) == 10 + 0.25 * (
+        1 + 4 + 4
+    )
 
 
 @pytest.mark.parametrize("name", sorted(list_policies("transfer")))

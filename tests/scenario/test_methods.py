@@ -92,8 +92,15 @@ def test_partial_section_sets_parameters_of_method_preset_policy(tmp_path: Path)
     file = write(tmp_path, method="fedprox", cloud={"every": 2})
     scenario = load_scenario(file, ["transfer.mu=0.5"])
     assert name_policies(scenario) == ("none", "fedavg")
-    assert (scenario.cloud.every, scenario.transfer.mu) == (2, 0.5)
+    assert (scenario.cloud.every, scenario.training.proximal) == (2, 0.5)
     assert not describe_overridden_method(dump_method(scenario))
+
+
+def test_fedprox_keeps_proximal_term_with_another_transfer_policy(tmp_path: Path) -> None:
+    scenario = load_scenario(write(tmp_path, method="fedprox", transfer="head"))
+    assert scenario.transfer.trains_only_head
+    assert scenario.training.proximal == 0.01
+    assert identify_method(dump_method(scenario)) == "fedprox"
 
 
 def test_explicit_setting_overrides_method_preset_and_plan_warns(tmp_path: Path) -> None:
@@ -171,7 +178,7 @@ def test_robust_gossip_preset_fixes_local_steps_and_comparison_flags_it(tmp_path
 def test_comparison_flags_method_that_overrides_shared_settings(tmp_path: Path) -> None:
     file = write(tmp_path, transfer="head", training={"optimizer": "adam"})
     rows = load_methods(file, (), "fedavg,fedprox,scaffold")
-    assert [len(row.caveats) for row in rows] == [0, 1, 1]
+    assert [len(row.caveats) for row in rows] == [0, 0, 1]
     assert not load_methods(write(tmp_path), (), "gossip,fedprox")[1].caveats
 
 
@@ -179,7 +186,7 @@ def test_comparison_flags_method_that_overrides_shared_settings(tmp_path: Path) 
     ("keys", "caveat"),
     [
         ({"aggregator": {"use": "median", "attackers": 1}}, "aggregator"),
-        ({"transfer": "fedprox"}, "transfer"),
+        ({"transfer": "fedprox"}, "training.proximal"),
     ],
 )
 @pytest.mark.slow_after_first

@@ -35,6 +35,7 @@ from p2pftl.learning.training_loop import (
     Objective,
     TrainingKey,
     TrainingResult,
+    add_proximal_term,
     count_frozen_groups,
     use_own_random_state,
 )
@@ -193,6 +194,7 @@ class PrivateTraining:
         surrogate = values @ gradient.to(values)  # a task loss that has exactly this gradient
         self.network.grad.zero_()
         loss = self.transfer.loss(surrogate, parameters, {n: anchor[n] for n in parameters})
+        loss = add_proximal_term(loss, parameters, anchor, self.training_config.proximal)
         loss.backward()  # type: ignore[no-untyped-call]
 
     def _check_vector(self, vector: Vector, start: Vector, trained: Sequence[str]) -> None:

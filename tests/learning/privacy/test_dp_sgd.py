@@ -20,7 +20,7 @@ from p2pftl.learning.tasks.classification.policy import Classification
 from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
-from p2pftl.learning.transfer import FedProx, Full, Head, Transfer
+from p2pftl.learning.transfer import Full, Head, Transfer
 from tests.learning.blobs import blobs
 from tests.learning.classifiers import fit_model, make_objective, uncached
 from tests.learning.unfreezing import FrozenStatistics
@@ -52,13 +52,12 @@ def train_locally(
     return private.run(START, transfer.plan(0, LAYOUT))
 
 
-class FixedProx(FedProx):
-    plan = FrozenStatistics().plan  # type: ignore[assignment]
-
-
-@pytest.mark.parametrize("transfer", [Head(), FixedProx(mu=5.0)])
-def test_dp_sgd_without_noise_and_clipping_matches_plain_training(transfer: Transfer) -> None:
-    training_config, plan = replace(ONE_STEP, lr=0.1, epochs=2), transfer.plan(0, LAYOUT)
+@pytest.mark.parametrize(("transfer", "mu"), [(Head(), 0.0), (FrozenStatistics(), 5.0)])
+def test_dp_sgd_without_noise_and_clipping_matches_plain_training(
+    transfer: Transfer, mu: float
+) -> None:
+    training_config = replace(ONE_STEP, lr=0.1, epochs=2, proximal=mu)
+    plan = transfer.plan(0, LAYOUT)
     plain = fit_model(
         MODEL, START, COHORT, training_config, plan, transfer, seed=1, twin="a", round=0
     )

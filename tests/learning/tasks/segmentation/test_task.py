@@ -20,7 +20,6 @@ from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from p2pftl.learning.transfer import (
     FedBN,
     FedPer,
-    FedProx,
     Full,
     Head,
     Transfer,
@@ -88,7 +87,7 @@ def test_optimizer_state_carries_over_to_the_next_round() -> None:
 
 
 @pytest.mark.parametrize(
-    "transfer", [Full(), Head(), FedPer(), BodyOnly(), FedBN(), FedProx(), GradualUnfreezing()]
+    "transfer", [Full(), Head(), FedPer(), BodyOnly(), FedBN(), GradualUnfreezing()]
 )
 def test_segmentation_updates_only_parameters_selected_by_transfer_policy(
     transfer: Transfer,
