@@ -153,7 +153,6 @@ def _measure_message(federation: Federation, layout: ParameterLayout, kind: str)
         layout=layout.digest,
         ranges=shared,
         samples=len(federation.shards[first].train) if first in federation.shards else 1,
-        age=0.0,
         mass=1.0,
         degree=1,
         closes=0.0,

@@ -139,7 +139,6 @@ class TwinState:
         initial_model_id: see `identify_initial_model`
         ranges: elements that may differ from the initial model
         shared_ranges: elements that the twin shares with its peers
-        age: see `SharedModel`
         mass: see `SharedModel`
         aggregator_state: `SharedModel.state`
         memory: state of the optimiser, None before the first local training
@@ -157,7 +156,6 @@ class TwinState:
     ranges: Ranges
     values: Vector
     shared_ranges: Ranges
-    age: float
     mass: float
     aggregator_state: AggregatorState
     memory: OptimizerState | None

@@ -313,7 +313,6 @@ class Cloud:
             layout=self.layout.digest,
             ranges=ranges,
             samples=upload.header.samples,
-            age=0.0,
             mass=1.0,
             degree=0,
             closes=0.0,

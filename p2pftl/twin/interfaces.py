@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, ClassVar, Protocol
 
 import numpy as np
@@ -22,8 +22,8 @@ AggregatorState = Mapping[str, float | npt.NDArray[Any]]
 
 It is saved with the twin and restored bit for bit. When a twin shares other parameters from a round
 on, a one-dimensional array as long as the shared vector is realigned with it;
-elements shared for the first time start from the own model's values, or from 0, see
-`Aggregator.zero_initialized`. Other arrays stay as they are.
+elements shared for the first time start from the own model's values.
+Other arrays stay as they are.
 """
 
 
@@ -33,7 +33,6 @@ class SharedModel:
 
     Attributes:
         vector: shared elements of the model, float32
-        age: local updates the model went through
         mass: push-sum weight w; 1 for all other aggregators
         state: what the aggregator remembers from one merge to the next
         samples: training samples of the twin in its round; 0 in a received model, where
@@ -41,7 +40,7 @@ class SharedModel:
     """
 
     vector: Vector
-    age: float = 0.0
+    _: KW_ONLY
     mass: float = 1.0
     state: AggregatorState = field(default_factory=dict)
     samples: int = 0
@@ -76,13 +75,11 @@ class Aggregator(Component, ABC):
         requires_every_update: True if every update must be merged whatever its age, or mass is lost
             (push-sum)
         merges: False if the own parameters never change
-        zero_initialized: names of state arrays that hold a step and no parameters, as a momentum
-            does: their elements start from 0 where they are shared for the first time
         is_mean: True if `merge` returns a mean in which the own model counts like the others, as
             the drift correction needs; each class must say so itself, it is not inherited
 
     Example:
-        >>> from dataclasses import dataclass, replace
+        >>> from dataclasses import KW_ONLY, dataclass, replace
         >>> import numpy as np
         >>> from p2pftl.policies import Aggregator, SharedModel, WeightedUpdate
         >>> @dataclass(frozen=True)
@@ -103,7 +100,6 @@ class Aggregator(Component, ABC):
 
     requires_every_update: ClassVar[bool] = False
     merges: ClassVar[bool] = True
-    zero_initialized: ClassVar[frozenset[str]] = frozenset()
     is_mean: ClassVar[bool] = False
 
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
@@ -202,7 +198,7 @@ class Codec(Component, ABC):
         exact: True if it is lossless, as secure aggregation requires
 
     Example:
-        >>> from dataclasses import dataclass
+        >>> from dataclasses import KW_ONLY, dataclass
         >>> import numpy as np
         >>> from p2pftl.errors import MessageError, codes
         >>> from p2pftl.policies import Codec, DecodedPayload
@@ -261,7 +257,7 @@ class Pace(Component, ABC):
             skips to it
 
     Example:
-        >>> from dataclasses import dataclass
+        >>> from dataclasses import KW_ONLY, dataclass
         >>> from p2pftl.policies import Pace
         >>> @dataclass(frozen=True)
         ... class ExponentialDecay(Pace):
@@ -304,7 +300,7 @@ class Mixing(Component, ABC):
     group: `p2pftl.mixing`.
 
     Example:
-        >>> from dataclasses import dataclass
+        >>> from dataclasses import KW_ONLY, dataclass
         >>> from p2pftl.policies import EdgeEnd, Mixing
         >>> @dataclass(frozen=True)
         ... class LazyMetropolis(Mixing):
@@ -332,7 +328,7 @@ class Partners(Component, ABC):
         chooses_none: True if it never chooses any
 
     Example:
-        >>> from dataclasses import dataclass
+        >>> from dataclasses import KW_ONLY, dataclass
         >>> from p2pftl.policies import Partners
         >>> @dataclass(frozen=True)
         ... class RoundRobin(Partners):

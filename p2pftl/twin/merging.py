@@ -27,7 +27,7 @@ from p2pftl.core.params import (
 )
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.twin.cloud_interfaces import Upload
-from p2pftl.twin.interfaces import Aggregator, AggregatorState, WeightedUpdate
+from p2pftl.twin.interfaces import AggregatorState, WeightedUpdate
 from p2pftl.twin.messaging import RoundState
 from p2pftl.twin.security.update_filter import (
     TOO_MANY_SAMPLES,
@@ -53,7 +53,7 @@ def align_update(update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector) 
 
 
 def align_aggregator_state(
-    aggregator: Aggregator, state: AggregatorState, before: Ranges, after: Ranges, vector: Vector
+    state: AggregatorState, before: Ranges, after: Ranges, vector: Vector
 ) -> AggregatorState:
     """Return an aggregator's state for a twin that now shares other elements of its model.
 
@@ -63,8 +63,7 @@ def align_aggregator_state(
     aligned = dict(state)
     for name, value in state.items():
         if isinstance(value, np.ndarray) and value.shape == (count_elements(before),):
-            start = np.zeros_like(vector) if name in aggregator.zero_initialized else vector
-            known = scatter_ranges(start.astype(value.dtype), before, value)
+            known = scatter_ranges(vector.astype(value.dtype), before, value)
             aligned[name] = gather_ranges(known, after)
     return aligned
 

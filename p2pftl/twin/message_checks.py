@@ -22,13 +22,11 @@ def check_claims(
 
     Raises:
         MessageError: E421 a kind that the sender may not send, E422 not a neighbour, E423 a round
-            that cannot be, E425 times, a degree or a model number that cannot be
+            that cannot be, E425 times or a degree that cannot be
     """
     header = update.header
     _check_role(header)
     if header.sender == CLOUD:
-        if (header.model, header.models) != (0, 1):
-            raise MessageError(codes.IMPLAUSIBLE_HEADER, "an answer must hold exactly one model")
         if settings.pace.lockstep and header.last_merged > proofs.highest:
             raise MessageError(
                 codes.INVALID_ROUND, "the cloud names a round that no twin has reached"

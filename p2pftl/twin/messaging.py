@@ -33,7 +33,7 @@ class RoundState:
         closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's answer, -inf without an upload
         upload_number: message number of the upload, see `number_message`
-        cloud_answers: the cloud's answer under its model number, 0, once it has arrived
+        cloud_reply: the cloud's reply, None until it has arrived
         device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
         receives_only: whether the twin sends no update but merges those it receives
@@ -53,7 +53,7 @@ class RoundState:
     closes: float = 0.0
     cloud_deadline: float = -math.inf
     upload_number: int = -1
-    cloud_answers: dict[int, ReceivedUpdate] = field(default_factory=dict)
+    cloud_reply: ReceivedUpdate | None = None
     bytes_sent: int = 0
     training_samples: int = 0
     device_status: DeviceStatus = field(default_factory=DeviceStatus)
@@ -130,7 +130,6 @@ def draft_message_header(
     layout: str,
     ranges: Ranges,
     payload: npt.NDArray[np.uint8],
-    age: float,
     mass: float,
 ) -> MessageHeader:
     """Return the header that all messages of one round have in common.
@@ -143,7 +142,6 @@ def draft_message_header(
         current: round of the sender
         layout: digest of the model's parameter layout
         ranges: elements of the model that the payload contains
-        age: see `SharedModel`
         mass: see `SharedModel`
     """
     device_status = current.device_status
@@ -161,8 +159,7 @@ def draft_message_header(
         layout=layout,
         ranges=() if current.sends_nothing else ranges,
         samples=max(1, current.training_samples),
-        # An attacker can raise both to the limit; beyond it, this twin would be refused.
-        age=min(float(age), MAX_HEADER_NUMBER),
+        # An attacker can raise the mass to the limit; beyond it, this twin would be refused.
         mass=min(float(mass), MAX_HEADER_NUMBER),
         degree=current.degree,
         closes=float(current.closes),
@@ -296,7 +293,7 @@ def weight_updates(
             WeightedUpdate(
                 header.sender,
                 header.round,
-                SharedModel(align(update), header.age, header.mass),
+                SharedModel(align(update), mass=header.mass),
                 discount * weight,
                 header.samples,
                 t - header.sent_at,

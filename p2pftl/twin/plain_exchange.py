@@ -39,12 +39,12 @@ class PlainExchange(Exchange[None]):
         codec = self.twin.settings.codec
         own = replace(twin.shared_model, vector=vector)
         if twin.get_round().sends_nothing:
-            twin.send_update(now, receivers, NO_PAYLOAD, 0.0, 0.0)
+            twin.send_update(now, receivers, NO_PAYLOAD, 0.0)
         else:
             shared, _ = twin.settings.aggregator.share(own, len(receivers), 0)
             payload = codec.encode(shared.vector)
             self._has_shared = True
-            twin.send_update(now, receivers, payload, shared.age, shared.mass)
+            twin.send_update(now, receivers, payload, shared.mass)
 
     def finish_sharing(self, receivers: tuple[str, ...]) -> None:
         if not self._has_shared:
@@ -89,7 +89,7 @@ class PlainExchange(Exchange[None]):
         """Replace the shared elements by the cloud's answer, and return it if there is one."""
         twin = self.twin
         current = self.twin.get_round()
-        answer = current.cloud_answers.get(0)
+        answer = current.cloud_reply
         current.number = find_merge_round(current.number, answer, twin.settings)
         if answer is None:
             if current.cloud_deadline > -math.inf:

@@ -351,7 +351,7 @@ class Twin:
         if self.exchange.prepare_upload() and not current.receives_only:
             vector = self.attack_hooks.present_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
-        header = self.build_header("upload", t, payload, self.shared_model.age, 1.0)
+        header = self.build_header("upload", t, payload, 1.0)
         closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
         header = replace(header, receiver=CLOUD, closes=closes)
         current.upload_number = self._send(header, payload, patience=wait)
@@ -363,7 +363,7 @@ class Twin:
         current = self.get_round()
         # Without partners only the wait keeps a twin from getting ahead of the others.
         is_alone = self.settings.pace.lockstep and not current.expected_senders
-        if not (is_delivered or is_alone or current.cloud_answers):
+        if not (is_delivered or is_alone or current.cloud_reply):
             current.cloud_deadline = -math.inf
             self.emit(events.CloudMissed(t=t, twin=self.name, round=current.number))
         self._start_waiting(t)
@@ -390,7 +390,6 @@ class Twin:
         self.set_vector(result.vector)
         self.optimizer_state = result.optimizer_state
         self.get_round().has_trained = result.steps > 0
-        self.shared_model = replace(self.shared_model, age=self.shared_model.age + result.steps)
         # After skipped rounds the model is old, and its gap to the others is no drift.
         if self.drift and result.is_shifted and number == self.completed:
             self.drift = replace(self.drift, latest=Trained(self.shared_model.vector, number, t))
@@ -429,7 +428,7 @@ class Twin:
         if update is None or self.exchange.receive(t, update):
             return
         if update.header.kind == "answer":
-            self.get_round().cloud_answers[update.header.model] = update
+            self.get_round().cloud_reply = update
         else:
             settings = self.settings
             keep_older = settings.aggregator.requires_every_update or settings.pace.lockstep
@@ -464,7 +463,7 @@ class Twin:
         gossip_done = passed >= current.closes or current.expected_senders <= find_settled_peers(
             self.mailbox.waiting, current.number
         )
-        cloud_done = passed >= current.cloud_deadline or bool(current.cloud_answers)
+        cloud_done = passed >= current.cloud_deadline or current.cloud_reply is not None
         if gossip_done and cloud_done:
             self.attack_hooks.start_merge()
             self.exchange.aggregate(t)
@@ -593,7 +592,6 @@ class Twin:
             self.shared_model,
             vector=gather_ranges(self.vector, ranges),
             state=align_aggregator_state(
-                self.settings.aggregator,
                 self.shared_model.state,
                 self.shared_ranges,
                 ranges,
@@ -603,14 +601,12 @@ class Twin:
         self.shared_ranges = ranges
         self.drift = self.drift and self.drift.realign(ranges, self.task.layout.size)
 
-    def build_header(
-        self, kind: str, t: float, payload: Bytes, age: float, mass: float
-    ) -> MessageHeader:
+    def build_header(self, kind: str, t: float, payload: Bytes, mass: float) -> MessageHeader:
         """Return the header of a message of this round, without receiver and number."""
         current = self.get_round()
         layout = self.task.layout.digest
         draft = draft_message_header(
-            kind, t, current, self.settings, layout, self.shared_ranges, payload, age, mass
+            kind, t, current, self.settings, layout, self.shared_ranges, payload, mass
         )
         return replace(draft, sender=self.name, incarnation=self.incarnation)
 
@@ -631,16 +627,16 @@ class Twin:
         layout = self.task.layout
         ranges = self.shared_ranges or ((0, layout.size),)
         draft = draft_message_header(
-            kind, t, about, self.settings, layout.digest, ranges, payload, 0.0, 1.0
+            kind, t, about, self.settings, layout.digest, ranges, payload, 1.0
         )
         header = replace(draft, sender=self.name, incarnation=self.incarnation)
         return self.send_to(receiver, header, payload)
 
     def send_update(
-        self, t: float, receivers: tuple[str, ...], payload: Bytes, age: float, mass: float
+        self, t: float, receivers: tuple[str, ...], payload: Bytes, mass: float
     ) -> MessageHeader:
         """Send this round's message to `receivers`, and return their common header."""
-        header = self.build_header("update", t, payload, age, mass)
+        header = self.build_header("update", t, payload, mass)
         for receiver in receivers:
             self._unconfirmed[self.send_to(receiver, header, payload)] = receiver
         return header
@@ -758,7 +754,6 @@ class Twin:
             ranges=model.ranges,
             values=model.values,
             shared_ranges=self.shared_ranges,
-            age=shared.age,
             mass=shared.mass,
             aggregator_state=shared.state,
             memory=self.optimizer_state,
@@ -786,9 +781,8 @@ class Twin:
         self.shared_ranges = state.shared_ranges
         self.shared_model = SharedModel(
             gather_ranges(self.vector, self.shared_ranges),
-            state.age,
-            state.mass,
-            state.aggregator_state,
+            mass=state.mass,
+            state=state.aggregator_state,
         )
         self.mailbox.incarnations.update(state.incarnations)
         if self.device_link and state.device_link:

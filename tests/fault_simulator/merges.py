@@ -87,11 +87,10 @@ class MergeLog:
     def _is_same(self, update: WeightedUpdate, received: ReceivedUpdate) -> bool:
         """Return whether `update` holds the values of `received`, all of them."""
         header, payload = received.header, received.payload
-        return (header.sender, header.round, header.mass, header.age) == (
+        return (header.sender, header.round, header.mass) == (
             update.sender,
             update.round,
             update.model.mass,
-            update.model.age,
         ) and np.array_equal(update.model.vector, payload.values)
 
 
@@ -120,7 +119,6 @@ class WatchedAggregator(Aggregator):
     def __init__(self, aggregator: Aggregator, log: MergeLog) -> None:
         self.aggregator, self.log = aggregator, log
         self.requires_every_update = aggregator.requires_every_update  # type: ignore[misc]
-        self.zero_initialized = aggregator.zero_initialized  # type: ignore[misc]
 
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
         return self.aggregator.share(own, fanout, failed)

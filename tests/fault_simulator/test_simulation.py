@@ -79,7 +79,7 @@ def test_fault_simulator_detects_secure_aggregation_state_lost_in_crash(
 
 
 def _lose_share(self: PushSum, own: SharedModel, fanout: int, failed: int) -> Any:
-    part = SharedModel(own.vector, own.age, own.mass / (fanout + 1))
+    part = SharedModel(own.vector, mass=own.mass / (fanout + 1))
     return part, part
 
 
@@ -88,7 +88,7 @@ def _merge_half(merge: Callable[..., Any]) -> Callable[..., Any]:
         merged, weights = merge(self, own, updates)
         half = len(own.vector) // 2
         vector = np.concatenate([merged.vector[:half], own.vector[half:]])
-        return SharedModel(vector, merged.age, merged.mass), weights
+        return SharedModel(vector, mass=merged.mass), weights
 
     return merge_half
 

@@ -27,8 +27,8 @@ INTEGERS = (-(2**63), -2, -1, 0, 1, 2, 63, 1023, 10**9, 2**23 - 1, 2**31 - 1, 2*
             2**63 - 1, 2**64 - 1)  # fmt: skip
 FLOATS = (-1.0, -0.0, 0.0, 5e-324, 1e-30, 0.5, 1e6, 1e12, 1e13, 1e308, math.inf, math.nan)
 VALUES = (0.0, -1.0, 1e-45, 6e4, 9e11, -9e11, 1e13, 3.4e38, -3.4e38, math.inf, math.nan)
-NUMBER_FIELDS = ("round", "round", "round", "incarnation", "seq", "samples", "degree", "model",
-                 "models", "last_merged", "reply_to", "age", "mass", "closes",
+NUMBER_FIELDS = ("round", "round", "round", "incarnation", "seq", "samples", "degree",
+                 "last_merged", "reply_to", "mass", "closes",
                  "sent_at")  # fmt: skip
 OTHER_FIELDS = ("kind", "sender", "receiver", "run", "codec", "layout", "sha256", "device_status")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -76,8 +76,6 @@ def test_aggregator_state_is_restored_exactly_after_crash(
 class Remembering(Aggregator):
     """Keeps arrays of every kind and changes no parameter."""
 
-    zero_initialized: ClassVar[frozenset[str]] = frozenset({"momentum"})
-
     def merge(
         self, own: SharedModel, updates: Sequence[WeightedUpdate]
     ) -> tuple[SharedModel, dict[str, float]]:
@@ -109,7 +107,7 @@ def test_aggregator_state_is_resized_when_more_layers_become_shared(tmp_path: Pa
     assert state["centre"].dtype == np.float64
     assert state["centre"].tolist() == [*twin.vector[slice(*body)].tolist(), *[7] * 5]
     assert state["momentum"].dtype == np.float32
-    assert state["momentum"].tolist() == [*[0] * 12, *[8] * 5]
+    assert state["momentum"].tolist() == [*twin.vector[slice(*body)].tolist(), *[8] * 5]
     assert state["table"].tolist() == [[0, 1, 2], [3, 4, 5]]
     assert twin.shared_model.state["merges"] == 0.5
     assert head == (12, 17)

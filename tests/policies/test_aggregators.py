@@ -35,8 +35,7 @@ vectors = st.lists(st.floats(-(2.0**100), 2.0**100, width=32), min_size=SIZE, ma
 
 @st.composite
 def copies(draw: st.DrawFn) -> SharedModel:
-    age = draw(st.sampled_from([0.0, 1.0, 7.0, 1e9]))
-    return SharedModel(draw(vectors), age, draw(st.sampled_from([1.0, 0.25, 3.0, 1e-9])))
+    return SharedModel(draw(vectors), mass=draw(st.sampled_from([1.0, 0.25, 3.0, 1e-9])))
 
 
 @st.composite
@@ -80,7 +79,7 @@ def test_aggregation_is_independent_of_update_order(
     shuffled = data.draw(st.permutations(updates))
     (first, weights), (second, again) = policy.merge(own, updates), policy.merge(own, shuffled)
     assert first.vector.tobytes() == second.vector.tobytes()
-    assert (first.age, first.mass, weights) == (second.age, second.mass, again)
+    assert (first.mass, weights) == (second.mass, again)
     assert list(weights) == list(again) == sorted({update.sender for update in updates})
 
 
@@ -110,12 +109,12 @@ def test_aggregation_without_updates_leaves_model_unchanged(
 ) -> None:
     merged, weights = policy.merge(own, [])
     assert (merged.vector == own.vector).all()
-    assert (merged.age, merged.mass, weights) == (own.age, own.mass, {})
+    assert (merged.mass, weights) == (own.mass, {})
 
 
 @every
 def test_aggregation_does_not_overflow_at_float32_maximum(policy: Aggregator) -> None:
-    largest = SharedModel(np.full(SIZE, np.finfo(np.float32).max), 3.0, 2.0)
+    largest = SharedModel(np.full(SIZE, np.finfo(np.float32).max), mass=2.0)
     merged, _ = policy.merge(largest, make_updates(*[largest] * 6, weight=1 / 7))
     assert np.isfinite(merged.vector).all()
 

@@ -52,7 +52,6 @@ def header(part: Vector = PART, **changes: Any) -> MessageHeader:
         layout=LAYOUT.digest,
         ranges=WHOLE,
         samples=10,
-        age=2.0,
         mass=1.0,
         degree=2,
         closes=9.0,

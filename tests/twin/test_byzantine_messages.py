@@ -91,8 +91,6 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
         ("upload", {"round": 3}, "E423"),
         ("upload", {"values": -1.0}, "E424"),
         ("answer", {"last_merged": 7}, "E423"),
-        ("answer", {"model": 1}, "E425"),
-        ("answer", {"models": 2}, "E425"),
         ("answer", {"kind": "update"}, "E421"),
     ],
 )
@@ -216,7 +214,7 @@ def test_merging_extreme_push_sum_mass_does_not_get_honest_twins_flagged(
     play_with_attacker: PlayWithAttacker, aggregator: Any
 ) -> None:
     run = toy(Ring(twins=4).build(1), rounds=12, aggregator=aggregator)
-    assert not list_accusations(play_with_attacker(run, lambda header: {"age": 1e12, "mass": 1e12}))
+    assert not list_accusations(play_with_attacker(run, lambda header: {"mass": 1e12}))
 
 
 @pytest.mark.parametrize(

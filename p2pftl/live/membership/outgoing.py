@@ -13,13 +13,12 @@ from p2pftl.live.membership.site import SiteConfig
 
 HEADER_VALUES = {
     "the number of training images": ("samples",),
-    "its weight in the mean": ("age", "mass", "degree"),
+    "its weight in the mean": ("mass", "degree"),
     "round, restarts and times": (
         "round", "incarnation", "seq", "closes", "last_merged", "sent_at", "reply_to",
     ),
     "names and format": (
-        "run", "kind", "sender", "receiver", "codec", "layout", "ranges", "sha256", "model",
-        "models",
+        "run", "kind", "sender", "receiver", "codec", "layout", "ranges", "sha256",
     ),
 }  # fmt: skip
 """Words for the fields of `MessageHeader`."""

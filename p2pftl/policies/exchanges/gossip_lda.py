@@ -234,7 +234,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._forget_requests(now)
         self._publish_statistics(now)
         self._announce(now)
-        self.twin.send_update(now, receivers, NO_PAYLOAD, 0.0, 0.0)
+        self.twin.send_update(now, receivers, NO_PAYLOAD, 0.0)
 
     def check(self, update: ReceivedUpdate) -> None:
         kind = update.header.kind

@@ -511,7 +511,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         ranges = self._find_ranges(number)
         payload = tree.pack_payload(wave, flags, part)
         draft = draft_message_header(
-            kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, payload, 0, 1
+            kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, payload, 1
         )
         header = replace(draft, sender=twin.name, incarnation=twin.incarnation)
         self._unconfirmed[twin.send_to(name, header, payload)] = name, letter, tries

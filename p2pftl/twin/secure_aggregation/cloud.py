@@ -113,7 +113,7 @@ class CloudSum(Exchange[CloudSumState]):
         twin = self.twin
         contribution = self.contributor.state.open
         current = twin.get_round()
-        if current.cloud_answers and contribution:
+        if current.cloud_reply and contribution:
             members = len(contribution.roster.members)
             twin.emit(
                 events.SecureSumCompleted(

@@ -28,7 +28,7 @@ from p2pftl.core.params import ParameterLayout, Ranges, count_elements
 from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, LIFECYCLES, Codec, DeviceStatus
 
 MESSAGE_MAGIC = b"P2PF"
-MESSAGE_VERSION = 2
+MESSAGE_VERSION = 3
 MESSAGE_PREFIX = struct.Struct(">4sBHQ")
 MAX_HEADER_BYTES = 4096
 ROUND_KINDS = ("update", "upload", "answer")
@@ -50,8 +50,6 @@ HEADER_INTEGER_RANGES: Mapping[str, range] = {
     "round": range(2**31),
     "last_merged": range(-1, 2**31),
     "degree": range(2**31),
-    "model": range(-1, 1024),
-    "models": range(1, 1025),
 }
 
 DISHONEST_CODES = frozenset(
@@ -109,7 +107,6 @@ class MessageHeader:
         layout: `ParameterLayout.digest` of the model
         ranges: element ranges of the flat parameter vector that are sent
         samples: training samples of the sender
-        age: see `SharedModel`
         mass: see `SharedModel`
         degree: number of partners of the sender in this round
         closes: time on the sender's clock until which it waits for this round's messages
@@ -121,8 +118,6 @@ class MessageHeader:
             ranges, no payload and quality 0, so that no twin waits for it; such an upload only asks
             for the cloud's answer.
         sha256: SHA-256 of the payload
-        model: always 0
-        models: always 1
     """
 
     run: str
@@ -136,7 +131,6 @@ class MessageHeader:
     layout: str
     ranges: Ranges
     samples: int
-    age: float
     mass: float
     degree: int
     closes: float
@@ -145,8 +139,6 @@ class MessageHeader:
     reply_to: int
     device_status: DeviceStatus
     sha256: bytes
-    model: int = 0
-    models: int = 1
 
     @property
     def withheld(self) -> bool:

@@ -125,7 +125,6 @@ def test_dp_federation_sends_no_exact_counts_scores_hashes_or_timings(
     assert all("spent up to 3" in line for line in describe_budgets(tmp_path))
     assert ("subtotal" if is_secure else "record") in {head["kind"] for head in traffic.headers}
     assert {header["samples"] for header in traffic.headers} == {1}
-    assert {header["age"] for header in traffic.headers} == {0}
     twins = [twin for status in traffic.statuses for twin in status.twins.values()]
     assert {(twin.train, twin.scores, twin.model, twin.busy_seconds) for twin in twins} == {
         (0, (), "", 0)

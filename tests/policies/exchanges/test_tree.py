@@ -284,7 +284,7 @@ def test_tree_aggregation_rejects_invalid_messages(
     payload = payload[: len(payload) - said["cut"]]
     about = RoundState(0, 0, False, training_samples=said["samples"])
     draft = draft_message_header(
-        said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], payload, 0, 1
+        said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], payload, 1
     )
     header = replace(draft, sender=sender.name, incarnation=1, receiver="ct-01")
     message = sender.endpoint.send(header, payload).message

@@ -178,7 +178,7 @@ def test_message_header_with_out_of_range_values_is_rejected() -> None:
         == "E412"
     )
     assert with_(last_merged=-2) == with_(reply_to=-2) == "E412"
-    for name in ("age", "mass", "sent_at", "closes"):
+    for name in ("mass", "sent_at", "closes"):
         assert (
             with_(**{name: -1.0})
             == with_(**{name: math.nan})
@@ -186,7 +186,7 @@ def test_message_header_with_out_of_range_values_is_rejected() -> None:
             == with_(**{name: 1e300})
             == "E412"
         )
-    assert with_(age=math.inf) == with_(mass=math.inf) == with_(sent_at=math.inf) == "E412"
+    assert with_(mass=math.inf) == with_(sent_at=math.inf) == "E412"
     assert with_(closes=math.inf) == ""
 
 
