@@ -82,7 +82,7 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
         members = build_members(folder, split)
         for encoder, models in list_encoders(folder, members).items():
             for name, domain in domains.items():
-                features = members[name].task.embed_images(models[name], domain.cohort, 0)
+                features = members[name].base.embed_images(models[name], domain.cohort, 0)
                 for place, own in scores.items():
                     own[encoder][split, name] = domain.judge(features, place)
     return {
@@ -134,7 +134,7 @@ def build_members(folder: Path, seed: int) -> dict[str, Any]:
 
 def read_encoder(run: Path, member: RegMeanLearner) -> Vector:
     """Return a member's encoder at the end of a run, or the pooled one, under the initial head."""
-    task = member.task
+    task = member.base
     files = sorted((run / "models").glob("*.safetensors"))
     (file,) = [file for file in files if file.stem == task.name] or files
     saved = read_model_file(file)[1]
@@ -146,7 +146,7 @@ def list_encoders(
     folder: Path, members: Mapping[str, RegMeanLearner]
 ) -> dict[str, dict[str, Vector]]:
     """Return the model that each task is judged with, for each row of the table."""
-    encoders = {"frozen": {name: member.task.start for name, member in members.items()}}
+    encoders = {"frozen": {name: member.base.start for name, member in members.items()}}
     for variant in VARIANTS:
         encoders[variant] = {n: read_encoder(folder / variant, members[n]) for n in members}
     # Eight runs with `data.left_out` would train the same local models again.

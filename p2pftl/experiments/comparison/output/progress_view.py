@@ -141,13 +141,13 @@ class ComparisonProgress:
         ]
         return make_rich_table(table.Table(headings, rows, caption))
 
-    def _render_cell(self, key: tuple[str, int, int]) -> table.RunSpec:
+    def _render_cell(self, key: tuple[str, int, int]) -> table.Cell:
         if key in self.running:
             elapsed = format_wall_time(self._now() - self.running[key])
-            return table.RunSpec(f"● {elapsed}", style="strong")
+            return table.Cell(f"● {elapsed}", style="strong")
         state, text = self.cell_states.get(key, ("", "·"))
         text = {"degraded": f"▲ {text}", "failed": "✖"}.get(state, text)
-        return table.RunSpec(text, style=STATE_STYLES.get(state, "dim"))
+        return table.Cell(text, style=STATE_STYLES.get(state, "dim"))
 
 
 def _get_cell_key(cell: RunSpec) -> tuple[str, int, int]:
