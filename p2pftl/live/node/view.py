@@ -85,7 +85,11 @@ def read_view(folder: Path) -> NetworkView:
     """
     try:
         return NetworkView.model_validate_json((folder / VIEW_FILE).read_bytes())
-    except (OSError, ValueError):
+    except ValueError:
+        problem = "the saved status is damaged, or another version of p2pftl wrote it"
+        fix = "start the node again, or use the version that ran this federation"
+        raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
+    except OSError:
         problem = "the node has not written a status yet"
         fix = "it does so once p2pftl run has read the data and started its twins"
         raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
