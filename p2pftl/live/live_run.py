@@ -27,7 +27,7 @@ from p2pftl.live.membership.source_model import (
     list_omitted_tensors,
     list_source_caveats,
 )
-from p2pftl.live.node.host import HostDied, HostHandle, ThreadHost
+from p2pftl.live.node.host import Host, HostDied, HostHandle, ThreadHost
 from p2pftl.live.node.journal import Journal
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.report.terminal.event_logger import EventLogger
@@ -65,7 +65,7 @@ class Hosts:
         def run(function: Callable[[], T]) -> T:
             with lock:
                 try:
-                    result: T = asyncio.run(host.call("run", files, function))
+                    result: T = asyncio.run(host.call(Host.run, files, function))
                     return result
                 except HostDied:
                     host.replace()
@@ -134,7 +134,7 @@ class LiveResults:
         """Let the host of a twin that is at rest write its models, and answer its test images."""
         state = self.summary.last_state
         if self._answers and plan.collects_answers and is_evaluated(name, state):
-            answers = await host.call("answer_tests", plan.scenario.files, plan)
+            answers = await host.call(Host.answer_tests, plan.scenario.files, plan)
             self._answers.add(name, answers)
         if plan.scenario.models == "none":
             return
@@ -144,7 +144,7 @@ class LiveResults:
         folder = self.folder.absolute() / MODELS_FOLDER
         digest = self.journal.digest
         await host.call(
-            "save_models", plan.scenario.files, plan, folder, card, digest, min_patients
+            Host.save_models, plan.scenario.files, plan, folder, card, digest, min_patients
         )
         logger.info("saved the models of %s", name)
 
@@ -167,12 +167,14 @@ class LiveResults:
         # That of an earlier cycle must not be paired with the present model.
         known.local = known.local and known.local.without(name, known.test)
         try:
-            while left := await host.call("train_alone"):
+            while left := await host.call(Host.train_alone):
                 if not goes_on(left):
                     return
             files = scenario.files
-            estimates = await host.call("estimate_both", files, plan)
-            own = plan.collects_answers and await host.call("answer_alone", files, plan)
+            estimates = await host.call(Host.estimate_both, files, plan)
+            own = None
+            if plan.collects_answers:
+                own = await host.call(Host.answer_alone, files, plan)
         except P2pftlError as error:  # the federation needs this node, and not its baseline
             text = f"{name} has no comparison with local training: {error}"
             self.journal(Notice(t=self.summary.last_state.now, text=text))

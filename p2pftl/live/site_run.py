@@ -40,7 +40,7 @@ from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.append_log import SENT_STATUSES, AppendLog
 from p2pftl.live.node.driver import HostedParticipant, RunClock
-from p2pftl.live.node.host import HostDied
+from p2pftl.live.node.host import Host, HostDied
 from p2pftl.live.node.network_view import view_network
 from p2pftl.live.node.node import TICK_SECONDS, Node
 from p2pftl.live.node.remote_events import RemoteEventFeed, explain_absence
@@ -386,7 +386,7 @@ class _SiteRun:
         assert self.plan is not None
         host = self.hosts.by_name[name]
         least = self.node.site.config.limits.min_patients
-        if received := await host.call("get_samples"):
+        if received := await host.call(Host.get_samples):
             self.plan = self.plan.replace_samples(name, *received)
             self.results.replace_test_set(name, self.plan.whole)
             await asyncio.to_thread(self._profile_data, name)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -235,7 +236,7 @@ def test_forged_message_flood_causes_only_bounded_backlog(
             forge(node, number)
         await wait_until(lambda: not node.transport_state.inbox.list_messages())
 
-    monkeypatch.setattr(Host, "handle", note_input)
+    monkeypatch.setattr(Host, "handle", wraps(Host.handle)(note_input))
     attack_node(tmp_path, flood)
     assert 0 < sum(isinstance(one, Arrival) for one in inputs) <= MAX_FILES_PER_PAIR
 

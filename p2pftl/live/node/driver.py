@@ -9,10 +9,9 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import chain, count
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, P2pftlError
@@ -23,13 +22,15 @@ from p2pftl.live.network.spool import MessageId
 from p2pftl.live.network.status import TwinState, TwinStatus
 from p2pftl.live.network.transport_state import Signal, TransportState
 from p2pftl.live.node.cycles import CyclePlanner
-from p2pftl.live.node.host import Arrival, HostDied, HostHandle, Step
+from p2pftl.live.node.host import Arrival, Host, HostDied, HostHandle, Step
 from p2pftl.live.node.presence import Presence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.live.pacs.store import Tone
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
 from p2pftl.twin.transport.messages import DISHONEST_CODES
+
+T = TypeVar("T")
 
 IDLE_SECONDS = 1.0  # between two looks at the host, the partners and a full disk
 RECORDED_PER_ROUND = 100  # messages of one sender; its status counts all refused ones
@@ -168,11 +169,11 @@ class Driver:
 
     async def _run_incarnation(self) -> None:
         node = self.node
-        await self.host.call("build", self._factory, node.folder)
+        await self.host.call(Host.build, self._factory, node.folder)
         self._set_state("ready")
         await node.started.wait()
         self._incarnation = await self._wait_for_disk(self._raise_incarnation)
-        await self.host.call("restore", self._incarnation)
+        await self.host.call(Host.restore, self._incarnation)
         self._queue, self._held, self._known_seats, self._known_steps = [], set(), None, 0
         self._push(node.clock(), io.Start())
         # Before the first round starts, so that the twin joins the round of its partners.
@@ -202,7 +203,7 @@ class Driver:
             pause = min(IDLE_SECONDS, self._queue[0][0] - now if self._queue else IDLE_SECONDS)
             await self.wake.wait(pause)
             if self.node.clock() - now >= IDLE_SECONDS and self.state != "training":
-                await self.host.call("run", (), int)  # raises if the process has died
+                await self.host.call(Host.run, (), int)  # raises if the process has died
 
     async def _prepare_round(self) -> bool:
         """Return whether the next round may start; the twin then has its newest studies."""
@@ -212,7 +213,7 @@ class Driver:
             return True
         if self._between_rounds:
             await self._between_rounds(completed)
-        has_news, self._scanner = await self._wait_for_disk(partial(self.host.call, "find_news"))
+        has_news, self._scanner = await self._wait_for_disk(lambda: self.host.call(Host.find_news))
         if cycle := presence.outline.cycle:
             self._goal, is_in_time, suspects = self._planner.plan(completed, has_news)
             for site in suspects:
@@ -234,7 +235,7 @@ class Driver:
             return False
         # What a twin sends to partners that have gone on is lost, so it still counts as news.
         begins_cycle = is_in_time and not completed % (cycle or 1)
-        await self._wait_for_disk(partial(self.host.call, "begin_round", begins_cycle))
+        await self._wait_for_disk(lambda: self.host.call(Host.begin_round, begins_cycle))
         return True
 
     def _has_company(self) -> bool:
@@ -256,14 +257,14 @@ class Driver:
         members = self.node.transport_state.members
         if (seats := members.seats) != self._known_seats:
             ceilings = {name: seat.max_samples for name, seat in seats.items()}
-            await self.host.call("set_members", members.make_key_ring(), ceilings)
+            await self.host.call(Host.set_members, members.make_key_ring(), ceilings)
             self._known_seats = seats
             self._push(self.node.clock(), io.MembersChanged())
 
     async def _follow_earlier_starts(self) -> None:
         """Learn what a backup lacks; the other sites may tell it only after the start."""
         while (steps := self._recall_earlier().steps) > self._known_steps:
-            await self.host.call("charge_earlier", steps)
+            await self.host.call(Host.charge_earlier, steps)
             self._known_steps = steps
         if self._recall_earlier().incarnation >= self._incarnation:
             raise _Superseded
@@ -275,8 +276,12 @@ class Driver:
         # A twin that is done is waited for no longer, but its last update is still merged.
         senders = {message.sender for message in self._held}
         reachable = presence.find_running() | (presence.find_done() & senders)
-        calls = iter([("handle", self._now, event, reachable, presence.find_serving())])
-        step: Step = await self._wait_for_disk(lambda: self.host.call(*next(calls, ("flush",))))
+        serving = presence.find_serving()
+        # The event is handled once. If the disk is full, only its writes are repeated.
+        step = await self._wait_for_disk(
+            lambda: self.host.call(Host.handle, self._now, event, reachable, serving),
+            retry=lambda: self.host.call(Host.flush),
+        )
         self._busy_seconds += time.monotonic() - began
         for message in step.sent:
             self.node.client.send(message)
@@ -326,7 +331,7 @@ class Driver:
         if work.has_samples:
             t = self._now
             self._record(events.TrainingStarted(t=t, twin=self.name, round=work.round, until=t))
-        await self.host.call("train")
+        await self.host.call(Host.train)
         self._busy_seconds += time.monotonic() - began
         self._trainings += 1
         self._push(self.node.clock(), io.TrainingEnded(None))  # the outcome stays in the host
@@ -350,8 +355,13 @@ class Driver:
         earlier = self.node.transport_state.board.earlier
         return (earlier.twins.get(self.name) if earlier else None) or TwinStatus()
 
-    async def _wait_for_disk(self, write: Callable[[], Any]) -> Any:
-        """Repeat `write` while the disk is full; meanwhile the others go on without this twin."""
+    async def _wait_for_disk(
+        self, write: Callable[[], Awaitable[T]], retry: Callable[[], Awaitable[T]] | None = None
+    ) -> T:
+        """Call `write`, and repeat it, or `retry` if given, for as long as the disk is full.
+
+        Meanwhile the other twins continue without this one.
+        """
         before = self.state
         while True:
             try:
@@ -362,6 +372,7 @@ class Driver:
                 if self.state != "disk full":
                     self._tell(f"{self.name} waits: {error}", "bad")
                     self._set_state("disk full")
+                write = retry or write
                 await asyncio.sleep(IDLE_SECONDS)
                 continue
             if self.state == "disk full":

@@ -14,7 +14,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import numpy as np
 
@@ -50,6 +50,7 @@ from p2pftl.twin.twin import Twin
 OUTBOX_FOLDER = "outbox"
 MAX_WAITING_UPDATES = 8  # of one sender
 _LENGTH_BYTES = 4  # a message file: length of the encrypted head, head, encrypted payload
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -90,10 +91,10 @@ class Host:
         self._writes: deque[Callable[[], None]] = deque()
         self._step = Step()
 
-    def call(self, method: str, *arguments: Any) -> Any:
+    def call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a method; return its error instead of raising it, without any patient data."""
         try:
-            return getattr(self, method)(*arguments)
+            return getattr(self, method)(*args, **kwargs)
         except Exception as error:
             return convert_error(self.name, error)
 
@@ -357,8 +358,12 @@ class HostDied(Exception):
 class HostHandle(Protocol):
     """Access to a host from the event loop."""
 
-    async def call(self, method: str, *arguments: Any) -> Any:
-        """Call a method of the host.
+    async def call(
+        self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Call a method of the host, as in `await handle.call(Host.restore, incarnation)`.
+
+        The method is looked up by name, so a subclass of `Host` can override it.
 
         Raises:
             P2pftlError: the method failed
@@ -384,16 +389,19 @@ class ThreadHost:
         self._pool = pool
         self._training_pool = training_pool or pool
 
-    async def call(self, method: str, *arguments: Any) -> Any:
-        pool = self._training_pool if method == "train" else self._pool
-        future = pool.submit(self._host.call, method, *arguments)
-        return raise_returned(await asyncio.wrap_future(future))
+    async def call(
+        self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        pool = self._training_pool if method.__name__ == Host.train.__name__ else self._pool
+        future = pool.submit(self._host.call, method.__name__, *args, **kwargs)
+        result: T | P2pftlError = await asyncio.wrap_future(future)
+        return raise_returned(result)
 
     def replace(self) -> None:
         self._host = Host(self._host.name)
 
 
-def raise_returned(result: object) -> object:
+def raise_returned(result: T | P2pftlError) -> T:
     """Return the result of `Host.call`, or raise it if it is an error."""
     if isinstance(result, P2pftlError):
         raise result

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import signal
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import ray
 from ray.exceptions import RayError
 
+from p2pftl.core.errors import P2pftlError
 from p2pftl.live.node.host import Host, HostDied, Step, raise_returned
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class TwinActor(Host):
@@ -34,11 +39,16 @@ class RayHost:
         self._starts = 0
         self._start_actor()
 
-    async def call(self, method: str, *arguments: Any) -> Any:
+    async def call(
+        self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         try:
-            return raise_returned(await self._actor.call.remote(method, *arguments))
+            result: T | P2pftlError = await self._actor.call.remote(
+                method.__name__, *args, **kwargs
+            )
         except RayError:
             raise HostDied from None
+        return raise_returned(result)
 
     def replace(self) -> None:
         ray.kill(self._actor)

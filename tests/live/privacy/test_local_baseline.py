@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -74,7 +75,7 @@ def test_corrupt_local_baseline_checkpoint_does_not_crash_node(
             file.write_bytes(b"damaged")
         return train(host)
 
-    monkeypatch.setattr(Host, "train_alone", damage_and_train)
+    monkeypatch.setattr(Host, "train_alone", wraps(Host.train_alone)(damage_and_train))
     scenario = describe_scenario(write_sites(tmp_path, patients=12)) | {"method": "gossip"}
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario | {"training": {"steps": 1}}))
     result = p2pftl(tmp_path, "run", "s.yaml", "--executor=local", "--out=live", "--live")
