@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -70,12 +70,14 @@ class StandInGpu(TorchFunctionMode):
     Attributes:
         generator: its random state, which is not that of the CPU
         backward_passes: how many began at a loss on this device
+        convolutions: how many were computed on this device
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.generator = torch.Generator()
         self.backward_passes = 0
+        self.convolutions = 0
 
     def __torch_function__(
         self,
@@ -104,6 +106,7 @@ class StandInGpu(TorchFunctionMode):
             options["device"] = "cpu"
         if options.get("generator") is not None:
             raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+        self.convolutions += name.startswith("conv")
         self.backward_passes += name in ("backward", "grad")
         with self._use_own_generator(any(word in name for word in _RANDOM)):
             result = func(*args, **options)
@@ -196,6 +199,31 @@ def _report_nondeterminism(name: str) -> None:
         warnings.warn(message, stacklevel=1)
     elif torch.are_deterministic_algorithms_enabled():
         raise RuntimeError(message)
+
+
+class GpuCounter(TorchFunctionMode):
+    """Counts the same operations as `StandInGpu`, on a real GPU."""
+
+    backward_passes = 0
+    convolutions = 0
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        name = getattr(func, "__name__", "")
+        if any(tensor.is_cuda for tensor in _find_tensors(args)):
+            self.convolutions += name.startswith("conv")
+            self.backward_passes += name in ("backward", "grad")
+        return func(*args, **(kwargs or {}))
+
+
+def use_gpu() -> AbstractContextManager[StandInGpu | GpuCounter]:
+    """Use the real GPU if there is one, and the stand-in otherwise."""
+    return GpuCounter() if torch.cuda.is_available() else use_stand_in_gpu()
 
 
 @contextmanager

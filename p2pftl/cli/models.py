@@ -3,7 +3,7 @@
 import re
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -18,6 +18,12 @@ Trust = Annotated[
     typer.Option(
         "--trust", help="Allow the model file to build its network with any installed package."
     ),
+]
+
+
+DeviceOption = Annotated[
+    Literal["auto", "cpu", "cuda"],
+    typer.Option(help="Device to predict on. auto is the GPU if there is one."),
 ]
 
 
@@ -71,13 +77,14 @@ def predict(
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the results.")] = False,
     trust: Trust = False,
+    device: DeviceOption = "auto",
 ) -> int:
-    """Predict with a trained model on the CPU; write a table, and masks for segmentation."""
+    """Predict with a trained model; write a table, and masks for segmentation."""
     from p2pftl.experiments.inference.cases import create_page
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.trained_model import load_model, make_write_error
 
-    trained = load_model(model, trust)
+    trained = load_model(model, trust, device=device)
     masks = out.with_name(f"{out.stem}-masks")
     page = create_page(trained) if explain else None
     page_file = out.with_name(f"{out.stem}-cases.html")
@@ -126,6 +133,7 @@ def evaluate(
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the results.")] = False,
     trust: Trust = False,
+    device: DeviceOption = "auto",
 ) -> int:
     """Validate a trained model on labelled data, and write a report with confidence intervals."""
     page = out if out.suffix == ".html" else Path(f"{out}.html")
@@ -136,7 +144,7 @@ def evaluate(
     from p2pftl.reporting.report.pages import evaluation_report
     from p2pftl.reporting.results.summary import serialize_summary
 
-    document = evaluate_model(load_model(model, trust), data, subgroups or ())
+    document = evaluate_model(load_model(model, trust, device=device), data, subgroups or ())
     for line in evaluation_report.describe_evaluation(document):
         print_text(line)
     try:

@@ -35,6 +35,7 @@ CT_WINDOWS: dict[WindowName, tuple[float, float]] = {
 """Centre and width in HU of the windows that radiologists use."""
 Precision = Literal["fp32", "bf16"]
 Device = Literal["cpu", "cuda"]
+DeviceChoice = Literal["cpu", "cuda", "auto"]
 MAX_COVARIATE_INPUTS = 100  # private class statistics have 128 axes in all
 GIVEN_NETWORK = "p2pftl.learning.given_network:build"  # `use` of a Python object
 CLASSIFICATION_METRICS = MetricSet(

@@ -62,7 +62,9 @@ class SitePacs(ExitStack):
         with ExitStack() as stack:
             self._start_thread(stack, self._renew_page)
             if settings.answers:
-                answers = AnswerService(settings, site.open_store, run_with_torch, self._say)
+                answers = AnswerService(
+                    settings, site.open_store, run_with_torch, self._say, site.config.device
+                )
                 self._answers = stack.enter_context(answers)
             source = dataless.scenario.data.source
             scanners = site.config.scanners
@@ -130,7 +132,7 @@ class SitePacs(ExitStack):
                 try:
                     offer_model(
                         self._site.open_store, twin, file, round, source, validation,
-                        self._run_with_torch, self._say,
+                        self._run_with_torch, self._say, self._site.config.device,
                     )  # fmt: skip
                 except P2pftlError as error:
                     if error.code == codes.DAMAGED_STATE:

@@ -315,13 +315,13 @@ def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
         with ExitStack() as stack:
             batches = stack.enter_context(model.record_embeddings()) if reference else []
             if model.pooling:
-                columns[OUTPUTS] = compute_answers(model.network, cohort).double().numpy()
+                columns[OUTPUTS] = compute_answers(model.forward, cohort).double().numpy()
             else:
-                columns |= task.predict(model.network, cohort, model.card)
+                columns |= task.predict(model.forward, cohort, model.card)
         if model.pooling and type(task).predict is TaskPolicy.predict:  # so that it runs only once
             columns |= task.tabulate_outputs(columns[OUTPUTS], model.card)
         elif model.pooling:
-            columns |= task.predict(model.network, cohort, model.card)
+            columns |= task.predict(model.forward, cohort, model.card)
     if reference:
         columns[UNFAMILIAR] = _flag_unfamiliar(model, np.concatenate(batches), len(cohort))
     return [{name: values[k] for name, values in columns.items()} for k in range(len(cohort))]
@@ -546,7 +546,7 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
-        (answer,) = model.task.predict(model.network, cohort, model.card)["mask"]
+        (answer,) = model.task.predict(model.forward, cohort, model.card)["mask"]
         flag = None
         if model.card.get("familiar"):
             (flag,) = _flag_unfamiliar(model, compute_histogram(voxels, window)[None], 1)

@@ -42,7 +42,7 @@ def score_model(
 
     def answer(inputs: Tensor) -> Tensor:
         nonlocal is_finite
-        outputs: Tensor = model.network(inputs)
+        outputs: Tensor = model.forward(inputs)
         is_finite &= bool(outputs.isfinite().all())
         if threshold and task.is_classifier:
             # the larger logit then names the class, and the ranking stays

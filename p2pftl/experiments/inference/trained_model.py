@@ -31,7 +31,7 @@ from p2pftl.core.utils.logs import notices
 from p2pftl.data.bags import Pooling, Unit
 from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
-from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec
+from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec, Device, DeviceChoice
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import (
@@ -42,6 +42,7 @@ from p2pftl.learning.tasks.probes import (
     select_answers,
 )
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, find_negative_class
+from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.reporting.results.summary import SUMMARY_FILE
 from p2pftl.scenario.load import iterate_texts
 from p2pftl.scenario.model_section import read_architecture
@@ -59,6 +60,8 @@ class TrainedModel:
 
     Attributes:
         card: what the file says of itself, see docs/how-to/predict.md
+        device: where `forward` computes. `network` stays on the CPU for exports, saliency maps
+            and the self-check.
     """
 
     path: Path
@@ -66,6 +69,19 @@ class TrainedModel:
     task: TaskPolicy = field(repr=False)
     data: DataShape = field(repr=False)
     tensors: Mapping[str, Vector] = field(repr=False)
+    device: Device = "cpu"
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        """Run the network on `device` for a batch of inputs, and return the outputs on the CPU."""
+        outputs: Tensor = self._device_network(inputs.to(self.device))
+        return outputs.cpu()
+
+    @cached_property
+    def _device_network(self) -> nn.Module:
+        if self.device == "cpu":
+            return self.network
+        prepare_torch()  # turns off TensorFloat-32, as in training
+        return self._build_network().to(self.device)
 
     @cached_property
     def network(self) -> nn.Module:
@@ -74,6 +90,9 @@ class TrainedModel:
         Raises:
             P2pftlError: E620 if its task has no network that answers alone, E502 if parameters lack
         """
+        return self._build_network()
+
+    def _build_network(self) -> nn.Module:
         network = self.task.build_inference_network(self.data, self.card["seed"])
         if network is None:
             problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
@@ -147,8 +166,8 @@ class TrainedModel:
         last: dict[str, Tensor] = {}  # of a layer that runs repeatedly, the last call counts
         with (
             self._last_layer.register_forward_pre_hook(lambda _, args: last.update(input=args[0])),
-            self.network.register_forward_hook(
-                lambda *_: batches.append(pool_embeddings(last["input"]).double().numpy())
+            self._device_network.register_forward_hook(
+                lambda *_: batches.append(pool_embeddings(last["input"]).double().cpu().numpy())
             ),
         ):
             yield batches
@@ -159,7 +178,7 @@ class TrainedModel:
         from p2pftl.learning.networks.structure import list_used_modules
 
         used = list_used_modules(self.network, lambda: self._probe(self.network))
-        layers = map(self.network.get_submodule, reversed(used))
+        layers = map(self._device_network.get_submodule, reversed(used))
         return next(layer for layer in layers if [*layer.parameters(recurse=False)])
 
     def measure_difference(self, answer: Callable[[Tensor], object]) -> float:
@@ -196,7 +215,10 @@ class TrainedModel:
 
 
 def load_model(
-    path: Path, trust: bool = False, network: Mapping[str, object] | None = None
+    path: Path,
+    trust: bool = False,
+    network: Mapping[str, object] | None = None,
+    device: DeviceChoice = "cpu",
 ) -> TrainedModel:
     """Read a model file of a run, and print which Python files it runs before they do.
 
@@ -207,6 +229,7 @@ def load_model(
     Args:
         trust: let it call a function of any installed package, with arguments of its choice
         network: `use` and arguments that replace those of the file's section `model`
+        device: where the model predicts. `auto` is the GPU if there is one
 
     Raises:
         P2pftlError: E501 if it is no model file, E502 if it is damaged or answers otherwise than in
@@ -239,7 +262,10 @@ def load_model(
         fix = "if you trust who made it, add --trust (in Python: trust=True)"
         raise UsageError(codes.USER_CODE_NOT_LOADED, problem, where=str(path), fix=fix)
     check_card_for_task(card, task, str(path))
-    loaded = TrainedModel(path, card, task, DataShape(tuple(card["classes"]), size, model), tensors)
+    from p2pftl.learning.networks.precision import choose_device  # imports torch
+
+    data = DataShape(tuple(card["classes"]), size, model)
+    loaded = TrainedModel(path, card, task, data, tensors, choose_device(device, "device"))
     _check_answers(loaded)
     return loaded
 

@@ -124,7 +124,7 @@ class PredictionScorer:
 
     def _answer(self, inputs: Tensor) -> Tensor:
         with torch.no_grad():
-            outputs: Tensor = self._model.network(inputs)
+            outputs: Tensor = self._model.forward(inputs)
         self._check(outputs.numpy())
         return outputs
 

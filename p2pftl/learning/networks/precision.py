@@ -9,7 +9,7 @@ import torch
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.learning.config import Backbone, Compute, Device, Precision
+from p2pftl.learning.config import Backbone, Compute, Device, DeviceChoice, Precision
 
 FASTER_IN_BF16: dict[str, tuple[Backbone, ...]] = {
     "amx": ("compact", "squeezenet1_1", "squeezenet1_1_linear", "resnet18"),
@@ -33,7 +33,7 @@ def resolve_compute(compute: Compute, backbone: str) -> Compute:
         ScenarioError: E138 if a GPU is asked for and torch finds none
     """
     return replace(
-        compute, device=choose_device(compute), precision=choose_precision(compute, backbone)
+        compute, device=choose_device(compute.device), precision=choose_precision(compute, backbone)
     )
 
 
@@ -42,7 +42,7 @@ def choose_precision(compute: Compute, backbone: str) -> Precision:
     if compute.precision != "auto":
         return compute.precision
     faster = FASTER_IN_BF16.get(detect_bf16_instructions(), ())
-    return "bf16" if compute.device != "cuda" and backbone in faster else "fp32"
+    return "bf16" if expect_device(compute.device) == "cpu" and backbone in faster else "fp32"
 
 
 def autocast_compute(compute: Compute) -> contextlib.AbstractContextManager[object]:
@@ -64,20 +64,30 @@ def detect_bf16_instructions() -> str:
     return "avx512_bf16" if capabilities.get("avx512_bf16") else ""
 
 
-def choose_device(compute: Compute) -> Device:
-    """Return the device of `compute`; `auto` becomes the GPU if there is one.
+def expect_device(choice: DeviceChoice) -> Device:
+    """Resolve `auto` for this machine, without checking that a requested GPU exists.
+
+    The machine that plans a cluster run may have no GPU of its own.
+    """
+    if choice != "auto":
+        return choice
+    return "cuda" if torch.cuda.is_available() else "cpu"
+
+
+def choose_device(choice: DeviceChoice, setting: str = "compute.device") -> Device:
+    """Return the device to compute on. `auto` becomes the GPU if there is one.
+
+    Args:
+        setting: name of the setting that holds `choice`, for the error message
 
     Raises:
         ScenarioError: E138 if a GPU is asked for and torch finds none
     """
-    if compute.device == "cpu":
-        return "cpu"
-    available = torch.cuda.is_available()
-    if compute.device == "cuda" and not available:
+    if choice == "cuda" and not torch.cuda.is_available():
         raise ScenarioError(
             codes.NO_GPU,
             "there is no GPU that torch can use",
-            where="compute.device = cuda",
+            where=f"{setting} = cuda",
             fix="use auto or cpu",
         )
-    return "cuda" if available else "cpu"
+    return expect_device(choice)

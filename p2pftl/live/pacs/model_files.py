@@ -20,6 +20,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, describe_os_error
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, locate_error
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.learning.networks.model_file import (
     BACKBONE_FOLDER,
     find_backbone,
@@ -29,8 +30,6 @@ from p2pftl.learning.networks.model_file import (
 
 if TYPE_CHECKING:
     from p2pftl.experiments.inference.trained_model import TrainedModel
-
-"""Calls a picklable function in a process that has torch; raises E610 if that process dies."""
 
 HASH_DIGITS = 16
 MAX_DEATHS = 3  # of that process in one job, before the job is given up
@@ -102,20 +101,21 @@ def delete_other_models(models: Path, twin: str, kept: Collection[str]) -> None:
             file.unlink()
 
 
-def load_copy(file: Path) -> TrainedModel:
+def load_copy(file: Path, device: DeviceChoice) -> TrainedModel:
     """Load a copy with its network. Runs in the process that has torch."""
     from p2pftl.experiments.inference.trained_model import load_model
 
     with hide_error_text("the model"):
-        model = load_model(file, trust=True)  # the site has consented to the federation's code
+        # The site has consented to the federation's code.
+        model = load_model(file, trust=True, device=device)
         model.network  # noqa: B018 (built now, so that a fault is not taken for one of the data)
     return model
 
 
-def load_serving(twin: str, file: Path) -> TrainedModel:
+def load_serving(twin: str, file: Path, device: DeviceChoice) -> TrainedModel:
     """Return the model that answers for a twin; it stays loaded until another one does."""
     if twin not in _serving or _serving[twin].path != file:
-        _serving[twin] = load_copy(file)
+        _serving[twin] = load_copy(file, device)
     return _serving[twin]
 
 

@@ -21,6 +21,7 @@ from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.experiments.inference.chance import Evidence
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answer_records import void_unsent_answers
 from p2pftl.live.pacs.model_files import (
     MAX_DEATHS,
@@ -79,6 +80,7 @@ def offer_model(
     validation: Sequence[Sample],
     run_with_torch: RunWithTorch,
     say: NoticeCallback,
+    device: DeviceChoice = "cpu",
 ) -> bool:
     """Keep a copy of a model, and let it answer if it beats chance and is no worse than its rival.
 
@@ -96,7 +98,7 @@ def offer_model(
     Raises:
         CheckpointError: E502 if the index is damaged
     """
-    score = partial(_score_models, twin, source, tuple(validation))
+    score = partial(_score_models, twin, source, tuple(validation), device=device)
     patients = len({sample.patient for sample in validation})
     with _offer_lock, closing(open_store()) as store:
         try:
@@ -306,12 +308,17 @@ def _delete_old_models(store: StudyStore, twin: str) -> None:
 
 
 def _score_models(
-    twin: str, source: DataSource, samples: Sequence[Sample], file: Path, present: Path | None
+    twin: str,
+    source: DataSource,
+    samples: Sequence[Sample],
+    file: Path,
+    present: Path | None,
+    device: DeviceChoice,
 ) -> Scores:
     """Score a new model and the one that answers. Runs in the process that has torch."""
     from p2pftl.experiments.inference.scoring import score_model
 
-    model = load_copy(file)
+    model = load_copy(file, device)
     metric = model.task.metrics.leading
     if not samples:
         return Scores(metric, None, Evidence("unproven", "the twin has none"))
@@ -324,7 +331,7 @@ def _score_models(
         if present is None or present == file:
             return Scores(metric, *new)
         try:
-            rival = load_serving(twin, present)
+            rival = load_serving(twin, present, device)
         except P2pftlError as error:
             return Scores(metric, *new, mismatch=f"cannot be loaded ({error.code})")
         if _describe_job(rival.card) != _describe_job(model.card):

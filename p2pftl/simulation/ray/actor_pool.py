@@ -13,10 +13,11 @@ import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.simulation import processes
 from p2pftl.simulation.ray.actor import WorkerActor
 from p2pftl.simulation.ray.cluster import RayCluster
-from p2pftl.simulation.ray.placement import DeviceChoice, WorkerPlacement, place_workers
+from p2pftl.simulation.ray.placement import WorkerPlacement, place_workers
 from p2pftl.simulation.ray.reports import ActorLocation, identify_machine
 
 ANSWER_TIMEOUT = 60.0  # seconds for an actor to answer a short call, or to end

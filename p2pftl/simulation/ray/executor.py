@@ -24,6 +24,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, ScenarioError, UsageError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
 from p2pftl.simulation.event_queue import StepResult
 from p2pftl.simulation.interfaces import (
@@ -35,7 +36,7 @@ from p2pftl.simulation.interfaces import (
 )
 from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ANSWER_TIMEOUT, ActorRegistry
 from p2pftl.simulation.ray.cluster import RayCluster
-from p2pftl.simulation.ray.placement import DeviceChoice, split_by_data_location
+from p2pftl.simulation.ray.placement import split_by_data_location
 from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
 from p2pftl.simulation.worker import (

@@ -5,12 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-
-DeviceChoice = Literal["auto", "cpu", "cuda"]
+from p2pftl.learning.config import DeviceChoice
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import ObjectLabel
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answer_records import UNANSWERED, UNSENT, has_originals
 from p2pftl.live.pacs.answers.compose import Answer, Order, compose_answer, prepare_model
 from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
@@ -37,7 +38,9 @@ class Answerer:
         run_with_torch: RunWithTorch,
         say: NoticeCallback,
         stopped: threading.Event,
+        device: DeviceChoice = "cpu",
     ) -> None:
+        self._device = device
         self._store = store
         self._run = run_with_torch
         self._say = say
@@ -87,7 +90,12 @@ class Answerer:
             self._loaded.pop(twin, None)
             try:
                 self._run(
-                    partial(prepare_model, twin, locate_model(self._store.models, twin, hash))
+                    partial(
+                        prepare_model,
+                        twin,
+                        locate_model(self._store.models, twin, hash),
+                        self._device,
+                    )
                 )
             except P2pftlError as error:
                 is_first_death = error.code == codes.PROCESS_DIED and failed != hash
@@ -144,6 +152,7 @@ class Answerer:
             quarantine,
             series["state"] == "doubtful",
             frozenset(row[0] for row in taken),
+            self._device,
         )
 
     def _label_answer(self, key: str, images: int, hash: str) -> ObjectLabel:

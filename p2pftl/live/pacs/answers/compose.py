@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.dicom.derived_object import ObjectLabel
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answers.series_list import name_answer, read_series_name
 from p2pftl.live.pacs.model_files import hide_error_text, load_serving
 
@@ -36,6 +37,7 @@ class Order:
         quarantine: a sentence on the scanner if it is not to be trusted, else ""
         is_doubtful: whether the series may be incomplete
         taken: series numbers of the other answers in its study
+        device: where the model predicts
     """
 
     twin: str
@@ -46,6 +48,7 @@ class Order:
     quarantine: str = ""
     is_doubtful: bool = False
     taken: frozenset[int] = frozenset()
+    device: DeviceChoice = "cpu"
 
 
 @dataclass(frozen=True)
@@ -62,7 +65,7 @@ class Answer:
     number: int
 
 
-def prepare_model(twin: str, file: Path) -> None:
+def prepare_model(twin: str, file: Path, device: DeviceChoice) -> None:
     """Load a model and the libraries, so that the first series does not wait for them.
 
     Raises:
@@ -70,7 +73,7 @@ def prepare_model(twin: str, file: Path) -> None:
     """
     from p2pftl.live.pacs.answers.report import load_standard
 
-    model = load_serving(twin, file)
+    model = load_serving(twin, file, device)
     if model.card["input"]["unit"] != "HU":
         problem = "only models that were trained on CT in HU can answer"
         raise UsageError(codes.CANNOT_USE_MODEL, problem)
@@ -84,7 +87,7 @@ def compose_answer(order: Order) -> Answer:
     Raises:
         P2pftlError: E3xx if the series cannot be read, E620 if the model fails on it
     """
-    model = load_serving(order.twin, order.model)
+    model = load_serving(order.twin, order.model, order.device)
     with hide_error_text("answering"):
         if model.task.is_detector:
             return _compose_detections(model, order)

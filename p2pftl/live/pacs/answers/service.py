@@ -11,6 +11,7 @@ from typing import Self
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.plugins.policy_files import locate_error
+from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answers.answerer import Answerer
 from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepted_classes
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
@@ -40,6 +41,7 @@ class AnswerService:
         open_store: Callable[[], StudyStore],
         run_with_torch: RunWithTorch,
         say: NoticeCallback,
+        device: DeviceChoice = "cpu",
     ) -> None:
         self._link = PacsLink.for_answers(settings)
         self._open_store = open_store
@@ -49,7 +51,7 @@ class AnswerService:
         retention_s = settings.retention_days * 86_400
 
         def make_answerer(store: StudyStore) -> Answerer:
-            return Answerer(store, run_with_torch, say, self._stopped)
+            return Answerer(store, run_with_torch, say, self._stopped, device)
 
         def make_outbox(store: StudyStore) -> Outbox:
             return Outbox(store, self._link, retention_s, say, self._stopped)

@@ -1,4 +1,4 @@
-"""Run every task on a stand-in for a GPU, and compare with the CPU."""
+"""Run every task on a GPU, or on a stand-in for one, and compare with the CPU."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ from typing import Any
 import nibabel
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 from pydicom.data import get_testdata_file
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
+from p2pftl.learning.config import Compute
+from p2pftl.learning.networks.precision import choose_precision
 from tests.hub import save_timm_model
 from tests.learning.tasks.encoder.shapes import stripes
 from tests.runs import Ran, here, keep_fast, write_scenario
-from tests.stand_in_gpu import use_stand_in_gpu
+from tests.stand_in_gpu import use_gpu, use_stand_in_gpu
 
 NETWORK = """
 from torch import nn
@@ -74,6 +77,8 @@ CASES: dict[str, dict[str, Any]] = {
     "dp-sgd-own-network": PRIVATE | OWN,
     **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
     "lda": {"knowledge": "lda", "transfer": "head"},
+    "gossip_lda": {"method": "gossip_lda"},
+    "gossip_exact": {"method": "gossip_exact"},
     "multilabel": MULTILABEL,
     "multilabel-head": MULTILABEL | {"transfer": "head"},
     "multilabel-dp-sgd": MULTILABEL | PRIVATE,
@@ -112,10 +117,12 @@ def run_on(device: str, folder: Path, changes: dict[str, Any]) -> Ran:
     return ran
 
 
-def predict(ran: Ran, images: Path) -> list[float]:
+def predict(ran: Ran, images: Path, *options: str) -> list[float]:
     """Return all numbers of the table that `p2pftl predict` writes."""
     model, table = ran.folder / "models" / "ct-01.safetensors", ran.folder / "table.csv"
-    result = CliRunner().invoke(app, ["predict", str(model), str(images), "--out", str(table)])
+    result = CliRunner().invoke(
+        app, ["predict", str(model), str(images), "--out", str(table), *options]
+    )
     assert result.exit_code == 0, result.output
     cells = re.split(r"[,\n]", table.read_text())
     return [float(cell) for cell in cells if re.fullmatch(r"-?\d+(\.\d+)?(e-?\d+)?", cell)]
@@ -140,18 +147,46 @@ def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> No
         save_timm_model(folder / "tiny")
     expected = run_on("cpu", folder, CASES[case])
     image = write_new_image(folder, (BASE | CASES[case])["data"])
-    with use_stand_in_gpu() as gpu:
+    # A real GPU rounds differently, and draws other dropout masks. The stand-in does neither.
+    slack = 1e4 if torch.cuda.is_available() else 1
+    with use_gpu() as gpu:
         found = run_on("cuda", folder, CASES[case])
-        answers = predict(found, image)
-    assert answers
-    assert answers == pytest.approx(predict(expected, image), abs=1e-4)
-    assert gpu.backward_passes or case == "lda"
+        gpu.convolutions = 0
+        on_cpu = predict(expected, image, "--device", "cpu")
+        assert gpu.convolutions == 0
+        on_gpu = predict(expected, image, "--force")
+        assert gpu.convolutions > 0
+        trained_on_gpu = predict(found, image)
+    assert on_gpu
+    assert on_gpu == pytest.approx(on_cpu, abs=1e-4)
+    assert trained_on_gpu == pytest.approx(on_cpu, abs=1e-4 * slack)
+    assert gpu.backward_passes or case in ("lda", "gossip_lda")
     assert found.models.keys() == expected.models.keys() != set()
     for name, file in expected.models.items():
         tensors = load(found.models[name])
         for key, values in load(file).items():
-            np.testing.assert_allclose(tensors[key], values, atol=1e-6, err_msg=f"{name} {key}")
-    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5)
+            np.testing.assert_allclose(
+                tensors[key], values, atol=1e-6 * slack, err_msg=f"{name} {key}"
+            )
+    assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5 * slack)
+
+
+def test_evaluate_uses_requested_device(folder: Path) -> None:
+    run = run_on("cpu", folder, {}).folder
+    command = ["evaluate", f"{run}/models/ct-01.safetensors", str(run), f"--out={folder}/report"]
+    with use_gpu() as gpu:
+        for device in ("cpu", "cuda"):
+            result = CliRunner().invoke(app, [*command, "--force", f"--device={device}"])
+            assert result.exit_code == 0, result.output
+            assert (gpu.convolutions > 0) == (device == "cuda")
+
+
+def test_auto_precision_on_gpu_ignores_cpu_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True})
+    with use_gpu():
+        for device, precision in (("auto", "fp32"), ("cpu", "bf16")):
+            compute = Compute(precision="auto", device=device)
+            assert choose_precision(compute, "compact") == precision
 
 
 @pytest.mark.slow
