@@ -179,6 +179,8 @@ class ParticipantFactory:
 
     def describe(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:
         """Return the fields of a twin's event TwinReady; see `describe_twin`."""
+        from p2pftl.learning.networks.precision import expect_device  # imports torch
+
         description = describe_twin(
             self.shards[name],
             self.scanners[name],
@@ -186,6 +188,7 @@ class ParticipantFactory:
             simulated=self.simulated,
             permuted=name in self.scenario.data.permuted_labels,
         )
+        description["compute_device"] = expect_device(self.scenario.compute.device)
         if isinstance(cohorts["train"], VolumeCohort):
             description["labels"] = cohorts["train"].count_contours()
         elif isinstance(test := cohorts["test"], Cohort):  # what its scores are weighted by

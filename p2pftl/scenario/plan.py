@@ -69,6 +69,7 @@ class Plan(Federation):
             processes of a run must use the same one
         normalisation: `mean` and `std` of the network's input per channel, if it has any
         has_constants: whether the network has frozen parameters or constant buffers
+        compute_device: the device that `compute` selects on the machine that made the plan
         devices: facts about the device of each twin, empty without devices
         projection: of the embeddings for private class statistics; None without those, and in a
             preview
@@ -79,6 +80,7 @@ class Plan(Federation):
     normalisation: Mapping[str, Any]
     devices: Mapping[str, Any]
     has_constants: bool = False
+    compute_device: str = "cpu"
     projection: Projection | None = None
 
     @cached_property
@@ -198,6 +200,7 @@ class Plan(Federation):
             "shared": count_shared(self, self.layout, 0),
             "digest": self.layout.digest,
             "precision": self.compute.precision,
+            "device": self.compute_device,
             "embedding": "last" if scenario.task.is_detector else scenario.model.embedding,
             **describe_pretraining(scenario, layout),
         }

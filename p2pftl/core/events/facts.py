@@ -81,6 +81,7 @@ class ModelFacts(TypedDict, total=False):
     shared: int
     digest: str
     precision: str
+    device: str
     embedding: str
     weights: str | None
     notes: Sequence[str]

@@ -20,6 +20,7 @@ class TwinReady(Event):
         patients: patients with training samples
         labels: samples of each class
         scanner: public configuration of the scanner (vendor, kernel, dose...)
+        compute_device: "cpu" or "cuda", or "" if unknown
     """
 
     incarnation: int
@@ -29,6 +30,7 @@ class TwinReady(Event):
     patients: int
     labels: tuple[int, ...]
     scanner: Mapping[str, Any] = field(default_factory=dict)
+    compute_device: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,12 +33,14 @@ class NetworkFacts:
             processes of a run must use the same one
         normalisation: `mean` and `std` of the network's input per channel, if it has any
         has_constants: whether it has frozen parameters or constant buffers
+        compute_device: the device that `compute` selects on this machine
     """
 
     layout: ParameterLayout
     compute: Compute
     normalisation: Mapping[str, list[float]]
     has_constants: bool
+    compute_device: str
 
 
 def inspect_network(
@@ -60,7 +62,7 @@ def inspect_network(
             E118 or E126, if the optimizer cannot be used
     """
     from p2pftl.learning.networks.build import describe_normalisation
-    from p2pftl.learning.networks.precision import choose_precision
+    from p2pftl.learning.networks.precision import choose_precision, expect_device
     from p2pftl.learning.torch_optimizers import check_optimizer
 
     check_optimizer(training_config)
@@ -88,7 +90,9 @@ def inspect_network(
     normalisation = {} if network is None else describe_normalisation(network)
     has_constants = network is not None and bool(network.list_constants())
     layout = extend_layout(layout, data.model, knowledge)
-    return NetworkFacts(layout, compute, normalisation, has_constants)
+    return NetworkFacts(
+        layout, compute, normalisation, has_constants, expect_device(compute.device)
+    )
 
 
 def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Vector]:

@@ -103,6 +103,7 @@ class ParticipantStatus:
     is_remote: bool = False
     train_images: int = 0
     validation_images: int = 0
+    compute_device: str = ""
     test_images: int = 0
     tested_after: int | None = None
 
@@ -420,6 +421,7 @@ class RunState:
         row.incarnation = max(row.incarnation, event.incarnation)
         row.train_images, row.test_images = event.train, event.test
         row.validation_images = event.validation
+        row.compute_device = event.compute_device
 
     def _on_training_started(self, event: events.TrainingStarted) -> None:
         row = self.get_participant(event.twin)

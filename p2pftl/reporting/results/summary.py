@@ -235,6 +235,7 @@ def _summarize_twin(
         "validation": _fill_undefined(row.metrics.get("validation"), metrics),
         "rounds": row.round,
         "bytes_sent": row.sent,
+        "compute_device": row.compute_device or None,
         "incarnation": row.incarnation,
         "model": row.model,
         "state": row.state,

@@ -203,7 +203,7 @@ def _describe_model(facts: PlanFacts) -> str:
     ]
     if model.get("embedding") == "all":
         words.append("a head on several depths")
-    words.append(model.get("precision", "fp32"))
+    words.append(f"{model.get('precision', 'fp32')} on {model.get('device', 'cpu')}")
     return ", ".join(words)
 
 

@@ -114,6 +114,7 @@ def run_on(device: str, folder: Path, changes: dict[str, Any]) -> Ran:
     file = write_scenario(folder, BASE, **changes, compute={"device": device})
     ran = here(file, "-q", out=folder / device)
     assert ran.code == 0, ran.out + ran.err
+    assert ran.summary["twins"]["ct-01"]["compute_device"] == device
     return ran
 
 
