@@ -16,7 +16,7 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
+from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, explain_out_of_memory
 from p2pftl.core.plugins.policy_files import locate_own_error
 from p2pftl.core.utils.log_file import format_traceback
 from p2pftl.core.utils.logs import show_notices
@@ -111,6 +111,9 @@ class ErrorHandlingGroup(TyperGroup):
                 close_stdout()
                 reason = f"cannot write: {os.strerror(error.errno)}"
                 _print_error(str(CheckpointError(codes.DISK_FULL, reason, fix="free some space")))
+                raise typer.Exit(2) from None
+            if known := explain_out_of_memory(error):
+                _print_error(str(known))
                 raise typer.Exit(2) from None
             if command := suggest_install(error):  # such as an import inside a user's function
                 reason = "a package is not installed"

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import difflib
 import os
+import sys
 from collections.abc import Iterable
+
+from p2pftl.core import codes
 
 
 class P2pftlError(Exception):
@@ -76,3 +79,12 @@ def describe_os_error(error: OSError) -> str:
     Unlike `str(error)`, the result never contains a path, which could name a patient.
     """
     return os.strerror(error.errno) if error.errno else type(error).__name__
+
+
+def explain_out_of_memory(error: BaseException) -> P2pftlError | None:
+    """Return E622 for a `torch.OutOfMemoryError`, and None for any other exception."""
+    torch = sys.modules.get("torch")  # only a process that has imported torch can raise it
+    if torch is None or not isinstance(error, torch.OutOfMemoryError):
+        return None
+    fix = "lower training.batch or --workers, or use the device cpu"
+    return P2pftlError(codes.GPU_OUT_OF_MEMORY, "the GPU ran out of memory", fix=fix)

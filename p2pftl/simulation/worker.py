@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError, P2pftlError
+from p2pftl.core.errors import DataError, P2pftlError, explain_out_of_memory
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.core.utils.optional import suggest_install
@@ -315,6 +315,8 @@ def convert_error(subject: str, error: Exception) -> P2pftlError:
     """Return an error that names `subject` and the place in our code, and nothing of the data."""
     if isinstance(error, P2pftlError):
         return error
+    if known := explain_out_of_memory(error):
+        return known
     if isinstance(error, FileNotFoundError):
         problem = f"{subject}: a file of its studies is not there"
         return DataError(codes.DATA_NOT_FOUND, problem, where=locate_error(error))

@@ -17,7 +17,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, describe_os_error
+from p2pftl.core.errors import (
+    CheckpointError,
+    P2pftlError,
+    UsageError,
+    describe_os_error,
+    explain_out_of_memory,
+)
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, locate_error
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.learning.config import DeviceChoice
@@ -127,6 +133,8 @@ def hide_error_text(subject: str) -> Iterator[None]:
     except P2pftlError:
         raise
     except Exception as error:
+        if known := explain_out_of_memory(error):
+            raise known from None
         problem = f"{subject} raised {type(error).__name__} at {locate_error(error)}"
         raise UsageError(codes.CANNOT_USE_MODEL, problem) from None
 

@@ -16,8 +16,10 @@ from safetensors.numpy import load
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
+from p2pftl.core import codes
 from p2pftl.learning.config import Compute
 from p2pftl.learning.networks.precision import choose_precision
+from p2pftl.simulation.worker import convert_error
 from tests.hub import save_timm_model
 from tests.learning.tasks.encoder.shapes import stripes
 from tests.runs import Ran, here, keep_fast, write_scenario
@@ -206,3 +208,16 @@ def test_nondeterministic_gpu_layer_trains_with_warning(folder: Path) -> None:
     (folder / "network.py").write_text(NETWORK.replace("AdaptiveAvgPool2d", "AdaptiveMaxPool2d"))
     with use_stand_in_gpu(), pytest.warns(UserWarning, match="deterministic"):
         run_on("cuda", folder, OWN)
+
+
+def test_gpu_out_of_memory_gives_actionable_error(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_out_of_memory(*_: object) -> None:
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr(torch.Tensor, "backward", run_out_of_memory)
+    result = here(write_scenario(folder, BASE), "-q", out=folder / "run")
+    assert result.code == 2
+    assert codes.GPU_OUT_OF_MEMORY in result.err
+    assert convert_error("ct-01", torch.OutOfMemoryError()).code == codes.GPU_OUT_OF_MEMORY
