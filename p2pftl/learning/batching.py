@@ -24,7 +24,9 @@ def samples_seen(training_config: TrainingConfig, plan: TrainingPlan, n: int) ->
         return n * plan.phase.epochs
     if training_config.steps is None:
         return n * training_config.epochs
-    sizes = [rows.stop - rows.start for rows in split_into_batches(n, training_config.batch)]
+    sizes: list[int] = [
+        rows.stop - rows.start for rows in split_into_batches(n, training_config.batch)
+    ]
     passes, rest = divmod(training_config.steps, len(sizes))
     return passes * n + sum(sizes[:rest])
 

@@ -301,13 +301,13 @@ def _read_file(path: Path, unused: Collection[str]) -> bytes:
     Raises:
         UsageError: E165 for a model that holds a site's own head, or whose head cannot be found
     """
-    card = read_card(path) or {}
+    card = read_card(path)
+    if not card:
+        return path.read_bytes()
     if STAYS_AT_SITE in card.get("caveats", ()):
         problem = STAYS_AT_SITE
         fix = "name the weights that its run started from"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
-    if not card:
-        return path.read_bytes()
     tensors = read_model_file(path)[1]
     if unused and "head_tensors" in card:  # the head of another task has other names
         unused = card["head_tensors"]

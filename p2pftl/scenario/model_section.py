@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, get_args
+from typing import Annotated, get_args
 
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler, ValidationError, ValidationInfo
 from pydantic_core import CoreSchema, core_schema
@@ -21,6 +21,7 @@ from p2pftl.core.errors import P2pftlError, ScenarioError, suggest_name
 from p2pftl.core.plugins.policy_files import REFERENCE_PATTERN, NetworkFile, find_policy_file
 from p2pftl.core.utils.optional import format_install_command
 from p2pftl.learning.config import Backbone, CustomModelSpec, ModelSpec, PretrainedSpec
+from p2pftl.learning.model_card import ModelCard
 from p2pftl.learning.networks.pretrained.hub import (
     CONFIG,
     LOCAL_OWNER,
@@ -229,12 +230,12 @@ class _Architecture:
 
 
 def read_architecture(
-    sections: Mapping[str, Any], size: int, slices: int, folder: Path
+    card: ModelCard, size: int, slices: int, folder: Path
 ) -> tuple[TaskPolicy, ModelSpec]:
     """Check the two sections as those of a scenario are checked, and return task and model.
 
     Args:
-        sections: the card, with the keys task, model and input
+        card: the model card, with the keys task, model and input
         size: side of the images in pixels
         slices: slices of an input if it is a volume, else 0
         folder: where Python files of one's own are, itself or its folder `code`
@@ -242,16 +243,16 @@ def read_architecture(
     Raises:
         ScenarioError: E1xx
     """
-    value = {key: sections.get(key) for key in ("task", "model")}
+    value = {key: card.get(key) for key in ("task", "model")}
     try:
         found: _Architecture = fill_form(_Architecture, value, folder)
     except ValidationError as error:
         raise explain_validation_error(error, Document(value, {(): "model file"}, {})) from None
     model = replace(found.model, volume_slices=slices, image_size=size)
-    return found.task, _detach_from_weights(model, sections)
+    return found.task, _detach_from_weights(model, card)
 
 
-def _detach_from_weights(model: ModelSpec, card: Mapping[str, Any]) -> ModelSpec:
+def _detach_from_weights(model: ModelSpec, card: ModelCard) -> ModelSpec:
     """Return the model as it is built for a file that holds its weights: nothing is fetched."""
     model = replace(model, weights=None, head=False)
     if isinstance(model, PretrainedSpec):
@@ -261,6 +262,7 @@ def _detach_from_weights(model: ModelSpec, card: Mapping[str, Any]) -> ModelSpec
         return replace(model, architecture=json.dumps(card.get("architecture") or {}))
     if isinstance(model, CustomModelSpec):
         # Without its weights a network of timm may name another normalisation.
-        mean, std = (tuple(card["input"].get(key) or ()) or None for key in ("mean", "std"))
+        mean = tuple(card["input"].get("mean") or ()) or None
+        std = tuple(card["input"].get("std") or ()) or None
         return replace(model, is_saved=True, mean=mean, std=std)
     return model

@@ -60,6 +60,13 @@ from p2pftl.experiments.inference.series import (
     name_key_slices,
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.model_card import (
+    CardInput,
+    get_image_size,
+    get_series_choice,
+    get_spacing,
+    get_window,
+)
 from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.learning.tasks.out_of_distribution import (
     MIN_PATIENTS,
@@ -281,7 +288,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
     form = model.card["input"]
     cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
     if form["unit"] == "HU" and not form.get("read_size"):
-        centre, width = form["window"]
+        centre, width = get_window(form)
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
         cohort = Cohort(hu, labels, "HU", (centre, width))
     rows = _tabulate_answers(model, origins, prepare_input(model, cohort))
@@ -330,7 +337,7 @@ def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
 def _flag_unfamiliar(model: TrainedModel, features: Floats, count: int) -> list[bool]:
     """Return whether each of `count` inputs is unlike the training data; NaN counts as unlike."""
     reference = model.card["familiar"]
-    if features.shape != (count, len(reference["mean"])):
+    if reference is None or features.shape != (count, len(reference["mean"])):
         raise make_card_error("familiar", str(model.path))
     return [not one <= reference["limit"] for one in measure_distances(reference, features)]
 
@@ -367,23 +374,23 @@ def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> B
     return (boxes / size * (sides * 2)).astype(np.float32)
 
 
-def _read_inputs(paths: Sequence[Path], images: Any, by: str, notes: list[str]) -> _Batches:
+def _read_inputs(paths: Sequence[Path], images: CardInput, by: str, notes: list[str]) -> _Batches:
     """Yield the inputs in all paths. A study or patient gets the series that training chose."""
     if images["slices"] or images["unit"] != "HU":
         for path in paths:
             yield from (_read_boxes if images["slices"] else _read_pictures)(path, images, notes)
     elif images.get("series") and by in ("study", "patient"):
-        yield from _read_slices(paths, images, notes, SeriesChoice(**images["series"]))
+        yield from _read_slices(paths, images, notes, get_series_choice(images))
     else:
         for path in paths:
             yield from _read_slices([path], images, notes, SeriesChoice())
 
 
 def _read_slices(
-    paths: Sequence[Path], images: Any, notes: list[str], choice: SeriesChoice
+    paths: Sequence[Path], images: CardInput, notes: list[str], choice: SeriesChoice
 ) -> _Batches:
     """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
-    size = images["size"]
+    size = get_image_size(images)
     kernels = images.get("kernels", {})
     reader = FolderReader("skip", images.get("assume_hu", False), kernels, choice=choice)
     files: list[ListedFile] = []
@@ -398,7 +405,7 @@ def _read_slices(
     while batch := [*islice(slices, BATCH)]:
         origins, facts, pixels = zip(*batch, strict=True)
         labels = np.zeros(len(batch), np.int64)
-        window = tuple(images["window"])
+        window = get_window(images)
         is_empty = False
         pixel_mm = measure_pixel_mm(facts, size)
         yield [*origins], Cohort(np.stack(pixels), labels, "HU", window, pixel_mm)
@@ -429,7 +436,7 @@ def _decode_slices(
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
 
-def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
+def _read_pictures(path: Path, images: CardInput, notes: list[str]) -> _Batches:
     """Yield the file of each picture, and its pixels."""
     found = list_unfolded_files(path) if is_folder(path) else [path]
     own = Notes()
@@ -437,7 +444,7 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     files = select_images(found, str(path), own)
     own.totals["files"] = len(files) + len(own.reasons["files"])
     deep_range = images["deep_range"] or (0, 2**16 - 1)
-    decoder = PictureDecoder(images["size"], deep_range, images["stretch"])
+    decoder = PictureDecoder(get_image_size(images), deep_range, images["stretch"])
     for number, file in enumerate(files, 1):
         with own.skipping("files"):
             picture = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
@@ -445,7 +452,7 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
             is_empty = False
             if picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
                 own.reasons["files"].append(_FAINT)
-            restore = partial(_restore_picture_boxes, picture.facts.size, images["size"])
+            restore = partial(_restore_picture_boxes, picture.facts.size, get_image_size(images))
             cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey")
             yield [_Origin({"file": str(file)}, restore)], cohort
     if is_empty:
@@ -454,12 +461,13 @@ def _read_pictures(path: Path, images: Any, notes: list[str]) -> _Batches:
     notes += own.format()
 
 
-def _read_boxes(path: Path, images: Any, notes: list[str]) -> _Batches:
+def _read_boxes(path: Path, images: CardInput, notes: list[str]) -> _Batches:
     """Yield the file of each volume, and the box of voxels that the network sees."""
     slices = images["slices"]
-    size = images["size"]
-    window = tuple(images["window"])
-    decoder = BoxDecoder((slices, size, size), tuple(images["spacing"]), window)
+    assert slices is not None
+    size = get_image_size(images)
+    window = get_window(images)
+    decoder = BoxDecoder((slices, size, size), get_spacing(images), window)
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = decoder.fit_box(hu, geometry)[None]
         origin = _Origin(
@@ -481,7 +489,7 @@ def _name_patient(header: SliceHeader) -> str:
 
 
 def _read_volumes(
-    path: Path, images: Any, notes: list[str]
+    path: Path, images: CardInput, notes: list[str]
 ) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
     """Yield the DICOM series and NIfTI files in a folder or file that pass the checks.
 
@@ -503,9 +511,9 @@ def _read_volumes(
         try:
             hu, facts = read_volume(volume)
         except DataError as error:
-            finder.check_volumes([volume], [error], images["window"])
+            finder.check_volumes([volume], [error], get_window(images))
             continue
-        if finder.check_volumes([volume], [facts], images["window"]):
+        if finder.check_volumes([volume], [facts], get_window(images)):
             yield volume, hu, facts.geometry
     if not finder.volume_count:
         raise finder.notes.make_empty_error("CT volume", str(path))
@@ -539,8 +547,8 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
     """
     images = model.card["input"]
     names = model.data.classes
-    window = tuple(images["window"])
-    spacing = tuple(images["spacing"])
+    window = get_window(images)
+    spacing = get_spacing(images)
     for volume, hu, geometry in _read_volumes(path, images, notes):
         box = find_box(hu, window[0] - window[1] / 2)
         grid = choose_grid(geometry, box, spacing)

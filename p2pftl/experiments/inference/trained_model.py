@@ -50,6 +50,8 @@ from p2pftl.scenario.model_section import read_architecture
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+    from p2pftl.learning.model_card import ModelCard
+
 NETWORK_PACKAGES = ("torchvision.models", "monai.networks.nets")  # they only build networks
 _NETWORKS_THAT_FETCH = ("Transchex", "MultiModal", "get_model")
 
@@ -65,7 +67,7 @@ class TrainedModel:
     """
 
     path: Path
-    card: Mapping[str, Any] = field(repr=False)
+    card: ModelCard = field(repr=False)
     task: TaskPolicy = field(repr=False)
     data: DataShape = field(repr=False)
     tensors: Mapping[str, Vector] = field(repr=False)
@@ -125,8 +127,8 @@ class TrainedModel:
     @property
     def label_unit(self) -> Unit:
         """What the labels that it has learnt from, and its threshold, belong to."""
-        unit: Unit = self.card.get("pooling", {}).get("unit", "image")
-        return unit
+        pooling = self.card.get("pooling")
+        return pooling["unit"] if pooling else "image"
 
     @property
     def pooling(self) -> Pooling | None:
@@ -138,7 +140,8 @@ class TrainedModel:
     @property
     def threshold(self) -> float:
         """The probability of the positive class, or the score of a box, above which it answers."""
-        return float((self.card.get("threshold") or {}).get("value", DEFAULT_THRESHOLD))
+        stored = self.card.get("threshold")
+        return float(stored["value"]) if stored else DEFAULT_THRESHOLD
 
     def list_notes(self) -> list[str]:
         """Return its caveats, and a note on a threshold other than 0.5."""

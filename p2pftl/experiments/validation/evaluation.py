@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,9 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.evaluation import list_subgroups
 from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
 from p2pftl.experiments.validation.scorers import PredictionScorer
+from p2pftl.learning.model_card import (
+    CardThreshold,
+)
 from p2pftl.learning.tasks.estimates import Scores
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
@@ -109,11 +112,11 @@ def _describe_cases(data: LabelledData) -> HeldOutSet:
 def _score_classifier(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
     card = data.model.card
     classes = data.model.data.classes
-    positive = None
+    positive: int | None = None
     threshold = None
     if stored := card.get("threshold"):
         positive = stored["positive"]
-        threshold = Threshold(**{field.name: stored[field.name] for field in fields(Threshold)})
+        threshold = _read_threshold(stored)
     elif len(classes) == 2:
         positive = find_positive_class(classes, None)[0]
         threshold = Threshold(DEFAULT_THRESHOLD, "fixed")
@@ -126,11 +129,17 @@ def _score_classifier(data: LabelledData, answers: PredictionScorer) -> dict[str
     return {"classifier": summarize_classifier(run, joined, classes) | columns}
 
 
+def _read_threshold(stored: CardThreshold) -> Threshold:
+    positives = stored.get("positives", 0)
+    negatives = stored.get("negatives", 0)
+    return Threshold(stored["value"], stored["rule"], positives, negatives)
+
+
 def _score_detector(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
     model = data.model
     run = RunPredictionSet(_describe_cases(data))
-    stored = model.card.get("threshold") or {"rule": "default"}
-    threshold = Threshold(model.threshold, stored["rule"], stored.get("positives", 0))
+    stored = model.card.get("threshold")
+    threshold = _read_threshold(stored) if stored else Threshold(model.threshold, "default")
     run.add(model.card["twin"], DetectorPredictions(*answers.detect(), threshold))
     detector = summarize_detector(run, model.data.classes)
     return {"metrics": model.task.metrics.to_list(), "detector": detector}

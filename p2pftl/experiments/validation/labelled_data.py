@@ -27,7 +27,6 @@ from p2pftl.data.cohort import (
 )
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
@@ -38,6 +37,9 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.validation.recognised_source import recognise_source
+from p2pftl.learning.model_card import (
+    get_series_choice,
+)
 from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
@@ -183,21 +185,22 @@ def _apply_preprocessing(model: TrainedModel, source: Any) -> DataSource:
     """Return the source with the settings that the model's card stores under `input`."""
     images = model.card["input"]
     keys = {key: images.get(key) for key in ("window", "spacing", "slices", "stretch")}
-    keys["size"] = images.get("read_size") or images["size"]
+    size = images.get("read_size") or images["size"]
+    keys["size"] = size
     if source.is_grey and (deep := images["deep_range"]) and tuple(deep) != Images().deep_range:
         keys["window"] = (deep[0] + deep[1]) / 2, deep[1] - deep[0]
     if isinstance(source, DicomSource):  # a hospital may have to name its series otherwise
         keys["assume_hu"] = images.get("assume_hu")
         keys["kernels"] = images.get("kernels", {}) | source.kernels
         if images.get("series") and not source.series:
-            keys["series"] = SeriesChoice(**images["series"])
+            keys["series"] = get_series_choice(images)
     changes = {
         field.name: tuple(value) if isinstance(value, list) else value
         for field in fields(source)
         if (value := keys.get(field.name)) is not None
     }
     adapted: DataSource = replace(source, **changes)
-    _check_kind(model, adapted, keys["size"])
+    _check_kind(model, adapted, size)
     return adapted
 
 

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
@@ -19,6 +19,10 @@ from safetensors import SafetensorError, safe_open
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
+
+if TYPE_CHECKING:
+    from p2pftl.learning.model_card import ModelCard
+
 
 CARD_KEY = "p2pftl"  # one entry, because safetensors writes several in random order
 CARD_FORMAT = 1
@@ -47,15 +51,15 @@ def name_backbone_file(digest: str) -> str:
     return f"backbone-{digest[:12]}.safetensors"
 
 
-def read_card(path: Path) -> dict[str, Any] | None:
+def read_card(path: Path) -> ModelCard | None:
     """Return the card of a model file, None for any other file."""
     with suppress(*_READ_ERRORS), safe_open(path, "np") as file:
         card = json.loads((file.metadata() or {}).get(CARD_KEY, "null"))
-        return card if isinstance(card, dict) else None
+        return cast("ModelCard", card) if isinstance(card, dict) else None
     return None
 
 
-def read_model_file(path: Path) -> tuple[dict[str, Any], dict[str, Vector]]:
+def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
     """Return the card of a model file, and its tensors with the frozen ones, and LoRA merged.
 
     Raises:

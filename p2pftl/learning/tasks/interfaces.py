@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.networks.flat_module import FlatModule
 
 RowIndices = npt.NDArray[np.int64]
@@ -230,7 +231,7 @@ class TaskPolicy(Component, ABC):
         """
         return None
 
-    def tabulate_outputs(self, outputs: Floats, card: Mapping[str, Any]) -> dict[str, list[Any]]:
+    def tabulate_outputs(self, outputs: Floats, card: ModelCard) -> dict[str, list[Any]]:
         """Return the columns of `predict` for outputs [N, K] of the network."""
         return {f"output {k}": values for k, values in enumerate(outputs.T.tolist(), 1)}
 
@@ -272,7 +273,7 @@ class TaskPolicy(Component, ABC):
         return None
 
     def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: Any, card: Mapping[str, Any]
+        self, network: Callable[[Tensor], Tensor], cohort: Any, card: ModelCard
     ) -> Mapping[str, Sequence[Any]]:
         """Return column -> answer for each image, for `p2pftl predict`; by default the outputs.
 

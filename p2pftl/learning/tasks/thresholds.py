@@ -14,6 +14,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
 
+RuleName = Literal["youden", "f1", "sensitivity", "fixed", "default"]
 DEFAULT_THRESHOLD = 0.5
 MIN_YOUDEN_IMAGES = 20
 """Of each class, unless the scenario asks for Youden's index: with fewer it mostly fits noise."""
@@ -36,7 +37,7 @@ class Threshold:
     """
 
     value: float
-    rule: Literal["youden", "f1", "sensitivity", "fixed", "default"]
+    rule: RuleName
     positives: int = 0
     negatives: int = 0
 

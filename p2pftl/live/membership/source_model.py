@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Final
 
 import safetensors.numpy
 
@@ -32,7 +33,7 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 SOURCES_FOLDER = "sources"
-OMITTED_KEY = "source_omits"
+OMITTED_KEY: Final = "source_omits"
 """Entry of a model's card with the result of `list_omitted_tensors`."""
 EPSILON_CAVEAT = "epsilon does not cover what the source experiment has learnt of the same patients"
 
@@ -147,7 +148,8 @@ def _list_models(site: Site, terms: Terms) -> list[Path]:
 def _pack_own_weights(site: Site, terms: Terms) -> Iterator[bytes]:
     """Yield each twin's model without head and card, which hold statistics of its patients."""
     for file in _list_models(site, terms):
-        if (omitted := (read_card(file) or {}).get(OMITTED_KEY)) is not None:
+        card = read_card(file)
+        if card and (omitted := card.get(OMITTED_KEY)) is not None:
             tensors = read_model_file(file)[1]
             yield safetensors.numpy.save({n: t for n, t in tensors.items() if n not in omitted})
 

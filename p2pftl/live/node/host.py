@@ -297,7 +297,7 @@ class Host:
         """Train the local baseline for a round, and return how many are left."""
         return self._open_baseline().train_round()
 
-    def answer_alone(self, files: object, plan: Plan) -> object:
+    def answer_alone(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
         """Return the answers of the local baseline, as `answer_tests` does."""
         return ask_twin(plan, self.name, self._open_baseline())
 

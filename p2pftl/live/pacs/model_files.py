@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pftl.core import codes
 from p2pftl.core.errors import (
@@ -36,6 +36,7 @@ from p2pftl.learning.networks.model_file import (
 
 if TYPE_CHECKING:
     from p2pftl.experiments.inference.trained_model import TrainedModel
+    from p2pftl.learning.model_card import ModelCard
 
 HASH_DIGITS = 16
 MAX_DEATHS = 3  # of that process in one job, before the job is given up
@@ -46,9 +47,9 @@ _DECIDING_KEYS = ("digest", "backbone", "task", "model", "classes", "input", "ou
 _serving: dict[str, TrainedModel] = {}  # by twin, in the process that has torch
 
 
-def hash_model(card: Mapping[str, Any]) -> str:
+def hash_model(card: ModelCard) -> str:
     """Return 16 hex digits for what decides a model's answers: parameters, pooling, threshold."""
-    threshold = card.get("threshold") or {}
+    threshold: Mapping[str, object] = card.get("threshold") or {}
     parts = [*map(card.get, _DECIDING_KEYS), threshold.get("value"), threshold.get("positive")]
     parts += [card["pooling"]] if "pooling" in card else []
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:HASH_DIGITS]
@@ -59,7 +60,7 @@ def locate_model(models: Path, twin: str, hash: str) -> Path:
     return models / f"{twin}-{hash}" / _FILE_NAME
 
 
-def require_card(file: Path) -> dict[str, Any]:
+def require_card(file: Path) -> ModelCard:
     """Return the card of a model file; raise E501 for any other file."""
     if (card := read_card(file)) is None:
         raise CheckpointError(codes.RUN_NOT_FOUND, "is no model file of p2pftl", where=str(file))
@@ -100,8 +101,11 @@ def delete_other_models(models: Path, twin: str, kept: Collection[str]) -> None:
         name = re.fullmatch(rf"{re.escape(twin)}-([0-9a-f]{{{HASH_DIGITS}}})", folder.name)
         if name and name[1] not in kept:
             shutil.rmtree(folder)
-    cards = [read_card(file) or {} for file in models.glob(f"*/{_FILE_NAME}")]
-    used = {name_backbone_file(card["backbone"]) for card in cards if card.get("backbone")}
+    used = set()
+    for file in models.glob(f"*/{_FILE_NAME}"):
+        card = read_card(file)
+        if card and (digest := card.get("backbone")):
+            used.add(name_backbone_file(digest))
     for file in (models / BACKBONE_FOLDER).glob("*"):
         if file.name not in used:
             file.unlink()

@@ -8,12 +8,11 @@ from __future__ import annotations
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
@@ -22,6 +21,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.experiments.inference.chance import Evidence
 from p2pftl.learning.config import DeviceChoice
+from p2pftl.learning.model_card import ModelCard
 from p2pftl.live.pacs.answer_records import void_unsent_answers
 from p2pftl.live.pacs.model_files import (
     MAX_DEATHS,
@@ -340,6 +340,6 @@ def _score_models(
         return Scores(metric, *new, *old, mismatch="has no defined score")
 
 
-def _describe_job(card: Mapping[str, Any]) -> list[object]:
+def _describe_job(card: ModelCard) -> list[object]:
     """Return what two models must have in common to be scored on the same cohort."""
     return [card["task"].get("use"), card["classes"], *map(card["input"].get, _INPUT_KEYS)]

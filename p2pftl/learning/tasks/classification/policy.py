@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.data.cohort import Cohort
+    from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
@@ -104,14 +105,14 @@ class Classification(NetworkTask):
         logits = compute_case_predictions(network, cohort)
         return cohort.labels[cohort.case_rows], logits.double().softmax(1).numpy()
 
-    def tabulate_outputs(self, outputs: Floats, card: Mapping[str, Any]) -> dict[str, list[Any]]:
+    def tabulate_outputs(self, outputs: Floats, card: ModelCard) -> dict[str, list[Any]]:
         """Return the predicted class, the probability of each, and that with a site's prior."""
         import torch
 
         return self.tabulate_probabilities(torch.from_numpy(outputs).softmax(1).numpy(), card)
 
     def tabulate_probabilities(
-        self, probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]
+        self, probabilities: npt.NDArray[np.float64], card: ModelCard
     ) -> dict[str, list[Any]]:
         """Return the columns of `predict` for probabilities [N, classes]."""
         names = card["classes"]
@@ -134,7 +135,7 @@ class Classification(NetworkTask):
 
 
 def choose_classes(
-    probabilities: npt.NDArray[np.float64], card: Mapping[str, Any]
+    probabilities: npt.NDArray[np.float64], card: ModelCard
 ) -> npt.NDArray[np.int64]:
     """Return the classes [N] for probabilities [N, classes], by the card's threshold, if any."""
     if not (threshold := card.get("threshold")):

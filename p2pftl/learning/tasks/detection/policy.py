@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.networks.flat_module import FlatModule
 
 DETECTION_METRICS = MetricSet(
@@ -196,21 +197,25 @@ class Detection(NetworkTask):
         return outputs.sum()
 
     def score(self, network: Callable[[Tensor], Tensor], cohort: BoxCohort) -> Mapping[str, Any]:
-        return compute_detection_metrics(self.predict(network, cohort, {})["boxes"], cohort)
+        return compute_detection_metrics(self._detect(network, cohort), cohort)
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: BoxCohort
     ) -> tuple[Any, Any]:
         """Return the cohort, which has the findings, and the boxes [k, 6] of each image."""
-        return cohort, self.predict(network, cohort, {})["boxes"]
+        return cohort, self._detect(network, cohort)
 
     def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: ModelCard
     ) -> Mapping[str, Sequence[Any]]:
         """Return the boxes that a run would score, also those below the model's threshold."""
+        return {"boxes": self._detect(network, cohort)}
+
+    def _detect(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> list[Any]:
+        """Return the detected boxes [k, 6] of each image."""
         from p2pftl.learning.tasks.detection.network import detect_boxes
 
-        return {"boxes": [detect_boxes(network, cohort.images([k])) for k in range(len(cohort))]}
+        return [detect_boxes(network, cohort.images([k])) for k in range(len(cohort))]
 
     def list_source_parameters(
         self, data: DataShape, source: ParameterLayout, *, head: bool

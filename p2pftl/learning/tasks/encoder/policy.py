@@ -27,6 +27,7 @@ from p2pftl.learning.tasks.network_task import NetworkTask
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+    from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.networks.flat_module import FlatModule
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
@@ -187,7 +188,7 @@ class MaskedImages(NetworkTask):
         return {"loss": loss, "gain": 1 - loss / plain if plain else None}
 
     def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: Mapping[str, Any]
+        self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: ModelCard
     ) -> Mapping[str, Sequence[object]]:
         """Return each image's error over masked pixels."""
         return {"error": self._measure_errors(network, cohort)[:, 0].tolist()}

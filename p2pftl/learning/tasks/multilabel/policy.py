@@ -26,6 +26,8 @@ from p2pftl.learning.tasks.target_task import TargetTask
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from p2pftl.learning.model_card import ModelCard
+
 Values = npt.NDArray[np.float64]
 
 
@@ -108,7 +110,7 @@ class Multilabel(TargetTask):
             scores["specificity", name] = estimate_proportion(lacks * (own <= 0), lacks, patients)
         return average_parts(scores, ("auroc", "sensitivity", "specificity"), names)
 
-    def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
+    def tabulate_outputs(self, outputs: Values, card: ModelCard) -> dict[str, list[Any]]:
         """Return the probability of each label."""
         import torch
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from p2pftl.learning.interfaces import Task
+    from p2pftl.learning.model_card import ModelCard
 
 Values = npt.NDArray[np.float64]
 
@@ -131,7 +132,7 @@ class Regression(TargetTask):
 
         return resample_scores(score, cases.patients[known])
 
-    def tabulate_outputs(self, outputs: Values, card: Mapping[str, Any]) -> dict[str, list[Any]]:
+    def tabulate_outputs(self, outputs: Values, card: ModelCard) -> dict[str, list[Any]]:
         """Return the estimate, in the unit of the training values."""
         scale = card["outputs"]
         return {card["classes"][0]: (outputs[:, 0] * scale["deviation"] + scale["mean"]).tolist()}

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from p2pftl.data.volumes.cohort import VolumeCohort
+    from p2pftl.learning.model_card import ModelCard
     from p2pftl.learning.tasks.segmentation.patches import PatchTargets
 
 SEGMENTATION_METRICS = MetricSet(
@@ -232,7 +233,7 @@ class Segmentation(NetworkTask):
         )
 
     def predict(
-        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort, card: Mapping[str, Any]
+        self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort, card: ModelCard
     ) -> Mapping[str, Sequence[object]]:
         return {"mask": list(self._segment(network, cohort))}
 

@@ -1,0 +1,149 @@
+"""The types of a model card, the JSON metadata in a saved model file.
+
+mypy checks the code that reads a card against these types, and pydantic checks an untrusted file
+against them. The keys are explained in docs/how-to/predict.md.
+"""
+
+from typing import Annotated, Any, Literal, NotRequired
+
+from annotated_types import Interval, Len
+from pydantic import ConfigDict, Strict, with_config
+from typing_extensions import TypedDict
+
+from p2pftl.data.bags import Unit
+from p2pftl.data.dicom.series_choice import Phase, SeriesChoice
+from p2pftl.data.kernel_table import BuiltInKernel
+from p2pftl.learning.tasks.thresholds import RuleName
+
+_Count = Annotated[int, Interval(ge=1, le=4096)]
+_Length = Annotated[float, Interval(gt=0)]
+
+
+_STRICT = ConfigDict(strict=True, allow_inf_nan=False)
+
+
+@with_config(ConfigDict(strict=True, allow_inf_nan=False, extra="forbid"))
+class SeriesRules(TypedDict):
+    """The rules that selected the DICOM series for training."""
+
+    kernel: str | list[str] | None
+    thickness: float | str | None
+    phase: Phase | None
+    plane: Literal["axial", "coronal", "sagittal"] | None
+    description: str | None
+    body_part: str | list[str] | None
+    pick: Literal["all", "thinnest", "best"]
+
+
+@with_config(_STRICT)
+class CardInput(TypedDict):
+    """How images are preprocessed for the network. Sizes are in pixels, and spacing is in mm."""
+
+    unit: Literal["HU", "grey"]
+    window: Annotated[tuple[float, _Length], Strict(False)] | None
+    size: _Count | None
+    read_size: NotRequired[_Count | None]
+    slices: _Count | None
+    spacing: Annotated[tuple[_Length, _Length, _Length], Strict(False)] | None
+    stretch: bool
+    scale: NotRequired[Literal["HU", "HU without air", "HU + 1024", "other"]]
+    assume_hu: NotRequired[bool]
+    series: NotRequired[SeriesRules | None]
+    kernels: NotRequired[dict[str, BuiltInKernel]]
+    channel: NotRequired[Annotated[int, Interval(ge=0, le=9999)] | None]
+    nested: NotRequired[dict[str, list[str]]]
+    mean: NotRequired[list[float] | None]
+    std: NotRequired[list[_Length] | None]
+    deep_range: Annotated[tuple[float, float], Strict(False)] | None
+    dataset_range: NotRequired[Annotated[list[Annotated[list[float], Len(2, 2)]], Len(1, 3)] | None]
+
+
+@with_config(_STRICT)
+class CardThreshold(TypedDict):
+    """The probability above which the class `positive` is predicted, and the rule that chose it."""
+
+    value: Annotated[float, Interval(ge=0, le=1)]
+    positive: Literal[0, 1]
+    rule: RuleName
+    positives: NotRequired[int]
+    negatives: NotRequired[int]
+
+
+@with_config(_STRICT)
+class CardPooling(TypedDict):
+    """How the outputs for the slices of a series or study are pooled into one prediction."""
+
+    unit: Unit
+    share: Annotated[float, Interval(gt=0, le=1)]
+    negative: Annotated[int, Interval(ge=0)] | None
+    offsets: list[float]
+
+
+@with_config(_STRICT)
+class FeatureReference(TypedDict):
+    """Statistics of the training features, used to flag out-of-distribution inputs."""
+
+    mean: list[float]
+    std: list[_Length]
+    limit: _Length
+
+
+@with_config(_STRICT)
+class ModelCard(TypedDict):
+    """The metadata that is needed to rebuild a saved model and to predict with it."""
+
+    format: int
+    version: str
+    digest: str
+    run: str
+    twin: str
+    seed: Annotated[int, Interval(ge=0)]
+    synthetic: bool
+    classes: list[str]
+    task: dict[str, Any]
+    model: dict[str, Any]
+    architecture: NotRequired[dict[str, Any] | None]
+    input: CardInput
+    outputs: dict[str, float]
+    caveats: list[str]
+    threshold: NotRequired[CardThreshold | None]
+    pooling: NotRequired[CardPooling | None]
+    familiar: NotRequired[FeatureReference | None]
+    answers: NotRequired[list[list[float]] | None]
+    own_prior: NotRequired[list[float]]
+    network: NotRequired[str]
+    torchvision: NotRequired[dict[str, Any] | None]
+    head_tensors: NotRequired[list[str]]
+    backbone: NotRequired[str | None]
+    run_digest: NotRequired[str]
+    privacy: NotRequired[dict[str, Any]]
+    source_omits: NotRequired[list[str] | None]
+
+
+# The next three values are optional in general. Loading a model checks that its task has them.
+
+
+def get_image_size(images: CardInput) -> int:
+    """Return the side length of the network's input, in pixels."""
+    assert images["size"] is not None
+    return images["size"]
+
+
+def get_window(images: CardInput) -> tuple[float, float]:
+    """Return the CT window as (centre, width), in HU."""
+    assert images["window"] is not None
+    centre, width = images["window"]
+    return centre, width
+
+
+def get_spacing(images: CardInput) -> tuple[float, float, float]:
+    """Return the voxel spacing between slices, rows and columns, in mm."""
+    assert images["spacing"] is not None
+    slices, rows, columns = images["spacing"]
+    return slices, rows, columns
+
+
+def get_series_choice(images: CardInput) -> SeriesChoice:
+    """Return the rules that selected the training series. Without rules, every series is used."""
+    rules: dict[str, Any] = dict(images.get("series") or {})
+    return SeriesChoice(**rules)
