@@ -1,4 +1,4 @@
-"""Reduce the events of a run to `results`, and present them in the terminal and in a `report`.
+"""Compute results from a run's events (`results`) and present them to the user (`report`).
 
 May import `simulation` and the packages below it.
 """

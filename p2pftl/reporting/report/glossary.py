@@ -78,21 +78,21 @@ TERMS = {
     "undecided": "no difference is shown; there may still be one",
 }
 METRIC_TERMS = {
-    "accuracy": "share of the answers that are right",
+    "accuracy": "share of the predictions that are right",
     "auroc": "area under the ROC curve, 0.5 for guessing and 1 at best",
     "f1": "harmonic mean of precision and recall",
-    "precision": "share of the answers for a class that are right",
+    "precision": "share of the predictions of a class that are right",
     "recall": "share of the cases of a class that are found",
     "dice": "overlap of the predicted and the true structure, from 0 to 1",
-    "mae": "mean distance of the answers from the true values",
+    "mae": "mean distance of the predictions from the true values",
     "rmse": "root of the mean squared error",
     "average_precision": "area under the curve of precision over recall",
 }
-CROSS_ENTROPY = "grows with answers that are wrong and sure; 0 at best"
+CROSS_ENTROPY = "grows with predictions that are confident but wrong; 0 at best"
 
 
 def explain_metric(metric: Metric) -> str:
-    """Say what a metric means, as far as METRIC_TERMS and its description do it."""
+    """Return a metric's glossary definition followed by its description."""
     # the key "loss" means something else in each task
     term = CROSS_ENTROPY if metric.title == "cross-entropy" else METRIC_TERMS.get(metric.key)
     return "; ".join(filter(None, (term, metric.description))).rstrip(".")

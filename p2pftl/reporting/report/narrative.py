@@ -31,9 +31,9 @@ def describe_setup(history: RunHistory) -> str:
     facts = state.facts
     count = len(history.list_working_twins())
     model = state.facts.model
-    kind = "synthetic " * state.plan.synthetic + _DATA_PHRASES.get(
-        facts.data.get("use", ""), "images"
-    )
+    kind = _DATA_PHRASES.get(facts.data.get("use", ""), "images")
+    if state.plan.synthetic:
+        kind = f"synthetic {kind}"
     size = f"{model['parameters']:,} parameters" if "parameters" in model else ""
     details = ", ".join(filter(None, (model.get("backbone"), size)))
     network = f"a network ({details})" if details else "a network"
@@ -61,7 +61,7 @@ def describe_attacks(state: RunState) -> str:
 
 
 def describe_source_task(facts: SourceFacts) -> str:
-    """Describe the source task and what the twins took from it."""
+    """Describe the source task and which parts of its model the twins started from."""
     kind = "synthetic images" if facts["synthetic"] else "images"
     part = "body and head of" if facts["head"] else "the body of"
     model = (
@@ -85,26 +85,27 @@ def describe_source_task(facts: SourceFacts) -> str:
 
 
 def describe_rates(classifier: SummaryDict) -> str:
-    """Give sensitivity, specificity and AUROC of the entry `evaluation.classifier` in one line."""
+    """Describe a classifier's test sensitivity, specificity and AUROC in one line."""
     rates = []
     for title in ("sensitivity", "specificity", "AUROC"):
         value, low, high = classifier["by_image"][title.lower()] or (None, None, None)
         limits = f" ({low:.2f} to {high:.2f})" if low is not None else ""
         rates.append(f"{title} {format_metric(value, 2)}{limits}")
     positive = classifier["positive_class"]
-    whose = "mean over classes" if positive is None else f"for {positive}"
-    whose += " (a guess: set evaluate.positive_class)" * classifier["positive_assumed"]
-    thresholds = {one["value"] for one in classifier.get("thresholds", {}).values()}
-    if len(thresholds) == 1 and thresholds != {0.5}:  # the other closing lines are at 0.5
-        whose += f" at threshold {thresholds.pop():.2f}"
+    scope = "mean over classes" if positive is None else f"for {positive}"
+    if classifier["positive_assumed"]:
+        scope += " (a guess: set evaluate.positive_class)"
+    thresholds = {entry["value"] for entry in classifier.get("thresholds", {}).values()}
+    if len(thresholds) == 1 and thresholds != {0.5}:  # the other summary lines use 0.5
+        scope += f" at threshold {thresholds.pop():.2f}"
     cases = format_count(
         classifier["by_image"]["images"], f"test {classifier.get('unit', 'image')}"
     )
-    return f"{whose}, on {cases}: {', '.join(rates)}"
+    return f"{scope}, on {cases}: {', '.join(rates)}"
 
 
 def describe_detections(detector: SummaryDict) -> str:
-    """Say what the entry `evaluation.detector` has found at the threshold."""
+    """Describe a detector's hits and false positives at its decision threshold."""
     scores = detector["all"]
     hits = round(scores["found"][0] * scores["findings"]) if scores["found"] else 0
     who = "a twin's model, on average," if len(detector["thresholds"]) > 1 else "the model"
@@ -116,7 +117,7 @@ def describe_detections(detector: SummaryDict) -> str:
 
 
 def describe_site_scores(document: SummaryDict) -> list[str]:
-    """Describe the leading metric of each twin of this site, and of the sum with other sites."""
+    """Describe the leading test metric of this site's twins and the total across sites."""
     lead = read_metrics(document).leading
     sites = document["sites"]
     lines = []
@@ -132,6 +133,7 @@ def describe_site_scores(document: SummaryDict) -> list[str]:
             " this site"
         )
     total = sites["total"]
+    # The total is only worth a line if it includes twins of other sites.
     if total and not {*total["twins"]} <= {*document["twins"]}:
         how = f"mean weighted by {pluralize(unit)}" if lead.key in total["weighted"] else "summed"
         lines.append(
@@ -142,16 +144,21 @@ def describe_site_scores(document: SummaryDict) -> list[str]:
 
 
 def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) -> str:
-    """Describe the score of the cloud's own model, and the failures that explain it; "" if none."""
+    """Describe the cloud's test score and failures, or return "" if the run has no cloud."""
     cloud = document.get("cloud")
     lead = read_metrics(document).leading
     if not cloud:
         return ""
-    if "sites" in document:  # it sees only the merges or misses that happen there
-        merged = f"The cloud here merged {format_times(cloud['merges'] or 0)}. "
-        missed = f"Twins here went on without the cloud's answer {format_times(cloud['missed'])}."
-        return (merged * bool(cloud["merges"]) + missed * bool(cloud["missed"])).strip()
+    if "sites" in document:  # a site sees only the merges and missed replies that happen there
+        sentences = []
+        if cloud["merges"]:
+            sentences.append(f"The cloud here merged {format_times(cloud['merges'])}.")
+        if cloud["missed"]:
+            missed = format_times(cloud["missed"])
+            sentences.append(f"Twins here went on without the cloud's reply {missed}.")
+        return " ".join(sentences)
     merges = f"merged {format_times(cloud['merges'])}" if cloud["merges"] else "never merged"
+    # Find the failures from which the cloud never recovered.
     failures = [
         span.start
         for span in spans
@@ -166,7 +173,7 @@ def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) 
         )
     elif cloud["missed"]:
         words.append(
-            f"The cloud {merges}; twins went on without its answer {format_times(cloud['missed'])}."
+            f"The cloud {merges}; twins went on without its reply {format_times(cloud['missed'])}."
         )
     if (score := (cloud.get("test") or {}).get(lead.key)) is not None:
         model = (
@@ -180,12 +187,12 @@ def describe_incident(history: RunHistory, span: IncidentSpan) -> str:
     """Describe an incident and its consequences in a few sentences."""
     until = span.end if span.end is not None else history.end_time
     start = format_sentence(span.text)
-    if history.last_state.site:  # what others did meanwhile is not seen
+    if history.last_state.site:  # a site cannot see what other sites did meanwhile
         return f"{start} It {'had not come back' if span.end is None else 'was heard of again'}."
     if span.kind == "outage" and CLOUD in span.twins:
         return f"{start} {_describe_cloud_outage(history, span.start, until)}"
     if span.kind == "crash":
-        return f"{start} {_describe_revival(history, span)}"
+        return f"{start} {_describe_restart(history, span)}"
     results = [_describe_twin_result(history, name) for name in span.twins[:3]]
     if span.kind == "outage":
         return " ".join([start, _describe_twin_outage(history, span, until), *results])
@@ -207,7 +214,8 @@ def describe_traffic(history: RunHistory) -> str:
     words = f"{format_count(sent, 'message')} ({format_bytes(run_state.bytes)})"
     words += " was sent" if sent == 1 else " were sent"
     if run_state.is_live:
-        words += " by this site" * bool(run_state.site)
+        if run_state.site:
+            words += " by this site"
         return (
             f"{words}, of which {run_state.messages_queued:,} went to a partner that was absent"
             " or done; such messages are queued. Of those received:"
@@ -225,7 +233,7 @@ def describe_traffic(history: RunHistory) -> str:
 
 
 def format_incident_time(span: IncidentSpan) -> str:
-    """Return start and end of an incident, or "" if its text contains them already."""
+    """Format an incident's start and end, or return "" if its text already has the start."""
     if f"{span.start:.10g} s" in span.text:
         return ""
     return format_seconds(span.start) + (
@@ -234,7 +242,7 @@ def format_incident_time(span: IncidentSpan) -> str:
 
 
 def describe_run_status(document: SummaryDict) -> str:
-    """Describe how the run ended, "" if it ended normally."""
+    """Describe an interrupted, failed or degraded run, or return "" for a normal run."""
     status = document["status"]
     reasons = document.get("reasons") or ()
     why = f" {format_sentence('; '.join(reasons))}" if reasons else ""
@@ -275,7 +283,7 @@ def _describe_exchange(state: RunState) -> str:
     if exchange == "records" and facts.secure_aggregation:
         how = "adding up the twins' class statistics in a secure sum"
     article = "an" if topology[:1] in "aeiou" else "a"
-    server = ", without a server," * (not facts.cloud)
+    server = "" if facts.cloud else ", without a server,"
     words = (
         f"They learnt from each other{server} over {article} {topology} topology: {rounds} of {how}"
     )
@@ -288,7 +296,7 @@ def _describe_exchange(state: RunState) -> str:
 
 
 def _describe_cloud_groups(groups: Sequence[Sequence[str]]) -> str:
-    """Describe the groups of a cloud that can keep several models, "" for any other cloud."""
+    """Describe how a clustering cloud grouped the twins, or return "" without groups."""
     if not groups:
         return ""
     if len(groups) == 1:
@@ -305,7 +313,7 @@ def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> s
     next_merge = next((t for t in history.round_ends.get(CLOUD, []) if t >= until), None)
     if missed:
         words = (
-            f"{format_count(len(set(missed)), 'twin')} went on without its answer,"
+            f"{format_count(len(set(missed)), 'twin')} went on without its reply,"
             f" {format_times(len(missed))} in all."
         )
     else:
@@ -336,19 +344,19 @@ def _describe_partition(history: RunHistory, span: IncidentSpan, until: float) -
     return f"Every part went on by itself, with {format_count(count, 'merge')} meanwhile."
 
 
-def _describe_revival(history: RunHistory, span: IncidentSpan) -> str:
+def _describe_restart(history: RunHistory, span: IncidentSpan) -> str:
     words = []
     for name in span.twins:
-        revival = next(
+        restart = next(
             (event for event in history.revivals if event.twin == name and event.t >= span.start),
             None,
         )
         loss = next((event for event in history.lost_twins if event.twin == name), None)
-        if revival is not None:
+        if restart is not None:
             words.append(
-                f"{name} came back {format_seconds(revival.t - span.start)} later from its last"
-                f" saved state, after {format_count(revival.round, 'round')}, as incarnation"
-                f" {revival.incarnation}."
+                f"{name} came back {format_seconds(restart.t - span.start)} later from its last"
+                f" saved state, after {format_count(restart.round, 'round')}, as incarnation"
+                f" {restart.incarnation}."
             )
             words.append(_describe_twin_result(history, name))
         elif loss is not None:

@@ -1,6 +1,6 @@
-"""Render a self-contained HTML page from a Jinja2 template of the folder `templates`.
+"""Render self-contained HTML pages from the Jinja2 templates in `templates`.
 
-All values are escaped, and a name that a template misspells is an error.
+All values are escaped. An undefined name in a template raises an error.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from p2pftl.reporting.report.glossary import TERMS, explain_metric
 from p2pftl.reporting.results import formatting
 from p2pftl.reporting.results.table import Cell, Table
 
-# A page loads nothing from elsewhere. The browser enforces it, whatever names a run contains.
+# Make the browser block external resources, whatever text the run's files contain.
 CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 
 
@@ -33,6 +33,7 @@ class _Outline:
     terms: dict[str, str] = field(default_factory=dict)
 
     def add_heading(self, title: str) -> Markup:
+        """Add a heading to the table of contents, and return its `h2` element."""
         anchor = re.sub(r"\W+", "-", title.lower()).strip("-")
         while anchor in self.headings:
             anchor += "-"
@@ -40,6 +41,7 @@ class _Outline:
         return Markup('<h2 id="{}">{}</h2>').format(anchor, escape_control_characters(title))
 
     def add_terms(self, *words: str, metrics: Iterable[Metric] = ()) -> str:
+        """Add terms and metrics to the glossary. Return "" so that nothing is rendered."""
         self.terms |= {word: TERMS[word] for word in words}
         self.terms |= {metric.title: text for metric in metrics if (text := explain_metric(metric))}
         return ""
@@ -48,8 +50,9 @@ class _Outline:
 def render_page(template: str, title: str, **context: object) -> str:
     """Render a template that extends base.html.
 
-    Besides `context`, it can call the macros of macros.html, `heading(title)` for an entry of the
-    table of contents, and `explain(*terms, metrics=())` for entries of the glossary.
+    The template can use the values in `context` and the macros of macros.html. It can also call
+    `heading(title)` to add to the table of contents, and `explain(*terms, metrics=())` to add to
+    the glossary.
     """
     outline = _Outline()
     page = {"title": title, "policy": CONTENT_SECURITY_POLICY, "outline": outline}
@@ -57,13 +60,13 @@ def render_page(template: str, title: str, **context: object) -> str:
     return _create_environment().get_template(template).render(page | calls | context)
 
 
-def _embed_png(picture: Path | bytes) -> str:
-    content = picture.read_bytes() if isinstance(picture, Path) else picture
+def _embed_png(image: Path | bytes) -> str:
+    content = image.read_bytes() if isinstance(image, Path) else image
     return f"data:image/png;base64,{base64.b64encode(content).decode()}"
 
 
-def _write_out_controls(value: object) -> object:
-    """Make control characters visible, which HTML does not allow."""
+def _escape_template_value(value: object) -> object:
+    """Escape control characters in a string value, because HTML does not allow them."""
     return escape_control_characters(value) if type(value) is str else value
 
 
@@ -73,7 +76,7 @@ def _create_environment() -> Environment:
         loader=PackageLoader("p2pftl.reporting.report"),
         autoescape=True,
         undefined=StrictUndefined,
-        finalize=_write_out_controls,
+        finalize=_escape_template_value,
         trim_blocks=True,
         lstrip_blocks=True,
         keep_trailing_newline=True,

@@ -1,4 +1,4 @@
-"""Put the result of `p2pftl audit` into words and a table."""
+"""Describe and tabulate the results of the membership inference audit (`p2pftl audit`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pftl.core.utils.terminal_text import rename_patients
 
 AUDIT_FILE = "audit.json"
 EXPOSING_AUC = 0.9
-"""From here on an attack exposes patients even within the claim; epsilon 8 allows 0.88."""
+"""AUC from which an attack exposes patients even if the claim holds. Epsilon 8 allows 0.88."""
 
 _TARGETS = {"messages": "the statistics that travel", "models": "the final models"}
 _ATTACKS = {
@@ -33,7 +33,7 @@ Attack = Mapping[str, Any]
 
 
 def breaks_claim(audit: Audit) -> bool:
-    """Return whether an audit found a larger epsilon than claimed, where the claim applies."""
+    """Return whether an attack covered by the privacy claim exceeds the claimed epsilon."""
     return any(
         attack["is_covered"] and attack["epsilon_bound"] > audit["claimed"]["epsilon"]
         for attack in audit["attacks"].values()
@@ -41,12 +41,12 @@ def breaks_claim(audit: Audit) -> bool:
 
 
 def exposes_patients(audit: Audit) -> bool:
-    """Return whether an attack succeeded on something that leaves a site."""
+    """Return whether a membership inference attack succeeded on data that leave a site."""
     return breaks_claim(audit) or _find_exposure(audit) is not None
 
 
 def state_verdict(audit: Audit) -> list[str]:
-    """Return sentences: whether patients are exposed, and what to do about it."""
+    """Return sentences that state whether patients are exposed and what to do about it."""
     if not audit["claimed"]:
         sentences = _judge_without_claim(audit)
     elif breaks_claim(audit):
@@ -104,6 +104,7 @@ def _find_exposure(audit: Audit) -> Attack | None:
 
 
 def _stays_at_site(attack: Attack, audit: Audit) -> bool:
+    """Return whether the attack targets final models while the claim covers only messages."""
     is_release = audit["claimed"] and audit["claimed"]["target"] == "messages"
     return bool(is_release and attack["target"] == "models")
 
@@ -130,8 +131,8 @@ def _compare_epsilons(audit: Audit) -> str:
 
 
 def describe_audit(audit: Audit) -> str:
-    """Say who was attacked, and how to read the table."""
-    shadows = f", with {audit['shadows']} shadow models" * bool(audit["shadows"])
+    """Describe the patients used in the audit and the intervals in its table."""
+    shadows = f", with {audit['shadows']} shadow models" if audit["shadows"] else ""
     return rename_patients(
         f"the attacks try to tell {audit['members']} training patients from"
         f" {audit['non_members']} validation patients of the same twins (membership"
@@ -141,10 +142,10 @@ def describe_audit(audit: Audit) -> str:
 
 
 def tabulate_attacks(audit: Audit) -> list[list[str]]:
-    """Return the headings, and the cells of each attack.
+    """Return a header row and one row of results per attack.
 
-    Without a claim there is no column for epsilon: few patients keep its lower bound small even
-    for a full leak, which would then look like a private run.
+    The epsilon columns are omitted if the run makes no privacy claim. With few patients, the lower
+    bound on epsilon is small even for a full leak, so the run would appear to be private.
     """
     rows = [["attack", "trials", "AUC", "TPR at 1 % FPR", "by guessing", "epsilon >=", "claim"]]
     rows += [
@@ -163,7 +164,7 @@ def tabulate_attacks(audit: Audit) -> list[list[str]]:
 
 
 def explain_table(audit: Audit) -> dict[str, str]:
-    """Return a line for each attack, and for the words of the table that need one."""
+    """Return explanations of the attacks and technical terms in the audit table."""
     lines = {name.replace("_", " "): _ATTACKS[name] for name in audit["attacks"]}
     lines["by guessing"] = "the TPR that guessing reaches; it is above 1 % if trials are few"
     if audit["claimed"]:

@@ -1,4 +1,4 @@
-"""The event file of a run, `events.msgpack`, and the digest of its events.
+"""Write, read and hash the event log of a run (`events.msgpack`).
 
 The file is a stream of msgpack arrays [wall seconds, kind, fields]. The digest leaves out the wall
 seconds.
@@ -37,7 +37,7 @@ class EventDigest:
         self._hash.update(packed)
 
     def preview(self, packed: bytes) -> str:
-        """Return what `hex` would be after one more event."""
+        """Return the digest that adding one more event would give, without adding it."""
         copy = self._hash.copy()
         copy.update(packed)
         return copy.hexdigest()
@@ -51,13 +51,16 @@ class EventRecorder:
     """Event sink that writes every event immediately, so that a killed run loses none.
 
     Args:
-        path: the file; an existing one is replaced, when `resumed` only by `replace_file`
-        clock: returns wall seconds; the file counts them from the creation of this object
-        resumed: whether the events of a run that continues are recorded first, see `copy_event`
+        path: the event log. An existing file is replaced at once, or by `replace_file` if `resumed`
+            is set.
+        clock: returns the wall time in seconds. Recorded times are relative to the creation of the
+            recorder.
+        resumed: whether the run is being resumed. Its earlier events are then copied to a temporary
+            file with `copy_event` first.
 
     Attributes:
-        size: their size in the file, bytes, without the first one: the plan of a run that continues
-            may have more rounds
+        size: bytes written, excluding the first event. That event is the plan, which may have more
+            rounds when the run is resumed.
         checksum: CRC-32 of these bytes
 
     Raises:
@@ -80,7 +83,7 @@ class EventRecorder:
         except OSError as error:
             raise CheckpointError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written ({_describe_os_error(error)})",
+                f"the event log cannot be written ({_describe_os_error(error)})",
                 where=str(path),
                 fix="choose another --out",
             ) from error
@@ -89,12 +92,12 @@ class EventRecorder:
         self._write(event, self._clock() - self._start)
 
     def copy_event(self, event: Event, wall: float) -> None:
-        """Record an event that was recorded before, at `wall` seconds of the run."""
+        """Copy an earlier event of a resumed run, keeping its wall time `wall` in seconds."""
         self._write(event, wall)
         self._start = self._clock() - wall
 
     def replace_file(self) -> None:
-        """Replace the events of the run that continues; call it after the last `copy_event`.
+        """Replace the old event log with the new copy. Call this after the last `copy_event`.
 
         Raises:
             CheckpointError: E509 if the file cannot be replaced
@@ -109,7 +112,7 @@ class EventRecorder:
         """Wait until all events are on the disk.
 
         Raises:
-            CheckpointError: E509 if they cannot be written
+            CheckpointError: E509 if the events cannot be written
         """
         try:
             os.fsync(self._file.fileno())
@@ -140,11 +143,11 @@ class EventRecorder:
         return self._digest.hex
 
     def preview_digest(self, event: Event) -> str:
-        """Return what `digest` will be once `event` is recorded."""
+        """Return the digest that recording `event` would give, without recording it."""
         return self._digest.preview(events.select_digest_bytes(event, events.pack_event(event)))
 
     def close(self) -> None:
-        """Close the file; it may be closed twice.
+        """Close the event log. Calling this more than once is safe.
 
         Raises:
             CheckpointError: E509 if the file cannot be written, unless this was reported before
@@ -155,7 +158,7 @@ class EventRecorder:
             if not self._failed:
                 raise self._make_write_error(error) from error
         finally:
-            if self._written_path != self.path:  # the run did not continue
+            if self._written_path != self.path:  # resuming stopped before `replace_file`
                 self._written_path.unlink(missing_ok=True)
 
     def _make_write_error(self, error: OSError) -> CheckpointError:
@@ -172,7 +175,7 @@ class EventRecorder:
 
 
 def add_wall_time(packed: bytes, wall: float) -> bytes:
-    """Return the entry of the event file for the result of `pack_event`."""
+    """Prepend the wall time to a packed event, giving one entry of the event log."""
     # pack_event returns the msgpack array [kind, fields], whose first byte 0x92 means "array of
     # 2 items". 0x93 makes it an array of 3.
     line: bytes = b"\x93" + msgpack.packb(round(wall, 4)) + packed[1:]
@@ -180,7 +183,7 @@ def add_wall_time(packed: bytes, wall: float) -> bytes:
 
 
 def has_recorded(path: Path, size: int, checksum: int) -> bool:
-    """Return whether the first event is followed by `size` bytes that have this CRC-32."""
+    """Return whether the `size` bytes after the log's first event have the given CRC-32."""
     found = 0
     try:
         with path.open("rb") as file:
@@ -196,9 +199,9 @@ def has_recorded(path: Path, size: int, checksum: int) -> bool:
 
 
 def read_events(path: Path) -> Iterator[tuple[float, Event]]:
-    """Yield (wall seconds, event) in order.
+    """Read an event log and yield (wall seconds, event) pairs in order.
 
-    An incomplete last event, as a killed run leaves it, is skipped.
+    A truncated last event, which a killed run can leave behind, is skipped.
 
     Raises:
         CheckpointError: E501 if the file cannot be opened, E505 if an event cannot be read or its
@@ -206,12 +209,13 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
     """
     try:
         if path.exists() and not path.is_file() and not path.is_dir():
-            raise OSError(errno.EINVAL, "a pipe or device")  # opening it could block
+            # Opening a pipe or a device could block.
+            raise OSError(errno.EINVAL, "the event log is a pipe or device, not a regular file")
         file = path.open("rb")
     except OSError as error:
         raise CheckpointError(
             codes.RUN_NOT_FOUND,
-            f"no events here ({_describe_os_error(error)})",
+            f"the event log cannot be opened ({_describe_os_error(error)})",
             where=str(path),
             fix="give the folder of a run",
         ) from error
@@ -237,7 +241,7 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
 
 
 def compute_event_digest(stream: Iterable[Event]) -> str:
-    """Compute the digest of events, as `EventRecorder.digest`."""
+    """Compute the same digest of a sequence of events as `EventRecorder.digest`."""
     digest = EventDigest()
     for event in stream:
         digest.feed(events.select_digest_bytes(event, events.pack_event(event)))
@@ -257,7 +261,7 @@ def _make_read_error(path: Path, count: int) -> CheckpointError:
         codes.INCOMPATIBLE_VERSION,
         f"event {count} cannot be read",
         where=str(path),
-        fix="was it written by a newer p2pftl?",
+        fix="check whether the event log was written by a newer p2pftl",
     )
 
 

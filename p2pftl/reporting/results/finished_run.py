@@ -34,7 +34,7 @@ class RunRecord:
 
     Attributes:
         local_baseline: history of the local-only baseline, if it ran to its end
-        no_transfer: the same of the baseline without the source task
+        no_transfer: history of the baseline without the source task, if it ran to its end
     """
 
     folder: Path
@@ -58,7 +58,7 @@ class RunRecord:
 
     @cached_property
     def profiles(self) -> Profiles:
-        """The data of each twin; at a site, also what other sites have shared of theirs."""
+        """The data profile of each twin, including profiles shared by other sites."""
         return read_profiles(self.folder)
 
     @cached_property
@@ -72,7 +72,7 @@ class RunRecord:
         scanners = [
             ScannerRecord.from_run(name, device, self.facts.get_twin(name))
             for name, device in sorted(self.history.devices.items())
-            # the name becomes that of a page, so it must be safe in a path
+            # The name is used as a file name, so it must be safe in a path.
             if device.lifecycle_changes and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", name)
         ]
         return sorted(
@@ -82,24 +82,25 @@ class RunRecord:
 
     @property
     def classifier(self) -> SummaryDict:
-        """The entry `evaluation.classifier` of the summary; empty if it has none."""
+        """The classifier's test results from the summary, or an empty mapping."""
         entry: SummaryDict = self.summary.get("evaluation", {}).get("classifier", {})
         return entry
 
     @property
     def benefit(self) -> SummaryDict:
-        """The entry `evaluation.benefit` of the summary; empty if it has none."""
+        """The per-site comparison of the shared and local models, or an empty mapping."""
         entry: SummaryDict = self.summary.get("evaluation", {}).get("benefit", {})
         return entry
 
     @property
     def confounding(self) -> SiteConfounding | None:
+        """Statistics on the confounding of site and label, or None if not measured."""
         entry = self.summary.get("evaluation", {}).get("confounding")
         return SiteConfounding(**entry) if entry else None
 
     @cached_property
     def listed_twins(self) -> list[str]:
-        """All twins of the summary, or the weakest and the strongest if there are too many."""
+        """The twins to show in the report, limited to the best and worst if there are many."""
         twins = self.summary["twins"]
         lead = self.metrics.leading
         half = MAX_LISTED_TWINS // 2
@@ -120,7 +121,7 @@ class RunRecord:
         return self.state.plan.classes if self.state.plan else ()
 
     def count_labels(self, name: str) -> dict[str, int]:
-        """Return a twin's training images by class, in label order; empty if it has no labels."""
+        """Count a twin's training images per class in label order, or return {} if unlabelled."""
         twin = self.facts.get_twin(name)
         if not twin.labels:
             return {}
@@ -134,12 +135,12 @@ class RunRecord:
 
     @property
     def is_live(self) -> bool:
-        """Whether the run went by the real clock: at a site, or in a rehearsal."""
+        """Whether the run used real time, either at a site or in a rehearsal."""
         return self.state.is_live
 
     @property
     def site(self) -> str:
-        """Name of the site whose run this is; "" in the simulator and in a rehearsal."""
+        """Name of the site that recorded the run, or "" for a simulation or rehearsal."""
         return self.state.site
 
     @property
@@ -148,16 +149,21 @@ class RunRecord:
 
     @property
     def unit(self) -> str:
-        """What is scored, as `PlanFacts.unit`; a site may have got its studies after its plan."""
+        """The unit that is scored, such as "image" or "study".
+
+        The summary takes precedence over the plan, because a site may receive its studies after
+        planning.
+        """
         return str(self.summary.get("evaluation", {}).get("unit", self.facts.unit))
 
     @property
     def test_set(self) -> str:
+        """A phrase that names the test set in the report."""
         return f"this site's test {self.facts.group}s" if self.site else "the common test set"
 
     @property
     def detector(self) -> dict[str, Any]:
-        """The entry `evaluation.detector` of the summary; empty for other tasks."""
+        """The detector's test results from the summary, or an empty dict for other tasks."""
         return dict(self.summary.get("evaluation", {}).get("detector", {}))
 
 
@@ -181,7 +187,7 @@ def _load_baseline(folder: Path) -> RunHistory | None:
 
 
 def _load_summary(folder: Path, history: RunHistory, baseline: RunHistory | None) -> SummaryDict:
-    """Read summary.json; compute it from the events if the run was killed before it was written."""
+    """Read summary.json, or rebuild the summary from the events if it is missing or invalid."""
     try:
         document: SummaryDict = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
         required = REQUIRED_SUMMARY_KEYS | ({"sites"} if history.last_state.site else set())

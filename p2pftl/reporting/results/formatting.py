@@ -11,7 +11,7 @@ from p2pftl.core.utils.terminal_text import format_count as format_count
 
 NO_VALUE = "-"
 MIN_SITE_TEST_PATIENTS = 5
-"""With fewer test patients, the result of a single site says little."""
+"""With fewer test patients, the result of a single site is unreliable."""
 
 
 def format_bytes(count: float) -> str:
@@ -58,19 +58,18 @@ def format_difference(value: object, digits: int = 3) -> str:
 
 
 def format_percent(value: float) -> str:
-    """Format a share from 0 to 1 in percent."""
+    """Format a fraction between 0 and 1 as a percentage."""
     return f"{100 * value:.1f} %"
 
 
 def format_sentence(text: str) -> str:
-    """Add a full stop, and a capital letter unless the text begins with the name of a twin."""
+    """Add a full stop and capitalise the text, unless its first word looks like a twin name."""
     text = text.strip().rstrip(".")
     head = text.split(" ", 1)[0]
-    return (
-        text
-        if "-" in head or any(letter.isdigit() for letter in head)
-        else text[:1].upper() + text[1:]
-    ) + "."
+    is_name = "-" in head or any(letter.isdigit() for letter in head)
+    if not is_name:
+        text = text[:1].upper() + text[1:]
+    return text + "."
 
 
 def format_times(count: int) -> str:
@@ -79,7 +78,7 @@ def format_times(count: int) -> str:
 
 
 def format_scanner(configuration: object) -> str:
-    """Describe a scanner configuration: "SIEMENS bone 0.5x"; "" if it is unknown."""
+    """Format a scanner configuration, such as "SIEMENS bone 0.5x", or return "" if unknown."""
     if not isinstance(configuration, Mapping):
         return ""
     vendor, kernel, dose = (configuration.get(key) for key in ("vendor", "kernel", "dose"))
@@ -90,7 +89,7 @@ def format_scanner(configuration: object) -> str:
 
 
 def format_setting(value: object) -> str:
-    """Format a value of the plan's facts: a policy with its settings, a number or a text."""
+    """Format a plan setting, such as a policy with its options, a list, a number or a string."""
     if isinstance(value, Mapping):
         settings = ", ".join(
             f"{key} {format_setting(item)}" for key, item in value.items() if key != "use"
@@ -98,7 +97,7 @@ def format_setting(value: object) -> str:
         words = (str(value.get("use", "")), f"({settings})" if settings else "")
         return " ".join(filter(None, words))
     if isinstance(value, list | tuple):
-        # no commas within numbers, where they part the items
+        # Omit thousands separators, because commas separate the items.
         items = (str(item) if type(item) is int else format_setting(item) for item in value)
         return ", ".join(items) or "none"
     if isinstance(value, bool) or value is None:
@@ -107,12 +106,12 @@ def format_setting(value: object) -> str:
 
 
 def get_group(data: DataFacts) -> str:
-    """Return what the facts on the data count as "patients": "patient", "block" or "image"."""
+    """Return the unit by which the data were split: "patient", "block" or "image"."""
     return str(data.get("group", "patient"))
 
 
 def format_test_sets(data: DataFacts) -> str:
-    """Describe who the models are tested on; "" if every twin has a domain of its own."""
+    """Describe the test patients by site, or return "" if the twins have separate domains."""
     if "tests" not in data:
         return ""
     own = data["tests"]["own"].values()
@@ -130,9 +129,9 @@ def format_test_sets(data: DataFacts) -> str:
 
 
 def format_twin_data(name: str, twin: Mapping[str, Any]) -> str:
-    """Describe the data of a twin that has a domain of its own.
+    """Describe a twin's data domain and its number of images per class.
 
-    Names the domain, unless it is the name of the twin, and the number of images per class.
+    The domain is omitted if it has the same name as the twin.
     """
     words = [] if twin["domain"] == name else [twin["domain"]]
     if twin["left_out"]:

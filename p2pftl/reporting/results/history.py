@@ -75,7 +75,7 @@ class MergeWeight:
 
     Attributes:
         t: virtual seconds
-        round: its round, counted from 1
+        round: the neighbour's round, counted from 1
         weight: 0 to 1
     """
 
@@ -108,35 +108,36 @@ class TrafficStats:
 
 @dataclass
 class RunHistory:
-    """The history of a run: feed it all events, then read its attributes.
+    """Learning curves, incidents and traffic of a run, accumulated from events by `feed`.
 
     Attributes:
         scores: split -> twin -> values of the headline metric
         test_scores: key of a metric -> twin -> its values on the test set
-        attacker_scores: the same for scripted attackers, who are in no other curve
-        predictions: twin -> what its last model says of the test images, if that is recorded
-        own_predictions: twin -> its classes for the images of its own site, where they differ
+        attacker_scores: like `test_scores`, for scripted attackers, which all other curves exclude
+        predictions: twin -> test predictions of its final model, if they were recorded
+        own_predictions: twin -> predicted classes for the images of its own site, if they differ
+            from `predictions`
         losses: twin -> training losses
         shards: twin -> its last `TwinReady`, with the sizes of its data sets
         training_times: twin -> (start, end) of its local training, virtual seconds
         round_ends: participant -> ends of its rounds, virtual seconds
         end_times: twin -> when it finished or was lost, virtual seconds
         incident_spans: incidents in the order of their events
-        traffic: participant -> what it sent and refused
+        traffic: participant -> its message and byte counts
         edge_bytes: the two participants of an edge, sorted -> bytes sent either way
         lost_messages: reason -> messages
         refused_messages: (error code or "update filter:", reason) -> messages
         influence: (receiver, sender) -> sum of the weights over all merges
         merges: (virtual seconds, twin, senders) of each merge
         rejected_trainings: local training runs that gave no usable parameters
-        cloud_misses: (virtual seconds, twin) of each missing answer of the cloud
+        cloud_misses: (virtual seconds, twin) for each reply from the cloud that did not arrive
         crashes: crashes, scripted or not
         lost_twins: twins that were not restarted
         bytes_over_time: (virtual seconds, bytes sent by all so far)
         devices: twin -> history of its scanner, empty without devices
         merge_weights: sender -> weights that others gave to its updates, only with devices
-        join_times: participant of another site -> when it was first seen at work
-        notices: what a live node told its operator
+        join_times: participant of another site -> when it was first seen to be active
+        notices: messages from a live node to its operator
         wall: recording time of the last event, seconds since the start
     """
 
@@ -190,12 +191,12 @@ class RunHistory:
 
     @property
     def has_merged(self) -> bool:
-        """Whether any twin has taken over something of another participant."""
+        """Whether any twin has merged an update or statistics from another participant."""
         records = self.last_state.records.last.values()
         return any(a != b for a, b in self.influence) or any(one.used > 1 for one in records)
 
     def list_working_twins(self) -> list[str]:
-        """Return all twins but those of other sites that were never seen at work."""
+        """Return the twins' names, excluding remote twins that were never seen to be active."""
         rows = self.last_state.rows.values()
         return [row.name for row in rows if not row.is_remote or row.name in self.join_times]
 
@@ -221,7 +222,7 @@ class RunHistory:
         self.training_times[event.twin].append((event.t, event.until))
 
     def _end_training(self, event: Event) -> None:
-        """Set the end of a live training, which was not known at its start."""
+        """Record when local training ended in a live run, where this is not known in advance."""
         periods = self.training_times.get(event.twin)
         if self.last_state.is_live and periods and periods[-1][0] == periods[-1][1]:
             periods[-1] = (periods[-1][0], event.t)
@@ -249,8 +250,10 @@ class RunHistory:
             self.scores.setdefault(event.split, defaultdict(list))[event.twin].append(
                 CurvePoint(event.t, number, float(value))
             )
+        if event.split != "test":
+            return
         curves = self.test_scores if is_honest else self.attacker_scores
-        for key in self.last_state.metrics.keys if event.split == "test" else ():
+        for key in self.last_state.metrics.keys:
             if isinstance(score := event.metrics.get(key), int | float):
                 curve = curves.setdefault(key, {}).setdefault(event.twin, [])
                 curve.append(CurvePoint(event.t, number, float(score)))
@@ -316,9 +319,9 @@ class RunHistory:
             text = f"the process of {event.twin} died, which nobody scripted"
             self.incident_spans.append(IncidentSpan("crash", (event.twin,), event.t, text))
 
-    def _add_revival(self, event: events.Revived) -> None:
+    def _add_restart(self, event: events.Revived) -> None:
         self.revivals.append(event)
-        if self.last_state.is_live:  # no incident tells of it
+        if self.last_state.is_live:  # in a live run, no incident reports the restart
             self._add_notice(events.Notice(t=event.t, text=f"{event.twin} was started again"))
         for span in self._find_open_crashes(event.twin):
             span.end = event.t
@@ -398,7 +401,7 @@ def aggregate_by_time(curves: Curves, steps: int = 160) -> list[CurveBand]:
 def aggregate_by_bytes(
     bands: Sequence[CurveBand], bytes_over_time: Sequence[tuple[float, int]]
 ) -> list[CurveBand]:
-    """Convert bands over virtual time to bands over the megabytes that all had sent by then.
+    """Convert the x axis of aggregated curves from virtual time to total megabytes sent.
 
     Args:
         bands: mean and range over virtual time
@@ -439,7 +442,7 @@ _HISTORY_EVENT_HANDLERS: dict[type[Event], Callable[[RunHistory, Any], None]] = 
     events.IncidentBegan: RunHistory._open_incident,
     events.IncidentEnded: RunHistory._close_incident,
     events.Crashed: RunHistory._add_crash,
-    events.Revived: RunHistory._add_revival,
+    events.Revived: RunHistory._add_restart,
     events.TwinLost: RunHistory._add_lost_twin,
     events.TwinDone: RunHistory._add_end_time,
     events.TwinReported: RunHistory._add_status,

@@ -10,12 +10,14 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 
 
 class RecordTracker:
-    """The last merge of records of each twin.
+    """Tracks which twins' class statistics went into each twin's latest LDA head.
+
+    A record is the set of class statistics that one twin publishes.
 
     Attributes:
-        last: by twin; empty if the run exchanges no records
+        last: each twin's latest merge of records. Empty if the run exchanges no records.
         choices: the head that each twin ended with
-        personalised: twins that have ever chosen another head than the shared one
+        personalised: twins that have at some point chosen a head other than the shared head
     """
 
     def __init__(self) -> None:
@@ -24,22 +26,24 @@ class RecordTracker:
         self.personalised: set[str] = set()
 
     def add(self, event: RecordsMerged) -> list[str]:
-        """Take note of a merge, and return the findings that no twin had before."""
+        """Store a merge, and return any new warnings about excluded or suspect records."""
         known = set(self.list_findings()) if event.excluded or event.suspects else None
         self.last[event.twin] = event
         return [] if known is None else [one for one in _describe(event) if one not in known]
 
     def list_findings(self) -> list[str]:
-        """Name the twins that are excluded or suspected."""
+        """Return a warning for each excluded or suspect record of class statistics."""
         return sorted({one for event in self.last.values() for one in _describe(event)})
 
     def describe(self) -> str:
-        """Say in one line whether all twins have one head, and what it lacks."""
+        """Describe in one line whether the twins agree on a head and which records are missing."""
         events = self.last.values()
         heads = len({event.head for event in events})
         used = sorted({e.used for e in events})
         who = format_count(len(events), "twin")
-        records = f"{used[0]} to " * (len(used) > 1) + format_count(used[-1], "record")
+        records = format_count(used[-1], "record")
+        if len(used) > 1:
+            records = f"{used[0]} to {records}"
         # The hash lets the sites of a live run compare their heads.
         head = f"one head ({next(iter(events)).head[:8]})" if heads == 1 else f"{heads} heads"
         is_chosen = any(choice.head != "shared" for choice in self.choices.values())
@@ -51,21 +55,25 @@ class RecordTracker:
         return "; ".join([*parts, *filter(None, [self.describe_gaps()])])
 
     def describe_gaps(self) -> str:
-        """Say who lacks whose records, "" if nobody does."""
+        """Describe which twins are missing class statistics, or return "" if none are."""
         lacking = sorted(name for name, event in self.last.items() if event.missing)
         if not lacking:
             return ""
         missing = abbreviate_names({*self.last[lacking[0]].missing})
-        others = f", and records are missing at {format_count(len(lacking) - 1, 'more twin')}"
-        return f"{lacking[0]} has no record of {missing}" + others * (len(lacking) > 1)
+        text = f"{lacking[0]} has no record of {missing}"
+        if len(lacking) > 1:
+            text += f", and records are missing at {format_count(len(lacking) - 1, 'more twin')}"
+        return text
 
     @property
     def suspects(self) -> set[str]:
-        """The twins that some twin excludes or suspects."""
+        """The twins whose statistics are excluded or suspected by at least one twin."""
         return {name for e in self.last.values() for name in (*e.excluded, *e.suspects)}
 
     def list_flaws(self, heads: Set[str], *, has_faults: bool) -> list[str]:
-        """Return why the heads are not what was asked for; scripted faults excuse gaps.
+        """Return the reasons why the twins did not all obtain the same complete shared head.
+
+        Missing records and differing heads are not reported if the scenario has scripted faults.
 
         Args:
             heads: hashes of the shared heads of the twins that exchange records, at all sites
@@ -83,7 +91,7 @@ class RecordTracker:
         return [f"{problem}; {fix}"] if problem and not has_faults else []
 
     def to_dict(self) -> dict[str, object]:
-        """Return the entry `records` of summary.json."""
+        """Return each twin's latest merge as the `records` entry of summary.json."""
         keys = ("head", "temperature", "used", "missing", "silent", "excluded", "suspects")
         return {
             name: {key: getattr(event, key) for key in (*keys, "dropped")}
@@ -95,8 +103,8 @@ def _describe(event: RecordsMerged) -> Iterator[str]:
     for origin, reason in event.excluded.items():
         yield f"the record of {origin} is excluded: {reason}"
     for origin in event.suspects:
-        fate = "it is left out" if event.dropped else "exchange.suspects: drop leaves it out"
+        outcome = "it is left out" if event.dropped else "exchange.suspects: drop leaves it out"
         yield (
             f"{origin} is a suspect: the other sites predict each other better without its record,"
-            f" by chance, wrong labels, an unlike scanner or an attack; {fate}"
+            f" by chance, wrong labels, an unlike scanner or an attack; {outcome}"
         )

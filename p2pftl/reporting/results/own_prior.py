@@ -14,7 +14,11 @@ Scores = dict[str, float | None]
 
 
 def summarize_own_prior(sites: Iterable[OwnPriorCompared]) -> dict[str, Scores]:
-    """Return the entry `own_prior` of summary.json; empty without any site."""
+    """Summarise the test scores with and without each site's class prior.
+
+    The result also scores a baseline that always predicts the site's most frequent class. It is
+    empty if there are no sites.
+    """
     sites = list(sites)
     if not sites:
         return {}
@@ -25,13 +29,18 @@ def summarize_own_prior(sites: Iterable[OwnPriorCompared]) -> dict[str, Scores]:
         )
         for k, name in enumerate(("without", "with"))
     }
-    constant = [_answer_always(np.array(site.confusions[0]), site.frequent) for site in sites]
+    constant = [
+        _make_constant_confusion(np.array(site.confusions[0]), site.frequent) for site in sites
+    ]
     return summary | {"most_frequent": _score(constant, frequent, [None])}
 
 
-def _answer_always(confusion: npt.NDArray[np.int64], answer: int) -> npt.NDArray[np.int64]:
+def _make_constant_confusion(
+    confusion: npt.NDArray[np.int64], predicted: int
+) -> npt.NDArray[np.int64]:
+    """Return the confusion matrix of always predicting one class for the same cases."""
     constant = np.zeros_like(confusion)
-    constant[:, answer] = confusion.sum(1)
+    constant[:, predicted] = confusion.sum(1)
     return constant
 
 

@@ -1,6 +1,7 @@
-"""Typed view of the facts in the event `RunPlanned`, which the file holds as plain mappings.
+"""Typed access to the plan details that the `RunPlanned` event stores as plain mappings.
 
-Every field has a default: an event file may be truncated, and a site knows little of other twins.
+Every field has a default, because an event log may be truncated and a site knows little about the
+twins of other sites.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ _Facts = TypeVar("_Facts", "TwinFacts", "PlanFacts")
 
 @dataclass(frozen=True)
 class TwinFacts:
-    """Data and scanner of one twin.
+    """Data set sizes, scanner settings and neighbours of one twin in the plan.
 
     Attributes:
-        train: number of images, as `validation` and `test`
-        patients: those with training or validation images
+        train: number of training images. `validation` and `test` count the other splits.
+        patients: number of patients with training or validation images
         labels: class -> training images; empty for masks and values, None if unknown
         device: settings of its simulated scanner, None without one
         domain: its own domain, whose `classes` may differ from those of other twins; "" if none
@@ -54,7 +55,7 @@ class TwinFacts:
 
 @dataclass(frozen=True)
 class PlanFacts:
-    """The facts of `Plan.facts`; a section that the run does not have is empty or None.
+    """Typed description of a run's plan. Sections that do not apply are empty or None.
 
     Attributes:
         edges: (twin, twin, link)
@@ -88,33 +89,36 @@ class PlanFacts:
 
     @classmethod
     def read(cls, facts: Plain) -> PlanFacts:
-        """Convert the mapping of an event; keys that a plugin added are ignored."""
+        """Parse the `facts` mapping of a `RunPlanned` event, ignoring unknown keys."""
         twins = {name: _fill(TwinFacts, twin) for name, twin in facts.get("twins", {}).items()}
         privacy = facts.get("privacy") or facts.get("dp_sgd")  # its name in version 0.2.0
         return _fill(PlanFacts, {**facts, "twins": twins, "privacy": privacy})
 
     def get_twin(self, name: str) -> TwinFacts:
-        """Return the facts of a twin, empty ones if it is not in the plan."""
+        """Return the plan details of a twin, or defaults if the twin is not in the plan."""
         return self.twins.get(name) or TwinFacts()
 
     @property
     def keeps_best_model(self) -> bool:
-        """Whether validation patients may choose a model; DP-SGD has no noise for them."""
+        """Whether the best model is selected by validation score.
+
+        DP-SGD disables this selection, because no noise protects the validation patients.
+        """
         return self.privacy is None or "release" in self.privacy
 
     @property
     def group(self) -> str:
-        """What a split keeps together: "patient", "block" or "image"."""
+        """The unit by which the data are split: "patient", "block" or "image"."""
         return self.data.get("group", "patient")
 
     @property
     def unit(self) -> str:
-        """What is scored: "image", or what a label belongs to, such as "study"."""
+        """The unit that is labelled and scored, such as "image" or "study"."""
         return self.data.get("unit", "image")
 
     @property
     def has_partners(self) -> bool:
-        """Whether twins exchange anything, so that the local-only baseline is another run."""
+        """Whether the run has several twins and they exchange updates."""
         return self.exchange and len(self.twins) > 1
 
     @property

@@ -31,24 +31,24 @@ SHARED_NOISE = (
 MAX_PROTECTIVE_EPSILON = 8.0
 """The default budget of a live site; an attack on one such release reaches an AUC of 0.88."""
 MIN_PATIENTS_PER_NOISE = 100
-"""Training patients for each unit of noise in the sum; with fewer, no study has shown a gain."""
+"""Training patients needed per unit of noise in the sum. With fewer, no study has shown a gain."""
 
 
 class TwinPrivacySpent(TwinPrivacyFacts):
-    """What a twin has spent, and whether it stopped training for lack of budget."""
+    """A twin's spent privacy budget, and whether exhausting it stopped the training."""
 
     exhausted: bool
 
 
 class PrivacySummary(PrivacySettings):
-    """The entry `privacy` of summary.json; `epsilon` is the most that a twin has spent."""
+    """Privacy settings and spending of a run. `epsilon` is the maximum over the twins."""
 
     twins: Mapping[str, TwinPrivacySpent]
     epsilon: float
 
 
 def summarize_privacy(state: RunState) -> PrivacySummary | None:
-    """Return the entry `privacy` of summary.json; None without differential privacy."""
+    """Summarise the spent privacy budgets, or return None without differential privacy."""
     facts = state.facts.privacy
     if facts is None:
         return None
@@ -65,10 +65,10 @@ def summarize_privacy(state: RunState) -> PrivacySummary | None:
 
 
 def describe_guarantee(state: RunState) -> dict[str, object]:
-    """Return the entry `privacy` of a model's card; empty without DP-SGD.
+    """Return the DP-SGD guarantee for a model card, or an empty dict without DP-SGD.
 
-    A model has learnt from the patients of other twins too, so the largest epsilon counts. It is at
-    least the planned one, because a model that is saved during a run may be ahead of the events.
+    A model also learns from the patients of other twins, so the largest epsilon applies. The
+    planned epsilon is a lower limit, because a model saved during a run may be ahead of the events.
     """
     spent = summarize_privacy(state)
     if spent is None or state.facts.privacy is None or "release" in spent:
@@ -86,7 +86,7 @@ def describe_guarantee(state: RunState) -> dict[str, object]:
 
 
 def describe_planned_privacy(facts: PrivacyFacts) -> str:
-    """Describe the fact `privacy` of a plan, in a few lines."""
+    """Describe the planned differential privacy settings in a few lines."""
     twins = facts["twins"].values()
     unit = facts["unit"]
     if "release" in facts:
@@ -120,14 +120,14 @@ def _describe_planned_release(facts: PrivacyFacts) -> str:
 
 
 def describe_trust(facts: PrivacySettings) -> str:
-    """Say on whom the guarantee of private statistics depends."""
+    """Describe how much collusion the privacy guarantee for released statistics tolerates."""
     if facts["release"]["is_shared"]:
         return SHARED_NOISE
     return "each twin adds the whole noise, so the guarantee holds whoever colludes"
 
 
 def count_needed_patients(facts: PrivacyFacts) -> int:
-    """Return about how many training patients all sites need for private statistics to help."""
+    """Estimate the total number of training patients needed for private statistics to help."""
     return round(MIN_PATIENTS_PER_NOISE * facts["release"]["total_noise"])
 
 
@@ -146,7 +146,7 @@ def _list_release_warnings(facts: PrivacyFacts) -> list[str]:
 
 
 def list_noise_warnings(facts: PlanFacts) -> list[str]:
-    """Return warnings if, by the facts of a plan, the noise is too small or too large."""
+    """Return warnings if the planned differential privacy noise is too small or too large."""
     if facts.privacy is None or facts.live:  # a site knows only its own patients
         return []
     if "release" in facts.privacy:
@@ -173,11 +173,11 @@ def _list_epsilon_warnings(facts: PrivacyFacts) -> list[str]:
 
 
 def _list_training_warnings(facts: PrivacyFacts, shared: int) -> list[str]:
-    """Return a warning if the noise of DP-SGD in `shared` parameters outweighs the patients.
+    """Return a warning if the DP-SGD noise exceeds the largest possible gradient signal.
 
-    In DP-SGD the mean of clipped gradients is at most `clip` long, and only if all patients agree.
-    It is compared with the length of the noise in the shared parameters, in the best weighted mean
-    of all steps of all twins.
+    The mean of the clipped gradients has a norm of at most `clip`, reached only if all patients
+    agree. This bound is compared with the norm of the noise over `shared` parameters, after
+    inverse-variance averaging over all steps of all twins.
     """
     twins = facts["twins"].values()
     unit = facts["unit"]
@@ -187,15 +187,15 @@ def _list_training_warnings(facts: PrivacyFacts, shared: int) -> list[str]:
         return []
     units = format_count(sum(twin["units"] for twin in twins), unit)
     return [
-        f"{codes.DP_NOISE_TOO_LARGE} the noise is {ratio:.2f} times as large as all that {units}"
-        " can add to the model, so"
-        " it may learn little or nothing; use more patients or fewer trained parameters, or raise"
+        f"{codes.DP_NOISE_TOO_LARGE} the noise is {ratio:.2f} times as large as the strongest"
+        f" signal that {units} can give, so the model"
+        " may learn little or nothing; use more patients or fewer trained parameters, or raise"
         " privacy.epsilon (docs/how-to/privacy.md)"
     ]
 
 
 def describe_spent_privacy(privacy: PrivacySummary) -> str:
-    """Describe the entry `privacy` of a summary, in one line."""
+    """Describe the privacy budget that a run has spent, in one line."""
     twins = privacy["twins"].values()
     if "release" in privacy:
         released = format_count(sum(twin["steps"] > 0 for twin in twins), "twin")
@@ -213,14 +213,16 @@ def describe_spent_privacy(privacy: PrivacySummary) -> str:
 
 
 def name_mechanism(facts: PrivacyFacts) -> str:
-    """Name the way in which a run adds noise."""
+    """Return the name of the privacy mechanism: "private statistics" or "DP-SGD"."""
     return "private statistics" if "release" in facts else "DP-SGD"
 
 
 def describe_promise(privacy: PrivacySummary, at_site: bool = False) -> str:
-    """Say what the entry `privacy` of a summary promises, and of what."""
+    """Describe which outputs of a run are differentially private and which are not."""
     simulated = f" ({RANDOMNESS['seed']})" if privacy["randomness"] == "seed" else ""
-    unit = privacy["unit"] + " of this site" * at_site
+    unit: str = privacy["unit"]
+    if at_site:
+        unit += " of this site"
     if "release" in privacy:
         return (
             f"what the twins sent is differentially private for each {unit}, with epsilon"

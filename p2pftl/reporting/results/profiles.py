@@ -23,12 +23,12 @@ Profiles = Mapping[str, DataProfile]
 
 def write_profiles(folder: Path, profiles: Profiles) -> None:
     """Write profiles.json of a run folder; raise OSError if that fails."""
-    text = serialize_summary({name: asdict(one) for name, one in profiles.items()})
+    text = serialize_summary({name: asdict(profile) for name, profile in profiles.items()})
     write_atomically(folder / PROFILES_FILE, text, mode=0o600)
 
 
 def read_profiles(folder: Path) -> Profiles:
-    """Return the profiles of a run folder by twin; none if its file is missing or damaged."""
+    """Read each twin's data profile, or return {} if profiles.json is missing or corrupt."""
     try:
         stored = json.loads((folder / PROFILES_FILE).read_bytes())
         return {name: DataProfile.from_dict(values) for name, values in stored.items()}
@@ -37,21 +37,27 @@ def read_profiles(folder: Path) -> Profiles:
 
 
 def tabulate_profiles(profiles: Profiles, *, with_histograms: bool = True) -> Table:
-    """Return a row for each twin, without the columns of which nothing is known."""
+    """Tabulate the data profiles with one row per twin, omitting empty columns."""
     found = [*profiles.values()]
-    groups = " or ".join(sorted({f"{one.group}s" for one in found}))
+    groups = " or ".join(sorted({f"{profile.group}s" for profile in found}))
     columns = {
         "twin": [*profiles],
-        f">{groups}": [_format_patients(one.patients, one) for one in found],
-        **{title: [_list_counts(one, key) for one in found] for key, title in _COLUMNS.items()},
+        f">{groups}": [_format_patients(profile.patients, profile) for profile in found],
+        **{
+            title: [_list_counts(profile, key) for profile in found]
+            for key, title in _COLUMNS.items()
+        },
     }
-    for unit, (low, high) in RANGES.items() if with_histograms else ():
-        title = f"{low} to {high} HU" if unit == "HU" else "black to white"
-        columns[title] = [_draw_histogram(one) * (one.unit == unit) for one in found]
+    if with_histograms:
+        for unit, (low, high) in RANGES.items():
+            title = f"{low} to {high} HU" if unit == "HU" else "black to white"
+            columns[title] = [
+                _draw_histogram(profile) if profile.unit == unit else "" for profile in found
+            ]
     columns = {title: cells for title, cells in columns.items() if any(cells)}
     rows = [[cell or None for cell in row] for row in zip(*columns.values(), strict=True)]
     caption = ""
-    if limits := sorted({one.suppressed_below for one in found} - {0}):
+    if limits := sorted({profile.suppressed_below for profile in found} - {0}):
         caption = (
             "~: as that site last shared it, with noise of a few patients, and without groups"
             f" of fewer than {' or '.join(map(str, limits))}."
@@ -60,7 +66,7 @@ def tabulate_profiles(profiles: Profiles, *, with_histograms: bool = True) -> Ta
 
 
 def list_narrow_tables(profiles: Profiles, *, with_histograms: bool = True) -> list[Table]:
-    """Return `tabulate_profiles` for a terminal: kernels and thicknesses get a second table."""
+    """Tabulate data profiles for a terminal, with kernels and thicknesses in a second table."""
     whole = tabulate_profiles(profiles, with_histograms=with_histograms)
     later = (_COLUMNS["kernels"], _COLUMNS["thicknesses"])
     second = [k for k, title in enumerate(whole.titles) if title in later]
@@ -75,18 +81,23 @@ def list_narrow_tables(profiles: Profiles, *, with_histograms: bool = True) -> l
 
 
 def _format_patients(count: int, profile: DataProfile) -> str:
-    return "~" * bool(profile.suppressed_below) + f"{count:,}"
+    return f"~{count:,}" if profile.suppressed_below else f"{count:,}"
 
 
 def _list_counts(profile: DataProfile, key: str) -> str:
     counts: Mapping[str, int] = getattr(profile, key)
     names = sorted(sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_NAMES])
     parts = [f"{name}: {_format_patients(counts[name], profile)}" for name in names]
-    return ", ".join(parts + [f"{len(counts) - len(names)} more"] * (len(counts) > len(names)))
+    if len(counts) > len(names):
+        parts.append(f"{len(counts) - len(names)} more")
+    return ", ".join(parts)
 
 
 def _draw_histogram(profile: DataProfile) -> str:
-    """Return a bar for every two bins; square roots keep air from flattening the rest."""
+    """Draw an intensity histogram as text, with one bar for every two bins.
+
+    Heights are square roots, so that the peak for air does not flatten the other bars.
+    """
     shares = profile.histogram or ()
     heights = [math.sqrt(sum(shares[k : k + 2])) for k in range(0, len(shares), 2)]
     return "".join(_BARS[round((len(_BARS) - 1) * h / (max(heights) or 1))] for h in heights)

@@ -24,7 +24,7 @@ from p2pftl.reporting.results.suspicion import SuspicionTracker
 from p2pftl.reporting.results.validation import judge_convergence, judge_validation
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
-# duplicate, older incarnation, late: normal in a network, so they are counted but not announced
+# Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
 UNANNOUNCED_REFUSALS = frozenset(
     {codes.DUPLICATE_MESSAGE, codes.OLD_INCARNATION, codes.LATE_MESSAGE}
 )
@@ -35,7 +35,7 @@ VACANT = "vacant"  # state of a seat that no site has taken
 
 @dataclass(slots=True)
 class BestScore:
-    """The best model of a twin on its own validation data, by the headline metric.
+    """Scores of a twin's best model, selected by the headline metric on its validation data.
 
     Attributes:
         round: round after which it was scored, as in the events
@@ -62,17 +62,18 @@ class ParticipantStatus:
         incarnation: 1, and one more after each restart
         round: last round that it has finished, counted from 1
         headline_scores: split -> every value of the headline metric so far
-        best_scores: the best model so far, after those that were the best before
+        best_scores: each model that was the best at its time, with the current best last
         metrics: split -> all metrics of the last evaluation
         partners: participants whose updates it merged last
-        staleness: of the updates in its last merge, virtual seconds
-        sent: bytes
+        staleness: mean age of the updates in its last merge, virtual seconds
+        sent: number of bytes sent
         model: digest of its final model
-        cloud_misses: rounds in which the cloud did not answer
+        cloud_misses: rounds in which the cloud did not reply
         credited_rounds: rounds counted in `RunState.progress`
         site: member that runs it; "" unless this is the run of a site
         is_remote: whether it is at another site, and so known only by what it reports
-        train_images: 0 if unknown, as `validation_images` and `test_images`
+        train_images: number of training images, or 0 if unknown. The same applies to
+            `validation_images` and `test_images`.
         tested_after: round of its last test, counted from 1
     """
 
@@ -109,7 +110,7 @@ class ParticipantStatus:
 
     @property
     def state(self) -> str:
-        """Its state in one or two words; the most serious one if several apply."""
+        """A short label for the participant's state, the most serious if several apply."""
         states = (
             (VACANT, self.activity == VACANT),
             ("lost", self.lost),
@@ -138,7 +139,8 @@ class ParticipantStatus:
             peak = best.peak if best else None
             images = count_scored_images(event.metrics, self.validation_images)
             if value is not None and metric.replaces_best(value, peak, images):
-                peak = float(value) if metric.is_better(value, peak) else peak
+                if metric.is_better(value, peak):
+                    peak = float(value)
                 self.best_scores.append(BestScore(event.round, float(value), peak=peak))
         elif event.split == "test" and best is not None and best.round == event.round:
             best.test = value
@@ -146,11 +148,12 @@ class ParticipantStatus:
 
 @dataclass(slots=True)
 class TickerNote:
-    """One message about the run.
+    """A status message about the run, shown in the terminal and the log.
 
     Attributes:
         t: virtual seconds
-        kind: consecutive messages of the same kind are counted as one; "" if never
+        kind: key for merging repeats. Consecutive notes with the same non-empty key become one note
+            with a count.
     """
 
     t: float
@@ -169,8 +172,9 @@ class RunState:
     def __init__(self) -> None:
         self.plan: events.RunPlanned | None = None
         self.facts = PlanFacts()
-        self.is_live = False  # by the real clock: at a site, or in a rehearsal
-        self.site = self.fingerprint = ""  # at a site: its name, and that of the federation's terms
+        self.is_live = False  # the run uses real time, at a site or in a rehearsal
+        self.site = ""  # name of this site, if the run is at one
+        self.fingerprint = ""  # fingerprint of the federation terms, at a site
         self.metrics = MetricSet()
         self.early_stop: events.StoppedEarly | None = None
         self.rows: dict[str, ParticipantStatus] = {}
@@ -194,7 +198,8 @@ class RunState:
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
         self.suspicion = SuspicionTracker()
         self.own_prior: dict[str, events.OwnPriorCompared] = {}
-        self.secure_sums, self.records = SecureSums(), RecordTracker()
+        self.secure_sums = SecureSums()
+        self.records = RecordTracker()
         self._validation: dict[int, dict[str, Mapping[str, Any]]] = {}  # by round and honest twin
         self.score_counts: Counter[str] = Counter()
         self.notes: deque[TickerNote] = deque(maxlen=64)
@@ -208,8 +213,6 @@ class RunState:
         if handler is not None:
             handler(self, event)
 
-    # ------------------------------------------------------------------ event handlers
-
     # ------------------------------------------------------------------ queries
 
     @property
@@ -218,22 +221,22 @@ class RunState:
 
     @property
     def clock_name(self) -> str:
-        """What the times of the events are."""
+        """The label for event times: "elapsed time" or "virtual time"."""
         return "elapsed time" if self.is_live else "virtual time"
 
     @property
     def own_rows(self) -> list[ParticipantStatus]:
-        """All twins but those of other sites."""
+        """The status of each local twin, excluding the twins of other sites."""
         return [row for row in self.rows.values() if not row.is_remote]
 
     @property
     def has_one_own_twin(self) -> bool:
-        """Whether this is the run of a site with a single twin, whose scores have no range."""
+        """Whether the run is at a site that has exactly one twin."""
         return bool(self.site) and len(self.own_rows) == 1
 
     @property
     def honest_rows(self) -> list[ParticipantStatus]:
-        """The twins that mean scores are taken over: the own ones but the scripted attackers."""
+        """The local twins that are not scripted attackers. Mean scores use only these."""
         return [row for row in self.own_rows if row.name not in self.attackers]
 
     @property
@@ -243,9 +246,10 @@ class RunState:
 
     @property
     def rounds(self) -> int:
-        """Number of rounds of each twin: those planned, or fewer if the run ends early.
+        """Number of rounds per twin, as planned or as reduced by early stopping.
 
-        Without a last round, those up to the end of the present cycle.
+        In a federation without a last round, this is the number of rounds up to the end of the
+        current cycle.
         """
         plan = self.early_stop or self.plan
         if plan and self.is_endless:
@@ -255,9 +259,10 @@ class RunState:
 
     @property
     def split(self) -> str:
-        """The split to show: "test" if it is evaluated as often as validation or the run is over.
+        """The data split whose scores are displayed: "test" or "validation".
 
-        Otherwise "validation".
+        Test scores are used if they exist and either the run is over or they are at least as
+        frequent as validation scores.
         """
         tests = self.score_counts["test"]
         if tests and (self.status or tests >= self.score_counts["validation"]):
@@ -266,9 +271,10 @@ class RunState:
 
     @property
     def progress(self) -> float:
-        """Share of all rounds done, 0 to 1. A twin that left or was lost counts as finished.
+        """Fraction of all rounds that are complete, from 0 to 1.
 
-        At a site, only its own twins count, or all members' if it has none.
+        A twin that left or was lost counts as finished. A site counts only its own twins, or all
+        members' twins if it has none.
         """
         if self.site:
             rows = self.own_rows or [row for row in self.rows.values() if row.site]
@@ -285,16 +291,16 @@ class RunState:
 
     @property
     def degraded(self) -> bool:
-        """Whether a process was lost that the scenario did not script."""
+        """Whether the run ended as degraded or had an unscripted process failure."""
         return self.status == "degraded" or self.unscripted_losses > 0
 
     @property
     def epsilon(self) -> float:
-        """The most that a twin has spent with DP-SGD so far."""
+        """The largest privacy budget (epsilon) that any twin has spent so far."""
         return max((spent.epsilon for spent in self.privacy_spent.values()), default=0.0)
 
     def describe_early_stop(self) -> str:
-        """Describe why the run ends before its planned number of rounds, "" if it does not."""
+        """Describe why the run stops early, or return "" if it does not."""
         stop = self.early_stop
         if stop is None:
             return ""
@@ -305,18 +311,24 @@ class RunState:
         )
 
     def describe_refused_messages(self) -> str:
-        """Say how many messages were refused, and whether all of them only came late or again."""
-        only_late = 0 < self.messages_late == self.messages_refused
-        return f"{self.messages_refused:,} refused" + " as late" * only_late
+        """Describe how many messages were refused, noting if all were late or duplicates."""
+        text = f"{self.messages_refused:,} refused"
+        if 0 < self.messages_late == self.messages_refused:
+            text += " as late"
+        return text
 
     def describe_undelivered_messages(self) -> str:
-        """Say how many messages were lost, or in live mode found their receiver inactive."""
+        """Describe how many messages were lost or, in a live run, sent to inactive partners."""
         if self.is_live:
             return f"{self.messages_queued:,} to inactive partners"
         return f"{self.messages_lost:,} lost"
 
     def judge_validation(self) -> tuple[str, bool]:
-        """Return what is wrong with the validation scores or "", and if it degrades the run."""
+        """Check whether the validation scores collapsed or stayed at chance level.
+
+        Return a description of the problem ("" if there is none) and whether it marks the run as
+        degraded.
+        """
         samples = {name: twin.validation or 0 for name, twin in self.facts.twins.items()}
         # No number of rounds improves a head that is computed from all records.
         is_final = bool(self.records.last)
@@ -333,7 +345,7 @@ class RunState:
         return judge_convergence(self._validation, metric)
 
     def list_warnings(self) -> list[str]:
-        """Return the warnings about attacks, robust rules, and a short run that learnt nothing."""
+        """Return warnings about attacks, robust aggregation and insufficient training."""
         warnings = list(self.facts.robustness.get("warnings", ()))
         problem, degrades = self.judge_validation()
         if problem and not degrades:
@@ -343,7 +355,7 @@ class RunState:
         if counts := self.accepted_nobody:
             twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))
             warnings.append(
-                f"{codes.NOT_ROBUST} the rule accepted nobody in"
+                f"{codes.NOT_ROBUST} the aggregation rule rejected every update in"
                 f" {format_count(counts.total(), 'merge')} of"
                 f" {format_count(len(counts), 'twin')}, most often at {twin} ({most} of"
                 f" {self.rounds} rounds): a twin then trains only locally"
@@ -393,18 +405,23 @@ class RunState:
                 return twins
         return (event.twin,) if event.twin else ()
 
+    # ------------------------------------------------------------------ event handlers
+
     def _on_run_planned(self, event: events.RunPlanned) -> None:
-        self.plan, self.metrics = event, MetricSet.from_list(event.metrics)
+        self.plan = event
+        self.metrics = MetricSet.from_list(event.metrics)
         facts = self.facts = PlanFacts.read(event.facts)
         for name, twin in facts.twins.items():
             self.get_participant(name).scanner = format_scanner(twin.scanner)
         if (live := facts.live) is not None:
             self.is_live = True
             self.first_round = 0
-            self.site, self.fingerprint = live.get("site", ""), live.get("fingerprint", "")
-            for row in self.rows.values() if self.site else ():
-                row.is_remote = row.name not in live["twins"]
-                row.site = "" if row.is_remote else self.site
+            self.site = live.get("site", "")
+            self.fingerprint = live.get("fingerprint", "")
+            if self.site:
+                for row in self.rows.values():
+                    row.is_remote = row.name not in live["twins"]
+                    row.site = "" if row.is_remote else self.site
         self.attackers = facts.attacks
         for warning in facts.robustness.get("warnings", ()):
             self._add_note(event.t, "warn", warning)
@@ -419,7 +436,8 @@ class RunState:
         row = self.get_participant(event.twin)
         row.scanner = format_scanner(event.scanner) or row.scanner
         row.incarnation = max(row.incarnation, event.incarnation)
-        row.train_images, row.test_images = event.train, event.test
+        row.train_images = event.train
+        row.test_images = event.test
         row.validation_images = event.validation
         row.compute_device = event.compute_device
 
@@ -431,13 +449,17 @@ class RunState:
 
     def _on_training_finished(self, event: events.TrainingFinished) -> None:
         row = self.get_participant(event.twin)
-        row.activity, row.loss = "waiting", event.loss
+        row.activity = "waiting"
+        row.loss = event.loss
 
     def _on_privacy_spent(self, event: events.PrivacySpent) -> None:
         last = self.privacy_spent.get(event.twin)
         self.privacy_spent[event.twin] = event
         if event.exhausted and not (last and last.exhausted):
-            text = f"{event.twin} has spent its privacy (epsilon {event.epsilon:g}): it only merges"
+            text = (
+                f"{event.twin} has spent its privacy budget (epsilon {event.epsilon:g}):"
+                " it stops training and only merges"
+            )
             self._add_note(event.t, "warn", text)
 
     def _on_merge_rejected(self, event: events.MergeRejected) -> None:
@@ -454,10 +476,11 @@ class RunState:
 
     def _on_message_sent(self, event: events.MessageSent) -> None:
         self.messages_sent += 1
-        if self.is_live:
-            self.messages_queued += event.arrives is None
-        else:
-            self.messages_lost += event.arrives is None
+        if event.arrives is None:
+            if self.is_live:
+                self.messages_queued += 1
+            else:
+                self.messages_lost += 1
         self.bytes += event.bytes
         self.get_participant(event.twin).sent += event.bytes
 
@@ -488,11 +511,13 @@ class RunState:
         row.activity = "merged"
         row.partners = tuple(sorted(name for name in event.weights if name != event.twin))
         row.staleness = event.staleness
+        # Count merges in which a robust rule gave every update zero weight, and warn the first
+        # time.
         has_rule = self.facts.robustness.get("tolerates") and event.twin not in self.attackers
         if has_rule and event.weights and not any(event.weights.values()):
             self.accepted_nobody[event.twin] += 1
             if self.accepted_nobody[event.twin] == 1:
-                text = f"the rule of {event.twin} accepted none of the models that it received"
+                text = f"the aggregation rule of {event.twin} rejected all received models"
                 self._add_note(event.t, "warn", text)
 
     def _on_own_prior(self, event: events.OwnPriorCompared) -> None:
@@ -500,7 +525,9 @@ class RunState:
             self.own_prior[event.twin] = event
 
     def _on_records_merged(self, event: events.RecordsMerged) -> None:
-        for finding in () if event.twin in self.attackers else self.records.add(event):
+        if event.twin in self.attackers:
+            return
+        for finding in self.records.add(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
     def _on_head_chosen(self, event: events.HeadChosen) -> None:
@@ -556,13 +583,15 @@ class RunState:
     def _on_cloud_missed(self, event: events.CloudMissed) -> None:
         self.get_participant(event.twin).cloud_misses += 1
         self._add_note(
-            event.t, "warn", "no answer from the cloud: twins go on without it", kind="missed"
+            event.t, "warn", "no reply from the cloud: twins go on without it", kind="missed"
         )
 
     def _on_incident_began(self, event: events.IncidentBegan) -> None:
         for row in map(self.get_participant, self.affected_twins(event)):
-            row.open_outages += event.kind == "outage"
-            row.has_left = row.has_left or (event.kind == "leave" and not row.done)
+            if event.kind == "outage":
+                row.open_outages += 1
+            elif event.kind == "leave" and not row.done:
+                row.has_left = True
             self._update_progress(row)
             if event.kind == "join":
                 row.not_joined = False
@@ -571,10 +600,12 @@ class RunState:
 
     def _on_incident_ended(self, event: events.IncidentEnded) -> None:
         for row in map(self.get_participant, self.affected_twins(event)):
-            row.open_outages = max(0, row.open_outages - (event.kind == "outage"))
-            row.has_left = row.has_left and event.kind != "leave"
+            if event.kind == "outage":
+                row.open_outages = max(0, row.open_outages - 1)
+            elif event.kind == "leave":
+                row.has_left = False
             self._update_progress(row)
-        # the end of a crash has an event of its own; the other kinds happen at one moment
+        # A restart event announces the end of a crash. Joins and instant faults have no duration.
         if self.is_live:
             self._add_note(event.t, "good", event.text)
         elif event.kind not in ("crash", "join", *INSTANT_FAULTS):
@@ -586,15 +617,18 @@ class RunState:
         row = self.get_participant(event.twin)
         row.crashed = True
         row.activity = "waiting"
-        self.unscripted_losses += not event.scripted
+        if not event.scripted:
+            self.unscripted_losses += 1
         if event.scripted and self.notes and self.notes[-1].kind == f"crash {event.twin}":
             return
         how = "was killed, as scripted" if event.scripted else "died, not scripted"
         self._add_note(event.t, "bad", f"{event.twin}'s process {how}")
 
-    def _on_revived(self, event: events.Revived) -> None:
+    def _on_restarted(self, event: events.Revived) -> None:
         row = self.get_participant(event.twin)
-        row.crashed, row.incarnation = False, event.incarnation
+        row.crashed = False
+        row.incarnation = event.incarnation
+        # The twin resumes from a checkpoint, so discard the results of later rounds.
         row.best_scores = [best for best in row.best_scores if best.round < event.round]
         self.fleet.restore_totals(event.twin, event.round)
         self._add_note(
@@ -606,32 +640,38 @@ class RunState:
 
     def _on_twin_lost(self, event: events.TwinLost) -> None:
         row = self.get_participant(event.twin)
-        self.unscripted_losses += not row.crashed
+        if not row.crashed:  # `_on_crashed` has already handled a loss that follows a crash
+            self.unscripted_losses += 1
         row.lost = True
         self._update_progress(row)
         self._add_note(event.t, "bad", f"{event.twin} did not come back: {event.reason}")
 
     def _on_twin_done(self, event: events.TwinDone) -> None:
         row = self.get_participant(event.twin)
-        row.done, row.model = True, event.model
+        row.done = True
+        row.model = event.model
         row.round = event.rounds
         self._update_progress(row)
 
     def _on_twin_reported(self, event: events.TwinReported) -> None:
         row = self.get_participant(event.twin)
-        row.activity, row.site = event.state, event.site
+        row.activity = event.state
+        row.site = event.site
         if row is self.cloud:
             row.is_remote = event.site != self.site
-        if not row.is_remote:  # its own events tell the rest
+        if not row.is_remote:  # a local twin's other fields come from its own events
             return
-        if event.state == VACANT:  # its next twin does not inherit scores or a finished run
+        if event.state == VACANT:  # the next twin in this seat must not inherit these results
             row.metrics = {}
             row.headline_scores = {}
             row.tested_after = None
             row.done = False
             event = events.TwinReported(t=event.t, site="", state=VACANT)
-        row.round, row.partners, row.sent = event.round, event.partners, event.bytes_sent
-        row.train_images, row.test_images = event.train, event.test
+        row.round = event.round
+        row.partners = event.partners
+        row.sent = event.bytes_sent
+        row.train_images = event.train
+        row.test_images = event.test
 
     def _on_notice(self, event: events.Notice) -> None:
         self._add_note(event.t, event.tone, event.text)
@@ -703,7 +743,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.IncidentBegan: RunState._on_incident_began,
     events.IncidentEnded: RunState._on_incident_ended,
     events.Crashed: RunState._on_crashed,
-    events.Revived: RunState._on_revived,
+    events.Revived: RunState._on_restarted,
     events.TwinLost: RunState._on_twin_lost,
     events.TwinDone: RunState._on_twin_done,
     events.TwinReported: RunState._on_twin_reported,

@@ -18,11 +18,11 @@ NOT_PRIVATE = (
 
 @dataclass
 class SecureSums:
-    """Counts of completed and aborted secure sums; each counts once for each twin.
+    """Counts of completed and aborted secure sums, counted once per receiving twin.
 
     Attributes:
         aborted: sums that twins did not get, by reason
-        aborted_by_twin: the same by receiver
+        aborted_by_twin: number of aborted sums, by receiving twin
     """
 
     completed: int = 0
@@ -31,7 +31,7 @@ class SecureSums:
     aborted_by_twin: Counter[str] = field(default_factory=Counter)
 
     def add(self, event: SecureSumCompleted | SecureSumAborted) -> str:
-        """Count an event, and return the news for the live view, or ""."""
+        """Count a secure sum, and return a warning if it was aborted or "" otherwise."""
         if isinstance(event, SecureSumCompleted):
             self.completed += 1
             self.members += event.members
@@ -42,7 +42,7 @@ class SecureSums:
         return f"the secure sum of round {event.round + 1} was aborted: {event.reason}{names}"
 
     def to_dict(self) -> dict[str, object]:
-        """Return the entry `secure_aggregation` of summary.json."""
+        """Return the counts as the `secure_aggregation` entry of summary.json."""
         return {
             "completed": self.completed,
             "mean_members": self.members / self.completed if self.completed else None,
@@ -51,7 +51,7 @@ class SecureSums:
         }
 
     def describe(self) -> str:
-        """Say in one line how many sums the twins received, and why they missed others."""
+        """Describe in one line how many secure sums completed and why others were aborted."""
         parts = [f"the twins received {format_count(self.completed, 'sum')} in all"]
         if self.completed:
             parts.append(f"on average {self.members / self.completed:.3g} twins took part in a sum")
@@ -63,7 +63,7 @@ class SecureSums:
 
 
 def describe_secure_sum(facts: PlanFacts) -> str:
-    """Say what the secure sum of a plan promises."""
+    """Describe the guarantee that secure aggregation gives in a planned run."""
     assert facts.secure_aggregation is not None
     promise = f"only sums of at least {facts.secure_aggregation['k']} sites are revealed"
     return promise if facts.privacy else f"{promise}; {NOT_PRIVATE}"

@@ -1,4 +1,4 @@
-"""The results of all sites of a live run as one site knows them, and their sum."""
+"""Summarise and pool the results that one site knows of all sites in a live run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from p2pftl.reporting.results.run_state import VACANT, RunState
 
 
 def summarize_sites(state: RunState) -> dict[str, object]:
-    """Return the entry `sites` of the summary (docs/reference/run-folder.md)."""
+    """Summarise each twin's results in a live federation, and pool the final test scores.
+
+    The result is the `sites` entry of summary.json (docs/reference/run-folder.md).
+    """
     twins: dict[str, dict[str, Any]] = {
         row.name: {
             "site": row.site,
@@ -27,6 +30,7 @@ def summarize_sites(state: RunState) -> dict[str, object]:
         }
         for row in state.rows.values()
     }
+    # Pool only the twins that were tested after the last round.
     final = {
         name: twin
         for name, twin in twins.items()
@@ -45,14 +49,17 @@ def summarize_sites(state: RunState) -> dict[str, object]:
 
 
 def assess_members(state: RunState, profiles: Mapping[str, DataProfile]) -> SiteConfounding | None:
-    """Assess whether labels go with sites, by the profiles and test results that are known here."""
+    """Measure site confounding from the data profiles and test results known to this site."""
     tests = {name: row.metrics.get("test", {}) for name, row in state.rows.items()}
     confusions = {name: test["confusion"] for name, test in tests.items() if test.get("confusion")}
     return assess_live_sites(count_labels(profiles), confusions)
 
 
 def count_labels(profiles: Mapping[str, DataProfile]) -> dict[str, list[float]]:
-    """Return each twin's patients by class; a suppressed count is taken as half of its limit."""
+    """Return each twin's number of patients per class.
+
+    A count that was suppressed for privacy is estimated as half of the suppression threshold.
+    """
     classes = sorted({name for profile in profiles.values() for name in profile.classes})
     return {
         twin: [profile.classes.get(name, profile.suppressed_below / 2) for name in classes]
@@ -62,14 +69,19 @@ def count_labels(profiles: Mapping[str, DataProfile]) -> dict[str, list[float]]:
 
 
 def name_total(total: Mapping[str, Any]) -> str:
-    """Say what a sum covers: "all sites", or "2 of 3 twins"."""
+    """Describe which twins a pooled result covers, such as "all sites" or "2 of 3 twins"."""
     count = len(total["twins"])
     missing = len(total["missing"])
     return f"{count} of {count + missing} twins" if missing else "all sites"
 
 
 def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict[str, object]:
-    """Return the pooled scores as `test`, and the keys of those that are means as `weighted`."""
+    """Pool the test scores of several twins.
+
+    Metrics are computed exactly from the summed confusion matrix where possible. The others are
+    means weighted by test set size. The result has the scores under `test` and the keys of the
+    weighted means under `weighted`.
+    """
     test: dict[str, object] = {}
     matrices = [twin["test"].get("confusion") for twin in twins]
     if all(matrices) and len(set(map(len, matrices))) == 1:
@@ -88,7 +100,7 @@ def _pool_scores(twins: Sequence[Mapping[str, Any]], metrics: MetricSet) -> dict
 
 
 def _score_confusion(matrix: Sequence[Sequence[int]]) -> dict[str, float]:
-    """Return the metrics of learning/metrics.py that follow from a matrix [true, predicted]."""
+    """Compute classification metrics from a confusion matrix [true, predicted]."""
     counts = [(row[i], sum(row), sum(each[i] for each in matrix)) for i, row in enumerate(matrix)]
     if not (images := sum(map(sum, matrix))):
         return {}

@@ -1,4 +1,4 @@
-"""`summary.json`: the results of a run, for tools to read.
+"""Build and write `summary.json`, the machine-readable results of a run.
 
 `RunSummary.to_dict` explains its keys.
 """
@@ -48,7 +48,7 @@ class RunSummary:
     ) -> SummaryDict:
         """Return the content of summary.json.
 
-        Its keys, where the name does not say it all:
+        These keys need explanation:
 
         - rounds: planned rounds; stopped_after: rounds of a run that ended early, else null
         - virtual_seconds: time of the last event
@@ -118,12 +118,13 @@ class RunSummary:
             "consensus_distance": consensus_distance,
             "versions": dict(versions or {}),
         }
-        if run_state.is_live:  # no sender knows the fate of its messages
+        if run_state.is_live:  # a live sender does not know whether its messages arrived
             content["messages"] |= {
                 "delivered": None,
                 "lost": None,
                 "queued": run_state.messages_queued,
             }
+        # Add the optional sections.
         if run_state.site:
             content["sites"] = summarize_sites(run_state)
         if run_state.attackers:
@@ -163,9 +164,10 @@ def compare_with_local_baseline(
         local_baseline: twin -> its summary in the baseline
 
     Returns:
-        A dict with these keys. mean: of the baseline; margin: mean of (with - without) over the
-        twins that have both values; pairs: number of twins compared by the leading metric; better:
-        those of them that gained. Twins share the test set, so their scatter gives no interval.
+        A dict with four keys. `mean` has the baseline's mean scores. `margin` has the mean
+        difference from the baseline over the twins that have both scores. `pairs` is the number of
+        twins compared on the leading metric, and `better` is how many of them improved. There is no
+        confidence interval, because twins that share a test set are not independent samples.
     """
     lead = metrics.leading
     differences = {
@@ -199,7 +201,7 @@ def average_metrics(
 
 
 def find_worst_twin(twins: Mapping[str, SummaryDict], metric: Metric) -> str | None:
-    """Return the twin with the worst test `metric`; of several, the first by name."""
+    """Return the twin with the worst test `metric`, breaking ties by name."""
     scored = [
         (metric.improvement(0.0, twin["test"][metric.key]), name)
         for name, twin in twins.items()
@@ -223,7 +225,7 @@ def serialize_summary(document: SummaryDict) -> str:
 
 
 def write_summary(document: SummaryDict, path: Path) -> None:
-    """Write the summary to `path`, which never holds an incomplete file."""
+    """Write the summary to `path` atomically."""
     write_atomically(path, serialize_summary(document))
 
 
@@ -284,7 +286,7 @@ def _summarize_cloud(run_state: RunState) -> SummaryDict:
 
 
 def _convert_to_json(value: object) -> Any:
-    """Convert nested mappings and sequences to dicts and lists, and infinite numbers to None."""
+    """Convert nested containers to dicts and lists, and non-finite numbers to None."""
     if isinstance(value, Mapping):
         return {str(key): _convert_to_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -21,8 +21,8 @@ class Refusals:
     """The messages of one sender that were refused for one reason.
 
     Attributes:
-        first: time of the first, virtual s
-        last: time of the last, virtual s
+        first: time of the first refusal, virtual seconds
+        last: time of the last refusal, virtual seconds
     """
 
     first: float
@@ -32,7 +32,7 @@ class Refusals:
 
 
 class RefusalSummary(TypedDict):
-    """Messages of one sender that were refused for one reason: by whom, and when, s."""
+    """Entry of summary.json for the messages of one sender refused for one reason."""
 
     sender: str
     suspected: bool
@@ -44,11 +44,12 @@ class RefusalSummary(TypedDict):
 
 
 class SuspicionTracker:
-    """Counts refusals that speak against their sender; late and repeated messages do not.
+    """Counts refused messages that suggest misbehaviour, and flags suspected attackers.
 
-    A sender is suspected after one message that an honest twin never sends, or after the update
-    filter refused its models of ROUNDS_FOR_SUSPICION rounds. Models that are merely unlike the
-    others do not count: a twin with rare data can send these in every round.
+    A sender is suspected after one message that an honest twin never sends, or once the update
+    filter has refused its models in `ROUNDS_FOR_SUSPICION` rounds. Outlying models do not lead to
+    suspicion, because a twin with rare data can send them in every round. Late and duplicate
+    messages are ignored.
 
     Attributes:
         refusals: sender -> reason -> the refused messages
@@ -85,7 +86,7 @@ class SuspicionTracker:
         return True
 
     def describe_suspect(self, sender: str) -> str:
-        """Say who refused how many messages of a suspect, and the most frequent reason."""
+        """Describe which twins refused a suspect's messages, how often and mainly why."""
         by_reason = self.refusals[sender]
         receivers = {name for refusals in by_reason.values() for name in refusals.receivers}
         count = sum(refusals.count for refusals in by_reason.values())
@@ -118,6 +119,6 @@ def _describe_reason(event: MessageRefused | UpdateRefused) -> str:
 
 
 def abbreviate_names(names: set[str]) -> str:
-    """Return the first names in order, and how many more there are."""
+    """Join the first few names in sorted order, followed by the number of omitted names."""
     first = ", ".join(sorted(names)[:MAX_NAMES])
     return first if len(names) <= MAX_NAMES else f"{first} and {len(names) - MAX_NAMES} more"

@@ -1,4 +1,4 @@
-"""One type of table, and its writers for CSV, Markdown and LaTeX.
+"""A simple table class that can be exported as CSV, Markdown or LaTeX.
 
 The macro `table` of report/templates/macros.html writes it as HTML, and
 `report.terminal.console.make_rich_table` for the terminal.
@@ -23,12 +23,13 @@ _LATEX_ESCAPES = str.maketrans(
 
 @dataclass(frozen=True)
 class Cell:
-    """A cell with more than a value. All of it is plain text; the writers escape it.
+    """A table cell with optional detail, style and link. Text is escaped on output.
 
     Attributes:
         detail: shown in dim type after the text, such as an interval
-        style: "good", "warn", "bad", "dim", "strong" or "code"; pages know more, see report.css
-        link: relative address that the text leads to on a page
+        style: "good", "warn", "bad", "dim", "strong" or "code". HTML pages also accept the classes
+            of report.css.
+        link: relative URL that the text links to on an HTML page
     """
 
     text: str
@@ -42,12 +43,13 @@ class Cell:
 
 @dataclass(frozen=True)
 class Table:
-    """Rows of values under headings.
+    """A table with column headings, rows of values and an optional caption.
 
-    People see a float with three decimals and None as "-"; a CSV file has 12 digits and nothing.
+    For display, floats have three decimals and None is shown as "-". In CSV, floats have 12
+    significant digits and None is an empty field.
 
     Attributes:
-        headings: one per column; that of a right-aligned column begins with ">"
+        headings: one heading per column. A leading ">" right-aligns the column.
         rows: texts, numbers, None or `Cell`
     """
 
@@ -60,6 +62,7 @@ class Table:
 
     @property
     def titles(self) -> list[str]:
+        """The column headings without their alignment markers."""
         return [heading.removeprefix(">") for heading in self.headings]
 
     @property
@@ -67,7 +70,7 @@ class Table:
         return [heading.startswith(">") for heading in self.headings]
 
     def iterate_cells(self) -> Iterator[list[Cell]]:
-        """Yield each row as people see it.
+        """Yield each row as cells formatted for display.
 
         Raises:
             ValueError: a row does not have one value for each heading
@@ -76,6 +79,7 @@ class Table:
             yield [_make_cell(value) for value, _ in zip(row, self.headings, strict=True)]
 
     def to_csv(self) -> str:
+        """Return the table as CSV text, without its caption."""
         text = io.StringIO()
         csv.writer(text, lineterminator="\n").writerows(
             [f"{value:.12g}" if isinstance(value, float) else value for value in row]
@@ -91,12 +95,12 @@ class Table:
         return f"{escape_markdown(self.caption)}\n\n{rows}" if self.caption else rows
 
     def to_latex(self, label: str) -> str:
-        """Return the table as a float with the label tab:LABEL; it needs the package booktabs."""
+        """Return a LaTeX table labelled tab:LABEL, which requires the booktabs package."""
         head, *body = (
             " & ".join(_escape_latex(str(cell)) for cell in row) + r" \\"
             for row in self._list_lines()
         )
-        alignment = "".join("lr"[is_right] for is_right in self.right_aligned)
+        alignment = "".join("r" if is_right else "l" for is_right in self.right_aligned)
         lines = [
             r"\begin{table*}",
             r"\centering\footnotesize",
@@ -119,7 +123,9 @@ def _make_cell(value: object) -> Cell:
         return value
     if isinstance(value, float):
         return Cell(format_metric(value))
-    return Cell(NO_VALUE if value is None else f"{value:,}" if type(value) is int else str(value))
+    if value is None:
+        return Cell(NO_VALUE)
+    return Cell(f"{value:,}" if type(value) is int else str(value))
 
 
 def escape_markdown(text: str) -> str:

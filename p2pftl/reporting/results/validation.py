@@ -1,4 +1,19 @@
-"""Tell from the validation scores whether the models of a run collapsed or stayed at chance."""
+"""Detect from validation scores whether training collapsed, stayed at chance or ended too soon.
+
+A run can finish without errors and still produce useless models. Validation sets are often small,
+so the checks for classifiers allow for sampling error.
+
+A classifier's *skill* is its balanced accuracy, rescaled so that a constant prediction gives 0 and
+a perfect model gives 1. Training has *collapsed* if the final skill is less than half of an earlier
+skill and more than three standard errors below it. It is *at chance* if the final skill is below
+`CHANCE_SKILL` and more than two standard errors below `USEFUL_SKILL`.
+
+For example, with two classes of 50 images each, recalls of 0.9 and 0.7 give a skill of 0.6 with a
+standard error of at most 0.1. A later fall to 0.1 is a collapse. A fall to 0.25 is not, because
+three standard errors of the difference are 0.42.
+
+Other tasks are checked with fixed thresholds on the twins' mean of the leading metric.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +28,7 @@ from p2pftl.core.metrics import Metric
 
 MIN_ROUNDS = 10  # a shorter run may be a trial that was not meant to learn
 MIN_SAMPLES = 10  # validation samples that a score without an error estimate needs
-# Skill is balanced accuracy on a scale from 0 (a constant answer) to 1 (no mistake).
+# Skill is balanced accuracy on a scale from 0 (a constant prediction) to 1 (no mistake).
 CHANCE_SKILL = 0.1
 USEFUL_SKILL = 0.5
 CHANCE_MARGIN = 0.01
@@ -21,7 +36,8 @@ COLLAPSED_SHARE = 2 / 3
 MIN_FALL = 0.2
 COLLAPSED_ERROR_FACTOR = 3.0
 CONVERGED_LOSS = 0.05  # leaves nothing to gain
-# A late gain counts from 2 % of the score; in a slow run from 0.2 %, if it is a tenth of all gain.
+# A late gain is significant from 2 % of the score. In a slowly improving run, 0.2 % is enough if
+# the gain is also a tenth of the total gain.
 CLEAR_GAIN = 0.02
 LEAST_GAIN = 0.002
 LATE_SHARE = 0.1
@@ -31,7 +47,7 @@ Scores = Mapping[str, Mapping[str, Any]]
 
 
 class Skill(NamedTuple):
-    """Skill of a classifier, and an upper limit of its standard error."""
+    """Chance-adjusted balanced accuracy, with an upper bound on its standard error."""
 
     value: float
     error: float
@@ -49,14 +65,17 @@ def judge_validation(
     is_final: bool = False,
     without_prior: Sequence[Sequence[Sequence[int]]] = (),
 ) -> tuple[str, bool]:
-    """Return what is wrong with the last validation scores or "", and whether it degrades the run.
+    """Check whether the final validation scores collapsed or are at chance level.
 
-    Scores at chance degrade a run of MIN_ROUNDS rounds or more; a collapse degrades any run.
+    Return a description of the problem ("" if there is none) and whether it marks the run as
+    degraded. A collapse always does. Scores at chance do so in a run of at least `MIN_ROUNDS`
+    rounds.
 
     Args:
         history: scores of the honest twins, by round from 0
         is_final: whether more rounds would change nothing, so that chance degrades any run
-        without_prior: with `training.own_prior`, each twin's test confusion matrix without it
+        without_prior: with `training.own_prior`, each twin's test confusion matrix without the
+            class prior
     """
     if not history:
         return "", False
@@ -70,7 +89,7 @@ def judge_validation(
     if metric.chance is None and all(scores.get("confusion") for scores in rounds[-1]):
         collapsed, at_chance = _judge_classifier(rounds)
         # Validation adds the site's class prior, which the model file does not. With a rare class,
-        # a useful model then gives a nearly constant answer.
+        # even a useful model then makes nearly constant predictions.
         if (plain := estimate_skill(without_prior)) and plain.value >= CHANCE_SKILL:
             at_chance &= not _ranks_above_chance(rounds[-1])
     elif sum(samples.get(name, 0) for name in twins) >= MIN_SAMPLES:
@@ -86,7 +105,7 @@ def judge_validation(
 
 
 def judge_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
-    """Say if the last quarter of the rounds still improved a validation metric; else return ""."""
+    """Return a warning if `metric` still improved in the last quarter of the rounds, else ""."""
     last = max(history, default=0)
     twins = [name for name, own in history.get(last, {}).items() if own.get(metric.key) is not None]
     means = {
@@ -94,6 +113,7 @@ def judge_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
         for round, scores in history.items()
         if twins and all(scores.get(name, {}).get(metric.key) is not None for name in twins)
     }
+    # Compare the final mean with the best mean of the first three quarters.
     earlier = [mean for round, mean in means.items() if round + 1 <= 0.75 * (last + 1)]
     if not earlier or (metric.key == "loss" and means[last] < CONVERGED_LOSS):
         return ""
@@ -109,11 +129,12 @@ def judge_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
 
 
 def estimate_skill(confusions: Sequence[Sequence[Sequence[int]]]) -> Skill | None:
-    """Return the skill of the twins' models; None unless their data have two classes or more.
+    """Estimate the chance-adjusted balanced accuracy (skill) of the twins' models.
 
-    Under label skew, twins that each answer their own commonest class look good together, and a
-    twin with one class says nothing alone. So the skill is estimated both within each twin and over
-    all images, and the estimate that excludes more is returned.
+    Under label skew, twins that each predict their most common class look good when pooled, while a
+    twin with a single class gives no estimate by itself. The skill is therefore estimated both
+    within each twin and over all images, and the estimate with the lower upper limit is returned.
+    The result is None if the data have fewer than two classes.
 
     Args:
         confusions: matrix of each twin, [true class, predicted class]
@@ -133,16 +154,16 @@ def _compute_skill(confusion: Sequence[Sequence[int]]) -> Skill | None:
     if (others := int(present.sum()) - 1) < 1:
         return None
     recalls = np.diagonal(confusion)[present] / counts[present]
-    variance = np.sum(0.25 / counts[present])  # that of a share is largest at one half
+    variance = np.sum(0.25 / counts[present])  # p (1 - p) is at most 0.25
     return Skill(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
 
 
 def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bool, bool]:
-    """Return whether the skill collapsed, and whether it ended at chance."""
+    """Return whether the balanced accuracy collapsed, and whether it ended at chance level."""
     *earlier, last = (estimate_skill([twin["confusion"] for twin in twins]) for twins in rounds)
     if last is None:
         return False, False
-    collapsed = any(  # three errors, because the best of many rounds is partly luck
+    collapsed = any(  # three standard errors, because the best of many rounds is partly luck
         last.value < min(best.value / 2, best.value - 3 * math.hypot(best.error, last.error))
         for best in earlier
         if best

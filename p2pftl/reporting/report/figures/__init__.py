@@ -1,6 +1,7 @@
-"""Draw the charts of a report: for its page, as PDF, SVG and PNG, and their data as CSV.
+"""Draw report charts for HTML pages, and export them as PDF, SVG, PNG or CSV.
 
-May import the rest of `report` and the packages below it; matplotlib only when a figure is drawn.
+May import the rest of `report` and the packages below it. Matplotlib is imported only when a figure
+is drawn.
 """
 
 from p2pftl.reporting.report.figures.catalog import list_figures

@@ -27,25 +27,28 @@ from p2pftl.reporting.results.history import (
 )
 from p2pftl.reporting.results.sites import name_total
 
-MAX_MARKED_INCIDENTS = 12  # on a curve
+MAX_MARKED_INCIDENTS = 12  # with more incidents, none is marked on the learning curves
 
 
 def list_figures(run: Path) -> dict[str, Figure]:
-    """Return the figures of a run by name; none is drawn before it is saved or shown.
+    """Return the figures of a run by name.
 
-    The test curve of each metric has the key of the metric, such as "accuracy". Figures of one twin
-    are called like "ct-01/water".
+    A figure is drawn only when it is saved or shown. Each test curve is named after its metric,
+    such as "accuracy". Figures of a single twin have names such as "ct-01/water".
 
     Raises:
-        CheckpointError: E501 or E505 when its events cannot be read
+        CheckpointError: E501 or E505 if the run's event log cannot be read
     """
     record = load_run(run)
     return list_run_figures(record) | _list_scanner_figures(record)
 
 
 def list_run_figures(run: RunRecord) -> dict[str, Figure]:
-    """Return the figures of `list_figures` that are not about scanners."""
-    note = ", ".join(_list_notes(run) + [f"site {run.site}"] * bool(run.site))
+    """Return the figures of a run by name, excluding the scanner figures."""
+    notes = _list_notes(run)
+    if run.site:
+        notes.append(f"site {run.site}")
+    note = ", ".join(notes)
     groups = [
         _list_curves,
         _list_final_results,
@@ -55,16 +58,21 @@ def list_run_figures(run: RunRecord) -> dict[str, Figure]:
     ]
     charts = [list_charts(run) for list_charts in groups]
     charts.append(list_intensity_charts(run.profiles))
-    charts += [list_classifier_charts(run.classifier)] if run.classifier else []
-    charts += [list_detector_charts(run.detector)] if run.detector else []
+    if run.classifier:
+        charts.append(list_classifier_charts(run.classifier))
+    if run.detector:
+        charts.append(list_detector_charts(run.detector))
     return collect_figures((group, note) for group in charts)
 
 
 def list_test_figures(run: RunRecord) -> dict[str, Figure]:
     """Return the figures that show the final models on the test set."""
-    charts = [list_classifier_charts(run.classifier)] if run.classifier else []
-    charts += [list_detector_charts(run.detector)] if run.detector else []
-    return collect_figures((group, "") for group in (_list_final_results(run), *charts))
+    charts = [_list_final_results(run)]
+    if run.classifier:
+        charts.append(list_classifier_charts(run.classifier))
+    if run.detector:
+        charts.append(list_detector_charts(run.detector))
+    return collect_figures((group, "") for group in charts)
 
 
 def _list_scanner_figures(run: RunRecord) -> dict[str, Figure]:
@@ -74,14 +82,19 @@ def _list_scanner_figures(run: RunRecord) -> dict[str, Figure]:
 
 
 def _list_notes(run: RunRecord, *more: str) -> list[str]:
-    is_unfinished = run.summary["status"] not in ("done", "degraded")
-    return ["synthetic data"] * run.synthetic + [*more] + ["unfinished run"] * is_unfinished
+    notes = ["synthetic data"] if run.synthetic else []
+    notes += more
+    if run.summary["status"] not in ("done", "degraded"):
+        notes.append("unfinished run")
+    return notes
 
 
 def _list_curves(run: RunRecord) -> Charts:
+    """Yield the learning curves, plotted against rounds, time and bytes sent."""
     history = run.history
     local = run.local_baseline or RunHistory()
     lead = run.metrics.leading
+    # Each entry is (figure name, title, curves of this run, curves of the local-only baseline).
     curves = [
         (key, f"Test {run.metrics[key].title}", scores, local.test_scores.get(key, {}))
         for key, scores in history.test_scores.items()
@@ -103,6 +116,7 @@ def _list_curves(run: RunRecord) -> Charts:
             lines = _extract_lines(own, "t"), aggregate_by_time(baseline)
             chart = CurveChart(title, f"{clock}, s", aggregate_by_time(own), *lines, marks)
             yield f"{name}_by_time", f"{title} by {clock}", chart
+    # Only the headline metric is also plotted against the bytes sent.
     split = "test" if history.scores["test"] else "validation"
     bands = aggregate_by_bytes(aggregate_by_time(history.scores[split]), history.bytes_over_time)
     if bands and history.bytes_over_time:
@@ -115,7 +129,10 @@ def _list_curves(run: RunRecord) -> Charts:
 
 
 def _extract_lines(curves: Curves, axis: str) -> dict[str, list[tuple[float, float]]]:
-    """Return twin -> (x, value) with x from the field `axis`; a repeated round counts once."""
+    """Return each twin's sorted (x, value) points, taking x from the field named `axis`.
+
+    If an x value is repeated, the last point is kept.
+    """
     return {
         twin: sorted({float(getattr(point, axis)): point.value for point in points}.items())
         for twin, points in curves.items()
@@ -138,7 +155,10 @@ def _list_final_results(run: RunRecord) -> Charts:
 def _list_confusions(
     run: RunRecord,
 ) -> Iterator[tuple[str, str, Sequence[Sequence[float]], Sequence[str]]]:
-    """Yield name, title, counts [true, predicted] and classes; a test image counts once in each."""
+    """Yield the name, title, counts [true, predicted] and classes of each confusion matrix.
+
+    Each test image counts once per matrix.
+    """
     matrices = {
         name: twin["test"]["confusion"]
         for name, twin in run.summary["twins"].items()
@@ -146,7 +166,8 @@ def _list_confusions(
     }
     is_mean = len(matrices) > 1 and not run.site
     title = f"Test {pluralize(run.unit)} by true and predicted class"
-    title += ", mean over the twins" * is_mean
+    if is_mean:
+        title += ", mean over the twins"
     if run.classifier:
         yield "confusion", title, run.classifier["confusion"], run.classes
     elif len(set(map(len, matrices.values()))) == 1 and not run.facts.has_domains:
@@ -172,6 +193,7 @@ def _list_labels(run: RunRecord) -> Charts:
         label = f"{label}\n(each twin has classes of its own)"
     if len(run.listed_twins) < len(run.summary["twins"]):
         label += f"\n(the {len(run.listed_twins)} weakest and strongest twins)"
+    # Pad the class names and the counts to the largest number of classes of any twin.
     classes = [*classes, *(f"class {index}" for index in range(len(classes), count))][:count]
     bars = {twin: [*counts, *[0] * (count - len(counts))] for twin, counts in bars.items()}
     yield "labels", "Labels of each twin", BarChart(bars, classes, label)

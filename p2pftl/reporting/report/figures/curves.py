@@ -1,4 +1,4 @@
-"""Line charts: learning curves."""
+"""Draw learning curves as line charts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ X_COLUMNS = {"virtual time, s": "virtual_seconds", "MB sent by all together": "m
 
 @dataclass(frozen=True)
 class CurveChart:
-    """Mean, range and single curves of the twins, and the means of the baselines.
+    """Learning curves of the twins, with their mean, their range and the baseline means.
 
     Attributes:
         twin_curves: twin -> (x, y) points
@@ -75,6 +75,7 @@ class CurveChart:
                 marker = marker if len(xs) <= MAX_MARKERS else ""
                 line = [band.x for band in bands], [band.mean for band in bands]
                 axes.plot(*line, c=colour, ls=dashes, marker=marker, ms=2.5, label=label, zorder=3)
+        # Shade the range over the twins. A single x value has no area, so it gets a thick line.
         if lows != highs and len(xs) > 1:
             axes.fill_between(xs, lows, highs, color=PALE, lw=0, label="lowest to highest")
         elif lows != highs:

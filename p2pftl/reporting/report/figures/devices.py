@@ -1,4 +1,4 @@
-"""The figures of scanners by name, for their pages and for `p2pftl figures`."""
+"""Build the figures for the scanner pages and for `p2pftl figures`."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from p2pftl.scanner.state.exam_doses import ExamDose, summarize_protocol_doses
 
 MAX_TIMELINE_ROWS = 16
 MAX_DOSE_CHARTS = 6
-MAX_DAILY_DOSES = 42  # days; over a longer time the exams of a week are one point
+MAX_DAILY_DOSES = 42  # days; over a longer period, doses are plotted by week
 MIN_TUBE_DAYS = 7
 MAX_NEIGHBOURS = 64
 ControlCharts = Iterator[tuple[str, str, ControlChart]]
-Scans = Sequence[tuple[float, Phantom]]  # with their days
+Scans = Sequence[tuple[float, Phantom]]  # (day, phantom scan)
 
 
 def list_scanner_charts(run: RunRecord) -> Charts:
-    """Yield the charts of a run's scanners: their states, and those of each page."""
+    """Yield the state timeline of a run's scanners and the charts of each scanner's page."""
     yield from _list_all_charts("scanners", run.scanners, run.history)
 
 
 def list_watch_figures(scanners: Sequence[ScannerRecord]) -> dict[str, Figure]:
-    """Return the figures of the pages of a folder of twins by name."""
+    """Return the figures of the scanners monitored by `p2pftl twin watch`, by name."""
     real = [scanner for scanner in scanners if scanner.history.dated]
     simulated = [scanner for scanner in scanners if not scanner.history.dated]
     return collect_figures((
@@ -43,7 +43,10 @@ def list_watch_figures(scanners: Sequence[ScannerRecord]) -> dict[str, Figure]:
 
 
 def build_states_figure(scanners: Sequence[ScannerRecord]) -> Figure:
-    """Return the states and services of the first scanners; all are real, or all simulated."""
+    """Build a timeline of the states and services of up to `MAX_TIMELINE_ROWS` scanners.
+
+    The scanners must be all real or all simulated, because they share a time axis.
+    """
     shown = sorted(scanners[:MAX_TIMELINE_ROWS], key=lambda scanner: scanner.name)
     periods = [period for each in shown for period in _list_states(each, each.name, each.name)]
     which = f"{len(shown)} of {len(scanners):,}" if len(shown) < len(scanners) else "the"
@@ -53,9 +56,10 @@ def build_states_figure(scanners: Sequence[ScannerRecord]) -> Figure:
 def list_page_figures(
     scanner: ScannerRecord, run: RunHistory | None = None
 ) -> dict[tuple[str, str], Figure]:
-    """Return the figures of a scanner's page by (section, name); one point makes no figure.
+    """Return the figures of a scanner's page, keyed by (section, name).
 
-    The sections are its protocols, "dose", "life", "tube" and, with a `run`, "learning".
+    The sections are the scanner's protocols, "dose", "life", "tube" and, if `run` is given,
+    "learning". Control charts without a line of at least two points are omitted.
     """
     sections = {name: _list_phantom_charts(scanner, name) for name in scanner.protocols}
     sections |= {"dose": _list_dose_charts(scanner), "tube": _list_tube_charts(scanner)}
@@ -86,7 +90,7 @@ def _list_all_charts(
 
 
 def _add_context(scanner: ScannerRecord, chart: ControlChart) -> ControlChart:
-    """Add the calendar, and the quarantines that touch the days of the chart."""
+    """Return the chart with the scanner's time axis settings and quarantine periods added."""
     days = [day for points in chart.lines.values() for day, _ in points]
     first = min(days)
     last = max(days)
@@ -162,7 +166,7 @@ def _list_phantom_charts(scanner: ScannerRecord, protocol: str) -> ControlCharts
 
 
 def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
-    """Yield the charts of water phantoms; only one that did not pass can be marked as an alarm."""
+    """Yield the water phantom charts. Only scans that did not pass can be marked as alarms."""
 
     def collect(key: str) -> Points:
         return [(day, value) for day, scan in scans if (value := scan.values.get(key)) is not None]
@@ -181,7 +185,9 @@ def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
     limits = policy.limits
     h = policy.charts.threshold
     lines = {"value": collect("last.mean")}
-    water = ControlChart("water, HU", lines, _mirror(limits.mean_hu), mark("last.mean"))
+    water = ControlChart(
+        "water, HU", lines, _build_symmetric_limits(limits.mean_hu), mark("last.mean")
+    )
     yield "water", "CT number of water", water
     lines = {"up": collect("cusum.up"), "down": collect("cusum.dn")}
     alarms = mark("cusum.up", h) + mark("cusum.dn", h)
@@ -195,7 +201,7 @@ def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
 
 
 def _build_noise_chart(scans: Scans, policy: QaPolicy) -> ControlChart:
-    """Return the noise relative to the baseline, and the EWMA of its logarithm, in percent."""
+    """Chart the noise relative to the baseline and the EWMA of its logarithm, in percent."""
     limit = 100 * policy.limits.sd_share
     ewma_limit = 100 * policy.charts.ewma_limit
     daily = []
@@ -207,29 +213,32 @@ def _build_noise_chart(scans: Scans, policy: QaPolicy) -> ControlChart:
             daily.append((day, change))
             smooth.append((day, 100 * scan.values["ewma"]))
             if "noise" in scan.problem:
+                # Mark the daily value if it exceeds its limit, and the EWMA otherwise.
                 alarms.append((*(daily if abs(change) > limit else smooth)[-1], scan.problem))
-    limits = [*_mirror(limit), (ewma_limit, "EWMA"), (-ewma_limit, "")]
+    limits = [*_build_symmetric_limits(limit), (ewma_limit, "EWMA"), (-ewma_limit, "")]
     lines = {"daily": daily, "EWMA": smooth}
     return ControlChart("change of noise, %", lines, limits, alarms, scatter="daily")
 
 
-def _mirror(limit: float) -> list[tuple[float, str]]:
+def _build_symmetric_limits(limit: float) -> list[tuple[float, str]]:
     return [(limit, f"+{limit:g}"), (-limit, f"−{limit:g}")]
 
 
 def _list_dose_charts(scanner: ScannerRecord) -> ControlCharts:
-    """Yield the DLP of the most frequent protocols, by day or by week."""
+    """Yield daily or weekly dose-length product (DLP) charts of the most frequent protocols."""
     exams = scanner.shown_exams
     day = scanner.history.day
     for number, row in enumerate(summarize_protocol_doses(exams)[:MAX_DOSE_CHARTS], 1):
         is_daily = day(exams[-1].t) - day(exams[0].t) <= MAX_DAILY_DOSES
-        period, length = ("day", 1) if is_daily else ("week", 7)
+        period = "day" if is_daily else "week"
+        length = 1 if is_daily else 7
         key = row.protocol, row.ctdi_phantom, row.estimated
         groups: dict[float, list[ExamDose]] = {}
         for exam in exams:
             if (exam.protocol, exam.ctdi_phantom, exam.estimated) == key:
                 # 1970 began on a Thursday; weeks begin on Monday
                 groups.setdefault((day(exam.t) + 3) // length, []).append(exam)
+        # Each day or week becomes one point, placed at the time of its middle exam.
         doses = [
             (day(group[len(group) // 2].t), dlp)
             for group in groups.values()
@@ -240,7 +249,9 @@ def _list_dose_charts(scanner: ScannerRecord) -> ControlCharts:
             "first quartile": [(at, dlp.q1) for at, dlp in doses],
             "third quartile": [(at, dlp.q3) for at, dlp in doses],
         }
-        title = f"{row.protocol}: DLP by {period}{', lower bound' * row.estimated}"
+        title = f"{row.protocol}: DLP by {period}"
+        if row.estimated:
+            title += ", lower bound"
         yield f"dose_{number}", title, ControlChart("DLP, mGy cm", lines, band=band, from_zero=True)
 
 
@@ -266,10 +277,12 @@ def _list_tube_charts(scanner: ScannerRecord) -> ControlCharts:
 
 
 def _list_learning_charts(scanner: ScannerRecord, run: RunHistory) -> ControlCharts:
+    """Yield charts of a twin's training set size and its weight in its neighbours' merges."""
     history = scanner.history
     day = scanner.history.day
     sizes = [(day(event.t), float(event.held)) for event in history.study_arrivals]
     if sizes and (shard := run.shards.get(scanner.name)):
+        # Extend the step line to the start and the end of training, and mark withdrawn images.
         end = max(day(run.end_time), sizes[-1][0]), sizes[-1][1]
         sizes = [(history.learning_start, float(shard.train)), *sizes, end]
         alarms = [
@@ -286,7 +299,7 @@ def _list_learning_charts(scanner: ScannerRecord, run: RunHistory) -> ControlCha
             weights.setdefault(merge.neighbour, {})[merge.t] = merge.weight
     for t, twin, _ in run.merges:
         if twin in weights:
-            weights[twin].setdefault(t, 0.0)  # it merged without this twin
+            weights[twin].setdefault(t, 0.0)  # the neighbour merged without this twin's update
     if len(weights) <= MAX_NEIGHBOURS:
         lines = {
             name: [(day(t), weight) for t, weight in sorted(weights[name].items())]

@@ -28,11 +28,11 @@ _CHANCE: dict[str, Any] = {"color": GREY, "linewidth": 0.9, "linestyle": ":"}
 
 @dataclass(frozen=True)
 class RateChart:
-    """Curves of one rate against another, both from 0 to 1.
+    """Curves of one rate against another, such as ROC or precision-recall curves.
 
     Attributes:
         curves: name -> (x values, y values)
-        chance: y at x = 0 and x = 1 of a model that guesses; None if that depends on the curve
+        chance: y at x = 0 and x = 1 for random guessing, or None if it differs between the curves
         point: (x, y) at the threshold
     """
 
@@ -67,11 +67,12 @@ class RateChart:
 
 @dataclass(frozen=True)
 class CalibrationChart:
-    """Observed share against stated probability.
+    """Reliability diagram of the observed frequency against the predicted probability.
 
     Attributes:
-        bins: mean probability, images, observed share, and the limits of its interval or None
-        cases: what the bins count
+        bins: for each bin, the mean probability, the number of cases, the observed frequency, and
+            the two confidence limits (None if unknown)
+        cases: plural name of the counted unit, such as "images"
     """
 
     bins: Sequence[Sequence[Any]]
@@ -87,7 +88,7 @@ class CalibrationChart:
         stated, images, observed, lows, highs = zip(*self.bins, strict=True)
         axes.plot((0, 1), (0, 1), label="perfect calibration", **_CHANCE)
         axes.plot(stated, observed, "o-", c=BLUE, lw=1, ms=4, label="observed, 95 % interval")
-        # the interval of a single patient is as wide as it can be
+        # A bin with a single patient has no interval, so draw the full range from 0 to 1.
         highs = tuple(1 if high is None else high for high in highs)
         axes.vlines(stated, [low or 0 for low in lows], highs, BLUE, lw=1, alpha=0.6)
         counts = axes.secondary_xaxis("top")
@@ -100,10 +101,11 @@ class CalibrationChart:
 
 @dataclass(frozen=True)
 class FrocChart:
-    """Sensitivity against false positives per image.
+    """Free-response ROC (FROC) chart of sensitivity against false positives per image.
 
     Attributes:
-        curve, local: false positives, sensitivity, and the limits of its interval or None
+        curve, local: points of this model and of the local-only baseline. Each has the false
+            positives, the sensitivity and the two confidence limits (None if unknown).
         point: (false positives, sensitivity) at the threshold
     """
 
@@ -136,7 +138,7 @@ class FrocChart:
 
 
 def list_detector_charts(detector: Mapping[str, Any]) -> Charts:
-    """Yield the charts of the entry `evaluation.detector` of a summary."""
+    """Yield the FROC chart for the `evaluation.detector` entry of a run summary."""
     if detector["froc"]:
         point = detector["all"]["false_positives"][0], detector["all"]["found"][0]
         local = detector.get("local_baseline", {}).get("froc", ())
@@ -144,12 +146,13 @@ def list_detector_charts(detector: Mapping[str, Any]) -> Charts:
 
 
 def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:
-    """Yield the charts of the entry `evaluation.classifier` of a summary."""
+    """Yield ROC, precision-recall and calibration charts for a classifier's evaluation."""
     positive = classifier["positive_class"]
     scores = classifier["by_image"]
     name = escape_control_characters(positive or "")
     entries = {escape_control_characters(k): one for k, one in classifier["classes"].items()}
     roc_point = recall_point = chance = None
+    # With a positive class, plot only that class and compare it with the local-only baseline.
     if positive is not None:
         local = classifier.get("local_baseline", {}).get("classes", {}).get(positive)
         entries = {"this run": entries[name], **({LOCAL_BASELINE: local} if local else {})}

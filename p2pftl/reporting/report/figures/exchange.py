@@ -1,4 +1,4 @@
-"""The figures of a run's protocol: graph, traffic, merges and timeline."""
+"""Build figures of a run's communication: topology, traffic, merge weights and timeline."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _INCIDENT_KINDS = {
 
 
 def list_exchange_charts(run: RunRecord) -> Charts:
-    """Yield the graph, the bytes sent, and weights by receiver and sender."""
+    """Yield charts of the topology, the bytes sent and the merge weights."""
     history = run.history
     state = run.state
     if state.rows and not run.site:  # a site knows only its own traffic and merges
@@ -33,7 +33,7 @@ def list_exchange_charts(run: RunRecord) -> Charts:
         scores = {name: row.last_score(state.split) for name, row in state.rows.items()}
         label = f"{state.split} {state.headline_metric.title}"
         edges = planned | dict(history.edge_bytes)
-        network = NetworkChart(_place(run), edges, scores, label, state.attackers)
+        network = NetworkChart(_compute_positions(run), edges, scores, label, state.attackers)
         yield "topology", "Graph with traffic and last scores", network
     if not run.is_live and (bars := _list_senders(history)):
         label = "MB sent, header included"
@@ -42,7 +42,9 @@ def list_exchange_charts(run: RunRecord) -> Charts:
         yield "traffic", "Bytes sent", BarChart(bars, ("delivered", "lost"), label, 1e6)
     if len(state.rows) > MAX_ROWS:
         return
-    senders = [*state.rows, *[CLOUD] * bool(state.cloud)]
+    senders = list(state.rows)
+    if state.cloud:
+        senders.append(CLOUD)
     twins = [r.name for r in state.own_rows]
     if history.influence:
         weights = [[history.influence.get((a, b), 0.0) for b in senders] for a in twins]
@@ -52,7 +54,7 @@ def list_exchange_charts(run: RunRecord) -> Charts:
 
 
 def list_timeline(run: RunRecord) -> Charts:
-    """Yield the timeline, if anything happened."""
+    """Yield the timeline chart of training, rounds and incidents, unless it is empty."""
     spans = run.incident_spans
     total = len(run.state.rows)
     periods = [period for name in _select_rows(run) for period in _list_periods(run, name)]
@@ -64,8 +66,12 @@ def list_timeline(run: RunRecord) -> Charts:
         yield "timeline", "Training, rounds and incidents", TimelineChart(periods, label, numbers)
 
 
-def _place(run: RunRecord) -> dict[str, tuple[float, float]]:
-    """Return the positions of the plan, else a circle; the cloud lies above a corner."""
+def _compute_positions(run: RunRecord) -> dict[str, tuple[float, float]]:
+    """Return the position of each participant in the topology chart.
+
+    Twins take their planned positions if all have one, and form a circle otherwise. The cloud is
+    placed above the top left corner.
+    """
     names = list(run.state.rows)
     planned = run.facts.positions
     angles = np.linspace(0, 2 * math.pi, len(names), endpoint=False)
@@ -78,7 +84,7 @@ def _place(run: RunRecord) -> dict[str, tuple[float, float]]:
 
 
 def _list_senders(history: RunHistory) -> dict[str, tuple[float, float]]:
-    """Return participant -> bytes (delivered, lost) of those who sent most."""
+    """Return the (delivered, lost) bytes of the participants that sent the most bytes."""
     traffic = {name: one for name, one in history.traffic.items() if one.sent}
     most = {*sorted(traffic, key=lambda name: (-traffic[name].bytes, name))[:MAX_SENDERS]}
     return {
@@ -89,7 +95,10 @@ def _list_senders(history: RunHistory) -> dict[str, tuple[float, float]]:
 
 
 def _select_rows(run: RunRecord) -> list[str]:
-    """Return all participants; of too many, those with incidents and with the lowest scores."""
+    """Select the participants to show in the timeline.
+
+    If there are too many twins, prefer twins with incidents, then twins with the worst scores.
+    """
     names = run.history.list_working_twins()
     state = run.state
     affected = {name for span in run.incident_spans for name in span.twins}
@@ -100,16 +109,21 @@ def _select_rows(run: RunRecord) -> list[str]:
         return name not in affected, quality
 
     chosen = {*sorted(names, key=rank)[:MAX_TIMELINE_ROWS]}
-    return [name for name in names if name in chosen] + [CLOUD] * bool(state.cloud)
+    selected = [name for name in names if name in chosen]
+    if state.cloud:
+        selected.append(CLOUD)
+    return selected
 
 
 def _list_periods(run: RunRecord, name: str) -> Iterator[Period]:
+    """Yield the bars and markers of one participant's timeline row."""
     history = run.history
     trainings = run.history.training_times.get(name, [])
     spans = [span for span in run.incident_spans if name in span.twins]
     start = trainings[0][0] if trainings else history.join_times.get(name, 0.0)
     end = history.end_times.get(name, history.end_time)
     yield Period(name, "present", start, end)
+    # An outage or a crash cuts local training short.
     stops = [span.start for span in spans if span.kind in ("outage", "crash")]
     for began, planned_end in trainings:
         ended = min([planned_end, *(stop for stop in stops if began <= stop < planned_end)])

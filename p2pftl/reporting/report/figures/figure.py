@@ -1,4 +1,4 @@
-"""Draw a chart in a common style: for a page, as an image for a paper, or as a table."""
+"""Render charts in a common style, as inline SVG, image files or data tables."""
 
 from __future__ import annotations
 
@@ -24,18 +24,28 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure as MatplotlibFigure
 
 FORMATS = ("pdf", "svg", "png", "csv")
-COLUMN_WIDTH, PAGE_WIDTH = 85.0, 175.0  # mm: one and two columns of a journal
-MIN_WIDTH, MAX_WIDTH = 60, 500  # mm
+COLUMN_WIDTH = 85.0  # mm, one journal column
+PAGE_WIDTH = 175.0  # mm, two journal columns
+MIN_WIDTH = 60  # mm
+MAX_WIDTH = 500  # mm
 MM_PER_INCH = 25.4
-PNG_DPI = 600  # what journals ask of line drawings
+PNG_DPI = 600  # the resolution that journals require for line drawings
 NOTEBOOK_DPI = 300
-# On a page, text of 8 points then has 13 pixels in a column of a desktop, and 10 on a phone.
-HTML_COLUMN_WIDTH, HTML_PAGE_WIDTH = 108.0, 225.0  # mm
+# At these widths, 8-point text is 13 pixels high in a desktop column and 10 pixels on a phone.
+HTML_COLUMN_WIDTH = 108.0  # mm
+HTML_PAGE_WIDTH = 225.0  # mm
 
-# Okabe and Ito 2008, told apart with every common colour vision deficiency
-BLUE, ORANGE, GREEN, PURPLE = "#0072b2", "#e69f00", "#009e73", "#cc79a7"
-SKY, VERMILION, YELLOW = "#56b4e9", "#d55e00", "#f0e442"
-GREY, PALE = "#555555", "#d9e9f4"
+# The palette of Okabe and Ito (2008) is distinguishable with all common colour vision deficiencies.
+BLUE = "#0072b2"
+ORANGE = "#e69f00"
+GREEN = "#009e73"
+PURPLE = "#cc79a7"
+SKY = "#56b4e9"
+VERMILION = "#d55e00"
+YELLOW = "#f0e442"
+
+GREY = "#555555"
+PALE = "#d9e9f4"
 GRID = "#e4e4e4"
 ALWAYS_WHITE = "#fefefe"  # for text on a colour; "white" turns dark in dark mode
 PALETTE = (BLUE, ORANGE, GREEN, PURPLE, SKY, VERMILION, YELLOW)
@@ -79,19 +89,19 @@ UNDATED: dict[str, dict[str, None]] = {"pdf": {"CreationDate": None}, "svg": {"D
 
 
 class Chart(Protocol):
-    """Interface of the content of a figure."""
+    """Interface for charts that a `Figure` can draw and export as a table."""
 
     @property
     def size(self) -> tuple[float, float]:
-        """Width and height without legend and note, mm."""
+        """Width and height of the chart in mm, excluding the legend and the note."""
         ...
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        """Yield the names of the columns, then the numbers of the chart row by row."""
+        """Yield the column names, followed by the chart's data rows."""
         ...
 
     def draw(self, axes: Axes) -> None:
-        """Draw the chart; what has a label is explained in the legend."""
+        """Draw the chart on `axes`. Labelled artists appear in the legend."""
         ...
 
 
@@ -101,11 +111,11 @@ Charts = Iterator[tuple[str, str, Chart]]
 
 @dataclass(frozen=True)
 class Figure:
-    """A chart of a run or a comparison. It shows itself in a notebook.
+    """A titled chart of a run or comparison that can be saved or displayed in a notebook.
 
     Attributes:
-        title: what it shows; not drawn, since a paper has captions
-        note: drawn above it, such as "synthetic data"
+        title: description of the chart. It is not drawn, because papers use captions.
+        note: text drawn above the chart, such as "synthetic data"
     """
 
     title: str
@@ -113,15 +123,16 @@ class Figure:
     note: str = ""
 
     def save(self, path: str | PathLike[str], width: float | None = None) -> Path:
-        """Write the figure to a file, and return its path; missing folders are created.
+        """Write the figure to a file, creating missing folders, and return the path.
 
         Args:
-            path: ends with .pdf, .svg or .png for the picture, with .csv for its numbers
-            width: mm; if not given 85, of timelines 175. The size of the text stays the same.
+            path: output file. Use .pdf, .svg or .png for an image, or .csv for the data.
+            width: width in mm. The default is 85, or 175 for wide charts such as timelines. The
+                font size does not depend on the width.
 
         Raises:
-            UsageError: E613 for another suffix or an impossible width, E510 if the file cannot be
-                written
+            UsageError: E613 if the suffix is unsupported or the width is out of range, E510 if the
+                file cannot be written
         """
         file = Path(path)
         kind = file.suffix.lower().removeprefix(".")
@@ -130,7 +141,7 @@ class Figure:
                 codes.INVALID_OPTIONS,
                 f"a figure cannot be saved as {file.suffix or 'a file without suffix'}",
                 where=str(file),
-                fix="end it with .pdf, .svg, .png or .csv",
+                fix="use a file name that ends in .pdf, .svg, .png or .csv",
             )
         content = self.to_table().to_csv() if kind == "csv" else self._render(kind, PNG_DPI, width)
         try:
@@ -139,43 +150,49 @@ class Figure:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written ({describe_os_error(error)})",
+                f"the figure cannot be written ({describe_os_error(error)})",
                 where=str(file),
                 fix="choose another folder",
             ) from error
         return file
 
     def draw(self, width: float | None = None) -> MatplotlibFigure:
-        """Return the figure as a new one of matplotlib, to be changed before it is saved.
+        """Draw the chart on a new matplotlib figure, which can be customised before saving.
 
         Args:
-            width: mm, as of `save`
+            width: width in mm, with the same default as in `save`
 
         Raises:
-            UsageError: E613 for an impossible width
+            UsageError: E613 if the width is out of range
         """
         width = self.chart.size[0] if width is None else width
         if not MIN_WIDTH <= width <= MAX_WIDTH:
-            fix = f"give millimetres, from {MIN_WIDTH} to {MAX_WIDTH}"
-            raise UsageError(codes.INVALID_OPTIONS, f"a figure cannot be {width:g} wide", fix=fix)
+            raise UsageError(
+                codes.INVALID_OPTIONS,
+                f"the figure width of {width:g} mm is out of range",
+                fix=f"give the width in millimetres, from {MIN_WIDTH} to {MAX_WIDTH}",
+            )
         with _use_style():
             return _draw_chart(self.chart, width, self.note)
 
     def to_table(self) -> Table:
-        """Return the numbers of the chart."""
+        """Return the chart's data as a table."""
         headings, *rows = self.chart.list_rows()
         return Table([str(heading) for heading in headings], rows)
 
     @property
     def is_wide(self) -> bool:
-        """Whether it takes the whole width of a page."""
+        """Whether the figure takes the full width of a page."""
         return self.chart.size[0] > COLUMN_WIDTH
 
     def to_html(self) -> str:
-        """Return the chart as an element `svg`, without title and note. It takes about 0.1 s."""
+        """Render the chart as an inline `svg` element, without its title and note.
+
+        Rendering takes about 0.1 s.
+        """
         width = HTML_PAGE_WIDTH if self.is_wide else HTML_COLUMN_WIDTH
         content = io.StringIO()
-        # The salt keeps the names of markers and clip paths of one page apart.
+        # The salt keeps marker and clip path ids unique among the charts of a page.
         with _use_style(HTML_STYLE | {"svg.hashsalt": self.title}), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Glyph .* missing")  # the browser has the fonts
             figure = _draw_chart(self.chart, width, "")
@@ -197,23 +214,26 @@ class Figure:
 
 
 def collect_figures(groups: Iterable[tuple[Charts, str]]) -> dict[str, Figure]:
-    """Return figures by name, from groups of charts with the note that is drawn above them."""
+    """Build figures with unique names from (charts, note) pairs."""
     figures: dict[str, Figure] = {}
     for charts, note in groups:
         for name, title, chart in charts:
-            while name in figures:  # a metric of the user has this name
+            while name in figures:  # a custom metric may already use this name
                 name += "_"
             figures[name] = Figure(title, chart, note)
     return figures
 
 
 def make_file_name(name: str) -> str:
-    """Return "ct-01_water" for "ct-01/water"; no name in an event file leads out of the folder."""
+    """Convert a figure name to a safe file name, such as "ct-01/water" to "ct-01_water".
+
+    This prevents path traversal through names read from an event log.
+    """
     return re.sub(r"[^\w@.-]", "_", name)
 
 
 def _use_style(changes: dict[str, Any] | None = None) -> AbstractContextManager[None]:
-    """Return a context with our style in place of the user's settings of matplotlib."""
+    """Return a context manager that replaces the user's matplotlib style with the report's."""
     from matplotlib import style
 
     return style.context(STYLE | (changes or {}), after_reset=True)
@@ -249,8 +269,9 @@ def _adapt_to_page(svg: str, title: str) -> str:
         return style
 
     def adapt_tag(match: re.Match[str]) -> str:
-        tag = re.sub(r'(?<=^<g) id="[^"]*"', "", match[0])  # every chart has the same ones
-        tag = re.sub(r"(\.\d\d)\d+", r"\1", tag) if "<image" not in tag else tag
+        tag = re.sub(r'(?<=^<g) id="[^"]*"', "", match[0])  # group ids repeat in every chart
+        if "<image" not in tag:
+            tag = re.sub(r"(\.\d\d)\d+", r"\1", tag)  # keep two decimals
         return " ".join(re.sub(r'style="[^"]*"', adapt_style, tag).split())
 
     body = re.sub(r">\s*\n\s*<", "><", re.sub(r"<[^>]*>", adapt_tag, body))
@@ -258,7 +279,7 @@ def _adapt_to_page(svg: str, title: str) -> str:
 
 
 def _add_legend(figure: MatplotlibFigure, axes: Axes) -> float:
-    """Add a legend below the chart in as few rows as fit, and return its height, mm."""
+    """Add a legend below the chart in as few rows as possible, and return its height in mm."""
     handles, labels = axes.get_legend_handles_labels()
     entries = dict(zip(labels, handles, strict=True))
     for columns in range(len(entries), 0, -1):

@@ -1,7 +1,7 @@
-"""Manage the folder `figures` of a run or a comparison, and remove stale files.
+"""Track exported figure files and remove them when they become stale.
 
-`p2pftl figures` lists what it wrote there. So these files can be removed when the results change,
-and what a user has added or edited stays.
+`p2pftl figures` records the name and hash of each file that it writes to the `figures` folder.
+These files are removed when the results change. Files that the user added or edited are kept.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ LIST_FILE = ".written"
 
 
 def record_figure(file: Path) -> None:
-    """Add a file that was just written to the list of its folder."""
+    """Record the name and hash of an exported figure in its folder's manifest."""
     with (file.parent / LIST_FILE).open("a", encoding="utf-8") as lines:
         lines.write(f"{_describe_file(file)}\n")
 
 
 def remove_figures(results: Path) -> None:
-    """Remove the figures that were written into the folder `results`, unless they were edited."""
+    """Remove the exported figures of the `results` folder, except edited files."""
     folder = results / FIGURES_FOLDER
-    with suppress(OSError):  # most have none, and figures are no reason to stop a run
+    with suppress(OSError):  # most runs have no figures, and a failure must not stop a run
         written = set((folder / LIST_FILE).read_text("utf-8", errors="replace").splitlines())
         for file in list(folder.iterdir()):
             if file.is_file() and _describe_file(file) in written:

@@ -20,7 +20,7 @@ _LINES = ("-", "--", ":", "-.")
 
 @dataclass(frozen=True)
 class HistogramChart:
-    """A line for each twin through the shares of its pixels in the bins of a `DataProfile`."""
+    """Pixel intensity histograms from the twins' data profiles, with one line per twin."""
 
     histograms: Mapping[str, Sequence[float]]
     unit: str
@@ -46,7 +46,7 @@ class HistogramChart:
 
 
 def list_intensity_charts(profiles: Profiles) -> Charts:
-    """Yield the chart of those twins whose images were measured."""
+    """Yield the intensity chart for the twins whose data profile has a histogram."""
     for unit in RANGES:
         if found := {n: p.histogram for n, p in profiles.items() if p.histogram and p.unit == unit}:
             yield "intensities", "Intensities of each twin's images", HistogramChart(found, unit)

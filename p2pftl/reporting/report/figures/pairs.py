@@ -28,22 +28,23 @@ if TYPE_CHECKING:
     from matplotlib.cm import ScalarMappable
 
 CONFUSION_LABELS = ("true class", "predicted class", "share of the true class")
-CHARACTER_WIDTH = 1.55  # mm, of a digit of 7 points
+CHARACTER_WIDTH = 1.55  # mm, width of a 7-point digit
 MAX_LABEL_LENGTH = 18  # characters in a line
 MAX_COLUMN_MATRIX = 16  # a matrix with more lines of names is as wide as the page
 COLOUR_LEVELS = 33  # with 50 or more, matplotlib embeds a colour bar as a bitmap
 MAX_LABELLED_TWINS = 40  # with more participants, a graph has no names
-MAX_CLOUD_LINKS = 100  # and with more than these, no edges to the cloud
+MAX_CLOUD_LINKS = 100  # with more participants, edges to the cloud are not drawn
 MAX_DRAWN_EDGES = 3000
 
 
 @dataclass(frozen=True)
 class MatrixChart:
-    """Heat map, with numbers in the cells that are large enough.
+    """Heat map that prints the values in its cells if they fit.
 
     Attributes:
-        cells: values [row, column], None where there is none
-        kind: "counts" are tinted by their share of the row; "weights" are shown as that share
+        cells: values [row, column], with None for a missing value
+        kind: "counts" prints the raw values, and "weights" prints fractions of the row total. Both
+            are coloured by that fraction.
     """
 
     cells: Sequence[Sequence[float | None]]
@@ -60,7 +61,10 @@ class MatrixChart:
         is_wide = rows * (2 if any("\n" in name for name in names) else 1) > MAX_COLUMN_MATRIX
         if is_wide:
             return PAGE_WIDTH, min(215.0, max(130.0, 22 + 3.0 * rows))
-        return COLUMN_WIDTH, (54.0 if rows <= 3 else 62.0) + longest * CHARACTER_WIDTH * (rows > 2)
+        height = 54.0 if rows <= 3 else 62.0
+        if rows > 2:
+            height += longest * CHARACTER_WIDTH
+        return COLUMN_WIDTH, height
 
     def list_rows(self) -> Iterator[Sequence[object]]:
         yield f"{self.labels[0]} / {self.labels[1]}", *self.column_names
@@ -73,7 +77,7 @@ class MatrixChart:
 
         tints = self._compute_tints()
         top = 1.0 if self.kind == "counts" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
-        # towards transparent, not white, so that it suits a dark page too
+        # Fade to transparent instead of white, so that the chart also suits a dark page.
         colours = [(BLUE, 0.06), (BLUE, 1.0)]
         levels = LinearSegmentedColormap.from_list("", to_rgba_array(colours), COLOUR_LEVELS)
         mesh = axes.pcolormesh(tints, cmap=levels, vmin=0.0, vmax=top, ec="white", lw=0.5)
@@ -95,12 +99,14 @@ class MatrixChart:
             textwrap.fill(name, max(1, int(characters)), break_long_words=False)
             for name in self.column_names
         ]
+        # Rotate the column names if they do not fit and wrapping does not help.
         upright = characters < 7 or _measure_lines(names) > characters
         upright = upright and _measure_lines(self.column_names) > characters
         if upright:
             names = _wrap_names(self.column_names)
         size = 7 if characters > 1.7 else 5
-        axes.set_xticks(np.arange(len(names)) + 0.5, names, rotation=90 * upright, size=size)
+        rotation = 90 if upright else 0
+        axes.set_xticks(np.arange(len(names)) + 0.5, names, rotation=rotation, size=size)
         axes.set_yticks(np.arange(len(row_names)) + 0.5, row_names)
         axes.set(ylabel=self.labels[0], xlabel=self.labels[1], ylim=(len(row_names), 0))
         axes.tick_params(length=0)
@@ -127,13 +133,13 @@ class MatrixChart:
 
 @dataclass(frozen=True)
 class NetworkChart:
-    """The graph: edges by the bytes that they carried, twins by their last score.
+    """Topology graph in which edge width shows traffic and node colour shows the last score.
 
     Attributes:
         places: participant -> (x, y), y downwards
         edges: the two participants of an edge -> bytes sent either way
         scores: twin -> its last score
-        attackers: scripted ones, which get a ring
+        attackers: names of the scripted attackers, which are circled
     """
 
     places: Mapping[str, tuple[float, float]]
@@ -184,6 +190,7 @@ class NetworkChart:
         from matplotlib.collections import LineCollection
 
         crowded = len(self.places) > MAX_CLOUD_LINKS
+        # Keep only the busiest edges.
         edges = sorted(
             (count, edge)
             for edge, count in self.edges.items()
@@ -198,11 +205,12 @@ class NetworkChart:
             return {"color": BLUE, "linewidth": widest * (0.1 + 0.9 * count / most), "alpha": 0.6}
 
         for is_used in (False, True):
-            own = [(count, edge) for count, edge in edges if bool(count) == is_used]
-            widths = [choose_style(count)["linewidth"] for count, _ in own]
-            lines = [[self.places[a], self.places[b]] for _, (a, b) in own]
-            style = choose_style(most * is_used) | {"linewidth": widths or 1}
+            group = [(count, edge) for count, edge in edges if bool(count) == is_used]
+            widths = [choose_style(count)["linewidth"] for count, _ in group]
+            lines = [[self.places[a], self.places[b]] for _, (a, b) in group]
+            style = choose_style(most if is_used else 0) | {"linewidth": widths or 1}
             axes.add_collection(LineCollection(lines, **style))
+        # Add legend entries for the least and the most traffic, and for unused edges.
         carried = [count for count, _ in edges if count]
         for count in sorted({*carried[:1], *carried[-1:], *(count for count, _ in edges[:1])}):
             label = f"{format_bytes(count)} on the edge" if count else "nothing sent"
@@ -221,10 +229,19 @@ def _write_name(
         place,
         (distance * dx, distance * dy),
         textcoords="offset points",
-        ha="left" if dx > 0.3 else "right" if dx < -0.3 else "center",
-        va="bottom" if dy > 0.3 else "top" if dy < -0.3 else "center",
+        ha=_choose_alignment(dx, "left", "right"),
+        va=_choose_alignment(dy, "bottom", "top"),
         size=7 if area >= 70 else 5,
     )
+
+
+def _choose_alignment(direction: float, if_positive: str, if_negative: str) -> str:
+    """Return the text alignment along one axis that keeps a label clear of its dot."""
+    if direction > 0.3:
+        return if_positive
+    if direction < -0.3:
+        return if_negative
+    return "center"
 
 
 def _add_colour_bar(axes: Axes, colours: ScalarMappable, label: str) -> None:
@@ -235,7 +252,7 @@ def _add_colour_bar(axes: Axes, colours: ScalarMappable, label: str) -> None:
 
 
 def _wrap_names(names: Sequence[str]) -> list[str]:
-    """Break long names into two lines, and shorten what is longer still."""
+    """Wrap long names to at most two lines, truncating the remainder."""
     return [textwrap.fill(name, MAX_LABEL_LENGTH, max_lines=2, placeholder="…") for name in names]
 
 

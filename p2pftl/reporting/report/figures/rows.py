@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS = 64  # with more twins, charts with a row for each are left out
 HATCHES = ("", "/////", ".....", "xxxxx")
-# in the order of drawing; what went wrong is hatched as well, for print in grey
+# Listed in drawing order. Hatching keeps problem states recognisable in greyscale print.
 BAR_STYLES: dict[str, dict[str, Any]] = {
     "present": {"facecolor": PALE},
     "local training": {"facecolor": SKY},
@@ -80,6 +80,7 @@ class ScoreChart:
 
     def draw(self, axes: Axes) -> None:
         has_local_baseline = any(local is not None for _, local, _ in self.scores)
+        label = "with exchange" if has_local_baseline else ""
         for row, (_, local, value) in enumerate(self.scores):
             if local is not None and value is not None:
                 axes.plot([local, value], [row, row], color="#aaaaaa", lw=1)
@@ -88,7 +89,7 @@ class ScoreChart:
                     local, row, "s", c=VERMILION, mfc="white", ms=5, label="local-only baseline"
                 )
             if value is not None:
-                axes.plot(value, row, "o", c=BLUE, ms=4, label="with exchange" * has_local_baseline)
+                axes.plot(value, row, "o", c=BLUE, ms=4, label=label)
         label_rows(axes, [name for name, *_ in self.scores], self.x_label)
 
 
@@ -195,12 +196,18 @@ class TimelineChart:
 
 
 def compute_height(rows: int) -> float:
-    """Return the height of a chart, mm; 100 rows fit on a page."""
-    return 14 + rows * (4.5 if rows <= 16 else 3.0 if rows <= 65 else 2.1)
+    """Return the height in mm of a chart with `rows` rows, so that 100 rows fit on a page."""
+    if rows <= 16:
+        row_height = 4.5
+    elif rows <= 65:
+        row_height = 3.0
+    else:
+        row_height = 2.1
+    return 14 + rows * row_height
 
 
 def label_rows(axes: Axes, names: Sequence[str], x_label: str) -> None:
-    """Write the names of the rows, the first on top, and the name of the x axis."""
+    """Label the rows from top to bottom, and label the x axis."""
     axes.set_yticks(range(len(names)), names, size=7 if len(names) <= 65 else 5)
     axes.set(xlabel=x_label, ylim=(len(names) - 0.4, -0.6))
     axes.tick_params(axis="y", length=0)

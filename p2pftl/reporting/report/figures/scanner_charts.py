@@ -1,6 +1,7 @@
-"""Control charts over the days of a scanner.
+"""Draw control charts of a scanner's measurements over time.
 
-Days are device days of a simulated scanner, or days since 1970 of a real one (`dated`).
+Time is measured in device days for a simulated scanner, and in days since 1970 for a real scanner
+(`dated`).
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ if TYPE_CHECKING:
 
 Points = Sequence[tuple[float, float]]
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-FIRST_DAY, LAST_DAY = -350_000, 2_500_000  # a wrong clock may lie outside of the calendar
+# Range of days that are formatted as dates. A wrong scanner clock can give days outside it.
+FIRST_DAY = -350_000
+LAST_DAY = 2_500_000
 MAX_DOTS = 120  # a line with more points has no dots
 MAX_NAMED_LINES = 8
 DASHES = ("-", "--", "-.", ":")
@@ -27,13 +30,13 @@ SHADE: dict[str, Any] = {"color": VERMILION, "alpha": 0.16, "lw": 0}
 
 @dataclass(frozen=True)
 class ControlChart:
-    """Values of a scanner over days, with their limits and alarms.
+    """Chart of a scanner's measurements over time, with their limits and alarms.
 
     Attributes:
-        lines: name -> (day, value); that of a single line is not written
+        lines: name -> (day, value) points. A single line named "value" has no legend entry.
         limits: (value, name) of each dashed line
         alarms: (day, value, reason) of each marked point
-        scatter: name of the line that has the daily values of a smoother one
+        scatter: name of the line of raw daily values, drawn thinly beside a smoothed line
         band: name -> points of the lower and the upper edge of a band
         from_zero: whether the y axis must show 0
         steps: whether a value holds until the next one
@@ -57,7 +60,8 @@ class ControlChart:
 
     def list_rows(self) -> Iterator[Sequence[object]]:
         when = partial(convert_day, dated=self.dated)
-        start, end = ("time", "until") if self.dated else ("device_day", "until_day")
+        start = "time" if self.dated else "device_day"
+        end = "until" if self.dated else "until_day"
         yield "series", start, "value", end, "remark"
         for name, points in {**self.lines, **self.band}.items():
             for day, value in points:
@@ -112,13 +116,16 @@ class ControlChart:
 
 
 def convert_day(day: float, dated: bool) -> float | str:
-    """Return a day for a table: a device day as it is, one of a real scanner as date and time."""
+    """Format a real scanner's day as date and time, or return a simulated day unchanged."""
     is_date = dated and FIRST_DAY < day < LAST_DAY
     return f"{_convert_to_time(day):%Y-%m-%d %H:%M}" if is_date else day
 
 
 def finish_day_axis(axes: Axes, learning_start: float | None, dated: bool) -> None:
-    """Mark the start of the learning on an x axis whose limits are final, or write its dates."""
+    """Mark the start of training on the x axis, and label the axis with dates if `dated`.
+
+    The axis limits must be final.
+    """
     low, high = axes.get_xlim()
     if learning_start and low < learning_start < high:
         axes.axvline(learning_start, color="black", lw=0.7, ls=":", label="learning begins")

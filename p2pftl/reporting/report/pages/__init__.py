@@ -1,4 +1,4 @@
-"""The HTML report of a run, and its page for each twin.
+"""Build the HTML reports of runs and model evaluations.
 
 May import the rest of `report`, `results` and the packages below it.
 """

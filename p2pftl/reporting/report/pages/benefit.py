@@ -1,4 +1,4 @@
-"""Say whether joining helps each site, and which head it uses."""
+"""Report whether each site benefits from the federation, and which head it uses."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from p2pftl.reporting.results.table import Table
 
 
 def get_metric(document: SummaryDict) -> Metric:
-    """Return the metric of the entry `evaluation.benefit`."""
+    """Return the metric used to compare the shared model with the sites' local models."""
     key = document["evaluation"]["benefit"]["metric"]
     return AUROC if key == AUROC.key else read_metrics(document)[key]
 
 
 def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
-    """Yield the closing lines of a run on the shared model against the sites' own."""
+    """Yield end-of-run summary lines that compare the shared model with the local models."""
     if not (entry := document.get("evaluation", {}).get("benefit")):
         return
     metric = get_metric(document)
@@ -50,7 +50,7 @@ def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
 
 
 def tabulate_benefit(run: RunRecord) -> Table:
-    """Return each site's test result with the shared model and with its own."""
+    """Tabulate each site's test score with the shared model and with its local model."""
     entry = run.benefit
     metric = get_metric(run.summary)
     sites = {name: entry["sites"][name] for name in run.listed_twins if name in entry["sites"]}
@@ -63,7 +63,7 @@ def tabulate_benefit(run: RunRecord) -> Table:
         [
             name,
             site["patients"],
-            *(make_cell(site[key], metric, "+" * (key == "difference")) for key in titles),
+            *(make_cell(site[key], metric, "+" if key == "difference" else "") for key in titles),
             _judge_difference(site, metric),
         ]
         for name, site in sites.items()
@@ -82,7 +82,7 @@ def _judge_difference(site: SummaryDict, metric: Metric) -> str:
 
 
 def tabulate_choices(run: RunRecord) -> Table:
-    """Return the head that each twin uses, and the reason."""
+    """Tabulate which head each twin uses and why."""
     rows = [
         [name, one["head"], *map(one["aurocs"].get, HEADS), _explain_choice(one, run.facts.group)]
         for name in run.listed_twins

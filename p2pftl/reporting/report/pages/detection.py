@@ -1,4 +1,4 @@
-"""Tables for the entry `evaluation.detector` of a summary."""
+"""Build tables of an object detector's test results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Detector = Mapping[str, Any]
 
 
 def tabulate_scores(detector: Detector) -> Table:
-    """Return the scores on all test images; also of local training, and the differences."""
+    """Tabulate the detector's test scores, compared with local-only training if available."""
     local = detector.get("local_baseline")
     rows = [("all test images", detector["all"], "")]
     if local:
@@ -32,23 +32,26 @@ def tabulate_scores(detector: Detector) -> Table:
 
 
 def tabulate_froc(detector: Detector) -> Table:
-    """Return the sensitivity at fixed numbers of false positives, in all and by site."""
+    """Tabulate the sensitivity at fixed false positive rates, overall and by site."""
     sites = detector["subgroups"].get("site", {})
-    curves = [("all test images", detector), *(sites.items() if len(sites) > 1 else ())]
-    curves += [("local training", local)] if (local := detector.get("local_baseline")) else []
+    curves = [("all test images", detector)]
+    if len(sites) > 1:
+        curves += sites.items()
+    if local := detector.get("local_baseline"):
+        curves.append(("local training", local))
     rows = [
-        [name, *(make_cell(point, FOUND) for rate, *point in own["froc"] if rate in FROC_RATES)]
-        for name, own in curves
-        if own["froc"]
+        [name, *(make_cell(point, FOUND) for rate, *point in entry["froc"] if rate in FROC_RATES)]
+        for name, entry in curves
+        if entry["froc"]
     ]
     return Table(["FP per image", *(f">{rate:g}" for rate in FROC_RATES)], rows)
 
 
 def tabulate_subgroups(detector: Detector, group: str) -> Iterator[Table]:
-    """Yield tables by size and class of the findings, and by each kind of subgroup of the images.
+    """Yield tables of detection scores by finding size, finding class and image subgroup.
 
     Args:
-        group: what stands for a patient, see `Catalogue.group`
+        group: the unit by which the data were split, such as "patient". See `Catalogue.group`.
     """
 
     def tabulate(kind: str, entries: Detector, counts: Mapping[str, str], *more: Metric) -> Table:
@@ -70,7 +73,7 @@ def tabulate_subgroups(detector: Detector, group: str) -> Iterator[Table]:
 
 
 def tabulate_thresholds(detector: Detector) -> Table:
-    """Return the threshold of each twin, and what has decided it."""
+    """Tabulate each twin's detection threshold and the rule that chose it."""
     rules = {
         "f1": "the best F1",
         "sensitivity": "the target sensitivity",

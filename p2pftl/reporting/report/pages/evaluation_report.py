@@ -1,4 +1,4 @@
-"""The report of `p2pftl evaluate`, from the sections of a run's report that judge a model."""
+"""Build the report of `p2pftl evaluate`, reusing the test sections of the run report."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from p2pftl.reporting.results.table import Table
 
 
 def render_evaluation_report(document: SummaryDict) -> str:
-    """Return the page for the content of evaluation.json."""
+    """Render the HTML report for the content of evaluation.json."""
     run = _make_record(document)
     figures = list_test_figures(run)
     return render_page(
@@ -41,21 +41,24 @@ def render_evaluation_report(document: SummaryDict) -> str:
 
 
 def describe_evaluation(document: SummaryDict) -> Iterator[str]:
-    """Yield the result as lines for the terminal."""
+    """Yield the evaluation results as lines for the terminal."""
     run = _make_record(document)
     selection = document["data"]["selection"]
-    yield f"data {_count_data(run)}" + f": {selection}" * bool(selection)
+    data_line = f"data {_count_data(run)}"
+    if selection:
+        data_line += f": {selection}"
+    yield data_line
     if run.classifier:
         yield describe_rates(run.classifier)
     else:
         for name, value, detail in _list_key_figures(run):
-            yield f"{name} {value}" + f" ({detail})" * bool(detail)
+            yield f"{name} {value} ({detail})" if detail else f"{name} {value}"
     yield from (f"note {note}" for note in (*document["data_notes"], *_list_limits(run)))
     yield from (f"warning {warning}" for warning in document["warnings"])
 
 
 def _make_record(document: SummaryDict) -> RunRecord:
-    """Return an evaluation as the record of a run without twins or rounds."""
+    """Wrap an evaluation in a `RunRecord` that has no twins or rounds."""
     name = "Model {twin} of {run}".format_map(document["model"])
     data = document["data"]
     planned = RunPlanned(
@@ -74,9 +77,12 @@ def _name_cases(run: RunRecord) -> str:
 def _count_data(run: RunRecord) -> str:
     data = run.summary["data"]
     text = format_count(data["images"], "volume" if data["are_volumes"] else "image")
-    text += f" in {format_count(data['cases'], run.unit)}" * (run.unit not in ("image", "patient"))
+    if run.unit not in ("image", "patient"):
+        text += f" in {format_count(data['cases'], run.unit)}"
     group = run.facts.group
-    return text + f" of {format_count(data['patients'], group)}" * (group != "image")
+    if group != "image":
+        text += f" of {format_count(data['patients'], group)}"
+    return text
 
 
 def _list_key_figures(run: RunRecord) -> list[verdict.KeyFigure]:
@@ -114,7 +120,7 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
 
 
 def _tabulate_task(run: RunRecord) -> dict[str, list[Table]]:
-    """Return the tables of a model that is no classifier, by section."""
+    """Build the score and subgroup tables for tasks other than classification and detection."""
     entry = run.summary["evaluation"]
     metrics = [*run.metrics]
     counts = {"patients": pluralize(run.facts.group), "cases": pluralize(_name_cases(run))}

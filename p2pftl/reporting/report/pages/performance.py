@@ -1,4 +1,4 @@
-"""Tables of the results on the test set: of a classifier, by subgroup, and by structure."""
+"""Build tables of test results, overall and by class, subgroup or structure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pftl.reporting.results.own_prior import summarize_own_prior
 from p2pftl.reporting.results.table import Cell, Table
 
 SEPARATOR = "_by_"
-"""In the key of a score: METRIC_by_PART, such as dice_by_structure."""
+"""Separates the metric from the kind of part in a score key, as in dice_by_structure."""
 MAX_TWINS = 40
 CLASS_METRICS = (
     Metric("sensitivity"), Metric("specificity"), Metric("ppv", "PPV"), Metric("npv", "NPV"), AUROC,
@@ -38,12 +38,13 @@ _LEFT_OUT = re.compile(r"(?:(\S+:) )?E\d+ (.* left out\b.*)")
 
 
 def tabulate_performance(run: RunRecord) -> Table:
-    """Return a row for each metric, and a column for each way of counting or comparing."""
+    """Tabulate a classifier's metrics by case, by patient and against local-only training."""
     classifier = run.classifier
     local = classifier.get("local_baseline", {})
     columns = {
         f"by {run.unit}": classifier["by_image"],
-        # if labels belong to patients, the column above has this title, and there is no other
+        # With patient-level labels, the column above is already "by patient", and this entry is
+        # empty.
         **({"by patient": classifier["by_patient"]} if classifier["by_patient"] else {}),
         f"by {run.unit}, at 0.5": classifier["at_half"],
         "local training": local.get("by_image"),
@@ -53,7 +54,7 @@ def tabulate_performance(run: RunRecord) -> Table:
     rows: list[list[object]] = [["cases", *(one.get("images", "") for one in columns.values())]]
     for metric in METRICS:
         cells = [
-            make_cell(scores[metric.key], metric, "+" * (title == "difference"))
+            make_cell(scores[metric.key], metric, "+" if title == "difference" else "")
             for title, scores in columns.items()
         ]
         rows.append([metric.title, *cells])
@@ -61,7 +62,7 @@ def tabulate_performance(run: RunRecord) -> Table:
 
 
 def tabulate_classes(run: RunRecord) -> Table:
-    """Return the scores of each class against the rest; no rows for a binary classifier."""
+    """Tabulate each class's one-vs-rest scores. A binary classifier gives an empty table."""
     entries = {} if run.classifier["positive_class"] else run.classifier["classes"]
     rows = [
         [
@@ -82,7 +83,7 @@ def tabulate_classes(run: RunRecord) -> Table:
 
 
 def tabulate_covariates(run: RunRecord) -> Table:
-    """Return the AUROC of the model, and that of its covariates without the image."""
+    """Tabulate the model's AUROC against the AUROC of the covariates alone."""
     rows = [["the model", make_cell(run.classifier["by_image"]["auroc"], AUROC), ""]]
     rows += [
         [
@@ -96,8 +97,12 @@ def tabulate_covariates(run: RunRecord) -> Table:
 
 
 def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
-    """Yield a table for each kind of subgroup, without rows if it is not known."""
-    counted = [f">{run.facts.group}s"] * (run.facts.group != "image")
+    """Yield a score table per subgroup attribute, such as site or vendor.
+
+    Tables of unknown attributes have no rows.
+    """
+    has_patients = run.facts.group != "image"
+    counted = [f">{run.facts.group}s"] if has_patients else []
     columns = run.classifier.get("columns", {})
     for kind in dict.fromkeys(("site", "scanner", "vendor", "kernel", *columns)):
         found = run.classifier["subgroups"].get(kind, {})
@@ -107,7 +112,7 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
         rows = [
             [
                 name,
-                *[scores["patients"]] * len(counted),
+                *([scores["patients"]] if has_patients else []),
                 " / ".join(map(str, scores["labels"])),
                 *(make_cell(scores[metric.key], metric) for metric in _SUBGROUP_METRICS),
             ]
@@ -117,7 +122,7 @@ def tabulate_subgroups(run: RunRecord) -> Iterator[Table]:
 
 
 def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, object]]]:
-    """Return rule -> the thresholds of the twins that it chose."""
+    """Group the twins' decision thresholds by the rule that chose them."""
     groups: dict[str, list[Mapping[str, object]]] = {}
     for threshold in run.classifier["thresholds"].values():
         groups.setdefault(threshold["rule"], []).append(threshold)
@@ -125,7 +130,7 @@ def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, object]]]:
 
 
 def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
-    """Return what the reader of the data left out, and (text, code) of its other notes."""
+    """Split the data loading notes into exclusion messages and other (text, code) notes."""
     left_out = []
     others = []
     for note in run.summary.get("data_notes", ()):
@@ -138,7 +143,7 @@ def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
 
 
 def tabulate_own_prior(run: RunRecord) -> Table:
-    """Return the results at each twin's own site without and with its class prior."""
+    """Tabulate the scores at each twin's site with and without the site's class prior."""
     summary = summarize_own_prior(run.state.own_prior.values())
     if not summary:
         return Table([], [])
@@ -158,7 +163,10 @@ def tabulate_own_prior(run: RunRecord) -> Table:
 
 
 def tabulate_parts(run: RunRecord) -> Iterator[tuple[Metric, str, Table]]:
-    """Yield (metric, kind of part, table) for each score that twins report by part."""
+    """Yield a table for each metric that has a breakdown, such as Dice by structure.
+
+    Each item is (metric, kind of part, table).
+    """
     test: Mapping[str, Any] = next(
         (twin["test"] for twin in run.summary["twins"].values() if twin["test"]), {}
     )
@@ -182,18 +190,24 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
     known_pairs = []
     has_unknown = False
     for twin in run.state.honest_rows:
-        values, own = (twin.metrics.get(split, {}).get(key, {}) for split in ("test", "validation"))
+        values = twin.metrics.get("test", {}).get(key, {})
+        validation = twin.metrics.get("validation", {}).get(key, {})
         local = baseline[twin.name].metrics.get("test", {}).get(key, {}) if baseline else {}
         cells = []
         for part in parts:
             pair = (values.get(part), local.get(part))
-            is_known = not own or own.get(part) is not None
+            # A part without a validation score counts as absent from the twin's data.
+            is_known = not validation or validation.get(part) is not None
+            text = format_score(pair[0])
+            if not is_known:
+                text += "*"
+                has_unknown = True
+            elif None not in pair:
+                known_pairs.append(pair)
             detail = f"({format_score(pair[1])})" if baseline else ""
-            cells.append(Cell(format_score(pair[0]) + "*" * (not is_known), detail))
-            has_unknown |= not is_known
-            known_pairs += [pair] * (is_known and None not in pair)
+            cells.append(Cell(text, detail))
         rows.append([twin.name, *cells])
-    caption = "*: not in the twin's own data." * has_unknown
+    caption = "*: not in the twin's own data." if has_unknown else ""
     if has_unknown and known_pairs:
         value, local_value = (format_score(fmean(side)) for side in zip(*known_pairs, strict=True))
         caption += (
@@ -204,7 +218,7 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
 
 
 def make_cell(interval: Interval, metric: Metric, sign: str = "") -> Cell | None:
-    """Return a value with its interval; None if it is undefined."""
+    """Return a table cell with a value and its confidence interval, or None if undefined."""
     if not interval:
         return None
     return Cell(format_value(interval[0], metric, sign), format_limits(interval, metric, sign))

@@ -1,4 +1,4 @@
-"""Tables on the protocol of a run: privacy, graph, messages, refusals and settings."""
+"""Build tables of a run's privacy cost, topology, messages, refusals and settings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from p2pftl.reporting.results.secure_aggregation import describe_secure_sum
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table
 
-# facts on the data that are told elsewhere, or are lists with an entry for each test image
+# These data facts are reported elsewhere, or are lists with one entry per test image.
 _UNLISTED_DATA_FACTS = (
     "classes", "group", "tests", "test_labels", "test_patients", "test_sites", "cases",
 )  # fmt: skip
@@ -30,11 +30,11 @@ _UNLISTED_DATA_FACTS = (
 
 @dataclass(frozen=True)
 class Audit:
-    """The result of `p2pftl audit` in sentences.
+    """Result of the privacy audit (`p2pftl audit`), formatted for the report.
 
     Attributes:
-        verdict: the first sentence says whether patients are exposed
-        legend: a line for each attack, and for some words of the table
+        verdict: conclusions of the audit. The first states whether patients are exposed.
+        legend: explanations of the attacks and of some terms in the table
     """
 
     verdict: Sequence[str]
@@ -49,7 +49,7 @@ MAX_REFUSALS = 24
 
 
 def load_audit(run: RunRecord) -> Audit | None:
-    """Return the audit of a run; None if it is missing, damaged or of an earlier state."""
+    """Load a run's privacy audit, or return None if it is missing, corrupt or out of date."""
     try:
         stored = json.loads((run.folder / audit.AUDIT_FILE).read_text(encoding="utf-8"))
         (first, *numbers), *rows = audit.tabulate_attacks(stored)
@@ -67,10 +67,10 @@ def load_audit(run: RunRecord) -> Audit | None:
 
 
 def tabulate_privacy(spent: privacy.PrivacySummary) -> Table:
-    """Return what each twin has spent, from the entry `privacy` of a summary."""
+    """Tabulate each twin's DP-SGD settings and spent privacy budget."""
     rows = [
         (
-            name + " (budget spent)" * twin["exhausted"],
+            f"{name} (budget spent)" if twin["exhausted"] else name,
             twin["units"],
             format_percent(twin["sampling_rate"]),
             f"{twin['noise']:.4g}",
@@ -83,9 +83,9 @@ def tabulate_privacy(spent: privacy.PrivacySummary) -> Table:
 
 
 def tabulate_releases(spent: privacy.PrivacySummary) -> Table:
-    """Return which twins have released private statistics, from the entry `privacy`.
+    """Tabulate which twins released differentially private statistics, and their epsilon.
 
-    It has no number of patients, as the plan knows only those of the start.
+    Patient counts are omitted, because the plan has only the counts from the start of the run.
     """
     alike: dict[tuple[str, str], set[str]] = {}
     for name, twin in spent["twins"].items():
@@ -96,7 +96,7 @@ def tabulate_releases(spent: privacy.PrivacySummary) -> Table:
 
 
 def tabulate_secure_aggregation(run: RunRecord) -> Table:
-    """Return what secure aggregation promises, and how many of its sums were completed."""
+    """Tabulate the guarantee of secure aggregation and the number of completed sums."""
     rows = [
         ("promise", describe_secure_sum(run.facts)),
         ("in this run", run.state.secure_sums.describe()),
@@ -105,7 +105,7 @@ def tabulate_secure_aggregation(run: RunRecord) -> Table:
 
 
 def tabulate_graph(run: RunRecord) -> Table:
-    """Return the key figures of the topology."""
+    """Tabulate statistics of the topology, such as its diameter and spectral gap."""
     graph = run.facts.topology
     known = graph.get("degree_min"), graph.get("degree_mean"), graph.get("degree_max")
     degrees = [f"{degree:g}" for degree in known if degree is not None]
@@ -125,13 +125,14 @@ def tabulate_graph(run: RunRecord) -> Table:
 
 
 def tabulate_message(run: RunRecord) -> Table:
-    """Return the content and the size of a message, compared with plain float32."""
+    """Tabulate the codec and size of a message, compared with uncompressed float32."""
     state = run.state
     facts = run.facts
     if not state.messages_sent or not (shared := facts.model.get("shared")):
         return Table([], [])
     cost = facts.predicted
-    header, message = (cost.get("header_bytes"), cost.get("message_bytes")) if cost else (0, 0)
+    header = cost.get("header_bytes") if cost else 0
+    message = cost.get("message_bytes") if cost else 0
     mean = state.bytes / state.messages_sent
     rows = [
         ("codec", format_setting(facts.policies.get("codec"))),
@@ -139,7 +140,8 @@ def tabulate_message(run: RunRecord) -> Table:
         ("as plain float32", format_bytes(4 * shared)),
         ("a message, on average", f"{format_bytes(mean)}, {mean / (4 * shared):.3f} of plain"),
     ]
-    if facts.secure_aggregation and message:  # its many small messages would flatter the mean
+    # Secure aggregation also sends many small messages, which make the mean misleadingly low.
+    if facts.secure_aggregation and message:
         rows[-1] = ("a message with masked values", format_bytes(message))
     if header and message:
         share = 100 * header / (message - header)
@@ -148,7 +150,7 @@ def tabulate_message(run: RunRecord) -> Table:
 
 
 def tabulate_outcomes(run: RunRecord) -> Table:
-    """Return how many messages were sent, delivered, lost and refused, with reasons."""
+    """Tabulate the numbers of sent, delivered, lost and refused messages, with reasons."""
     state = run.state
     history = run.history
     sent = run.state.messages_sent
@@ -158,7 +160,7 @@ def tabulate_outcomes(run: RunRecord) -> Table:
     counts += [("lost", reason, count) for reason, count in history.lost_messages.most_common()]
     counts += [("refused", " ".join(why), n) for why, n in history.refused_messages.most_common()]
     rows = [
-        # a site refuses what others have sent
+        # The messages that a site refuses are not a fraction of the messages that it sent.
         (*row, format_percent(row[2] / sent) if not (run.site and row[0] == "refused") else None)
         for row in counts
         if sent
@@ -167,13 +169,13 @@ def tabulate_outcomes(run: RunRecord) -> Table:
 
 
 def tabulate_refusals(run: RunRecord) -> Table:
-    """Return who was refused, why, by whom and when; suspects come first."""
+    """Tabulate refused messages by sender and reason, with suspected attackers first."""
     entries = sorted(
         run.state.suspicion.to_list(), key=lambda e: (not e["suspected"], -e["messages"])
     )
     rows = [
         (
-            entry["sender"] + " (suspected)" * entry["suspected"],
+            f"{entry['sender']} (suspected)" if entry["suspected"] else entry["sender"],
             format_sentence(entry["reason"]),
             entry["messages"],
             abbreviate_names(set(entry["by"])),
@@ -182,18 +184,19 @@ def tabulate_refusals(run: RunRecord) -> Table:
         for entry in entries[:MAX_REFUSALS]
     ]
     more = len(entries) - MAX_REFUSALS
-    caption = f"{more:,} more rows are in summary.json." * (more > 0)
+    caption = f"{more:,} more rows are in summary.json." if more > 0 else ""
     return Table(["sender", "why", ">messages", "refused by", "when"], rows, caption)
 
 
 def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
-    """Return what identifies the run, and what it was made of."""
+    """Return one table of run metadata and one of policy, model and data settings."""
     summary = run.summary
     facts = run.facts
-    identity = ("fingerprint", run.state.fingerprint) if run.site else ("digest", summary["digest"])
+    id_name = "fingerprint" if run.site else "digest"
+    id_value = run.state.fingerprint if run.site else summary["digest"]
     left = [
         ("seed", str(summary["seed"])),
-        (identity[0], Cell(identity[1], style="code")),
+        (id_name, Cell(id_value, style="code")),
         ("executor", summary["executor"]),
         (run.state.clock_name, format_seconds(summary["virtual_seconds"])),
         ("wall time", format_wall_time(summary["wall_seconds"])),

@@ -25,13 +25,14 @@ from p2pftl.reporting.results.suspicion import ROUNDS_FOR_SUSPICION
 
 REPORT_FILE = "report.html"
 SOURCE_FOLDER = "source"  # folder of the run of a source task
-MAX_CHART_ROWS = 24  # of more twins, only tables have a row for each
+MAX_CHART_ROWS = 24  # with more twins, charts with a row per twin are omitted
 
 
 def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
-    """Write report.html of a run folder, and twins/<twin>.html for twins that have a device.
+    """Write report.html into a run folder, and twins/<twin>.html for twins with a scanner.
 
-    Reads what `load_run` does and, if they exist, audit.json and the pictures in `previews`.
+    The report uses the files read by `load_run` and, if they exist, audit.json and the images in
+    `previews`.
 
     Args:
         full_scanners: scanners whose pages get all their charts, or "all"
@@ -53,13 +54,14 @@ def write_run_report(folder: Path, full_scanners: Collection[str] = ()) -> Path:
             codes.OUTPUT_NOT_WRITABLE,
             "the report cannot be written",
             where=str(target),
-            fix="is the folder yours and the disk not full?",
+            fix="check that the folder is writable and that the disk is not full",
         ) from error
     return target
 
 
 def render_run_report(run: RunRecord) -> str:
-    """Return the report of a run."""
+    """Render the report of a run as HTML."""
+    # A curve with a single point is not worth showing.
     figures = {
         name: figure
         for name, figure in list_run_figures(run).items()
@@ -67,15 +69,15 @@ def render_run_report(run: RunRecord) -> str:
     }
 
     def take_figure(*names: str) -> Figure | None:
-        """Return the first of these figures that the run has and the page has not shown yet."""
+        """Return the first of the named figures that exists and has not been shown yet."""
         return next((figures.pop(name) for name in names if name in figures), None)
 
     lead = run.metrics.leading.key
     audit = protocol.load_audit(run)
     has_few_twins = len(run.state.rows) <= MAX_CHART_ROWS
-    by_twin = [f"{lead}_by_twin"] * has_few_twins
+    by_twin = [f"{lead}_by_twin"] if has_few_twins else []
     first = [*by_twin, lead] if run.local_baseline else [lead, *by_twin]
-    federation = f", federation {run.state.fingerprint}" * bool(run.site)
+    federation = f", federation {run.state.fingerprint}" if run.site else ""
     return render_page(
         "run/report.html",
         f"{run.title}: p2pftl report{federation}",

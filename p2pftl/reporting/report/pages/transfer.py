@@ -1,4 +1,4 @@
-"""Say what a source task and the exchange each gained."""
+"""Report the gains from transfer learning and from model exchange."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from p2pftl.reporting.results.table import Table
 
 
 def describe_gains(document: SummaryDict) -> Iterator[str]:
-    """Yield a closing line for each baseline of the entry `gains`."""
+    """Yield end-of-run summary lines on the gains from transfer and from model exchange."""
     for name in (TRANSFER, EXCHANGE):
-        parts = [
-            f"{metric.title} {format_value(difference[0], metric, '+')}{limits and f' ({limits})'}"
-            for metric, entry in _list_gains(document, name)
-            for difference in [entry[name]["difference"]]
-            for limits in [format_limits(difference, metric, "+")]
-        ]
+        parts = []
+        for metric, entry in _list_gains(document, name):
+            difference = entry[name]["difference"]
+            text = f"{metric.title} {format_value(difference[0], metric, '+')}"
+            if limits := format_limits(difference, metric, "+"):
+                text += f" ({limits})"
+            parts.append(text)
         if parts:
             yield f"gain of {name}: {', '.join(parts)}".replace("−", "-").replace("\u00a0", " ")
 

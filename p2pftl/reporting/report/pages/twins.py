@@ -1,4 +1,4 @@
-"""Tables with a row for each twin: its results, its data, and those of other sites."""
+"""Build the tables that have one row per twin: results, data and federation sites."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ _SCANNER_COLUMNS = {
 
 
 def tabulate_results(run: RunRecord) -> Table:
-    """Return the last scores of each listed twin."""
+    """Tabulate the final scores of the twins shown in the report."""
     lead = run.metrics.leading
     names = run.listed_twins
     attackers = run.facts.attacks
     twins = [run.summary["twins"][name] for name in names]
     columns: dict[str, Sequence[object]] = {
-        "twin": [name + " (attacker)" * (name in attackers) for name in names]
+        "twin": [f"{name} (attacker)" if name in attackers else name for name in names]
     }
     for metric in _list_metrics(run):
         columns[f">{metric.title}"] = _mark_extremes(run, metric)
@@ -47,23 +47,30 @@ def tabulate_results(run: RunRecord) -> Table:
         columns[">threshold"] = [thresholds.get(name, {}).get("value") for name in names]
     columns[">rounds"] = [twin["rounds"] for twin in twins]
     columns[">sent"] = [format_bytes(twin["bytes_sent"]) for twin in twins]
-    columns["state"] = [
-        twin.get("state", "") + f" #{twin['incarnation']}" * (twin["incarnation"] > 1)
-        for twin in twins
-    ]
+    states = []
+    for twin in twins:
+        state = twin.get("state", "")
+        if twin["incarnation"] > 1:
+            state += f" #{twin['incarnation']}"
+        states.append(state)
+    columns["state"] = states
     return _join_columns(columns)
 
 
 def tabulate_data(run: RunRecord) -> Table:
-    """Return the scanner, the numbers of images and the neighbours of each listed twin."""
+    """Tabulate the scanner, image counts and neighbours of the twins shown in the report."""
     names = run.listed_twins
     twins = [run.facts.get_twin(name) for name in names]
     columns: dict[str, Sequence[object]] = {
         "twin": names,
-        "domain": [twin.domain + " (left out)" * twin.left_out for twin in twins],
+        "domain": [f"{twin.domain} (left out)" if twin.left_out else twin.domain for twin in twins],
     }
-    # A live run simulates no speed, and a site's plan names no real scanner.
-    for key in ["seen"] if run.site else list(_SCANNER_COLUMNS)[: -1 if run.is_live else None]:
+    scanner_keys = list(_SCANNER_COLUMNS)
+    if run.site:  # the scanner settings in a site's plan do not describe its real scanners
+        scanner_keys = ["seen"]
+    elif run.is_live:  # a live run does not simulate compute speed
+        scanner_keys.remove("speed")
+    for key in scanner_keys:
         values = [twin.scanner.get(key) for twin in twins]
         columns[_SCANNER_COLUMNS[key]] = [f"{v:g}" if isinstance(v, float) else v for v in values]
     columns[f">{run.facts.group}s"] = [run.facts.group != "image" and one.patients for one in twins]
@@ -81,7 +88,7 @@ def tabulate_data(run: RunRecord) -> Table:
 
 
 def tabulate_sites(run: RunRecord) -> Table:
-    """Return a row for each twin of a live federation, and their sum."""
+    """Tabulate the results of each twin in a live federation, followed by a total row."""
     twins = run.summary["sites"]["twins"]
     total = run.summary["sites"]["total"]
     positive = run.classifier.get("positive_class")
@@ -91,19 +98,16 @@ def tabulate_sites(run: RunRecord) -> Table:
         scores = entry["test"] or {}
         weighted = entry.get("weighted", ())
         rates = _compute_rates(scores, run.classes.index(positive)) if positive else []
-        values = [format_metric(scores.get(key)) + "*" * (key in weighted) for key in keys]
+        values = [format_metric(scores.get(key)) + ("*" if key in weighted else "") for key in keys]
         return [entry["train_images"] or None, entry["test_images"] or None, note, *rates, *values]
 
-    rows = [
-        [
-            name,
-            twin["site"] + " (here)" * (twin["site"] == run.site) or None,
-            twin["state"],
-            twin["rounds"],
-            *list_results(twin, _describe_scores(run, twin)),
-        ]
-        for name, twin in twins.items()
-    ]
+    rows: list[list[object]] = []
+    for name, twin in twins.items():
+        site = twin["site"]
+        if site == run.site:
+            site += " (here)"
+        results = list_results(twin, _describe_scores(run, twin))
+        rows.append([name, site or None, twin["state"], twin["rounds"], *results])
     if total:
         rows.append([Cell("sum", style="strong"), name_total(total), "", ""])
         rows[-1] += list_results(total, "final")
@@ -114,8 +118,12 @@ def tabulate_sites(run: RunRecord) -> Table:
 
 
 def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
-    """Return (twin, scanner, picture): of results for each twin, else of each kind of scanner."""
-    pictures: dict[str, tuple[str, str, Path]] = {}
+    """Return (twin, scanner description, image file) for the report's preview images.
+
+    A twin's preview with predictions is used if it exists. Otherwise, twins with the same scanner
+    settings share one plain preview.
+    """
+    previews: dict[str, tuple[str, str, Path]] = {}
     bytes_left = MAX_SLICE_BYTES
     for name in run.state.rows:
         scanner = run.facts.get_twin(name).scanner
@@ -124,15 +132,15 @@ def list_sample_slices(run: RunRecord) -> list[tuple[str, str, Path]]:
         if not file.is_file():
             key = repr(scanner or name)
             file = run.folder / f"previews/{name}.png"
-        if key not in pictures and file.is_file() and (size := file.stat().st_size) <= bytes_left:
+        if key not in previews and file.is_file() and (size := file.stat().st_size) <= bytes_left:
             thickness = f", {scanner['slice_mm']:g}\u00a0mm" if "slice_mm" in scanner else ""
-            pictures[key] = name, format_scanner(scanner) + thickness, file
+            previews[key] = name, format_scanner(scanner) + thickness, file
             bytes_left -= size
-    return list(pictures.values())[:MAX_SLICES]
+    return list(previews.values())[:MAX_SLICES]
 
 
 def _list_metrics(run: RunRecord) -> list[Metric]:
-    # These means over the classes would be taken for the rates of the positive one.
+    # Readers would mistake these means over the classes for the rates of the positive class.
     hidden = ("precision", "recall") if run.classifier.get("positive_class") else ()
     return [metric for metric in run.metrics if metric.key not in hidden]
 
@@ -142,7 +150,7 @@ def _join_columns(columns: Mapping[str, Sequence[object]]) -> Table:
 
 
 def _mark_extremes(run: RunRecord, metric: Metric) -> list[object]:
-    """Return each listed twin's score; the best and the worst are marked unless many share them."""
+    """Return the twins' score cells, marking the best and worst unless many twins tie."""
     scores = {name: twin["test"].get(metric.key) for name, twin in run.summary["twins"].items()}
     honest = [v for name, v in scores.items() if v is not None and name not in run.facts.attacks]
     cells: dict[str, object] = dict(scores)

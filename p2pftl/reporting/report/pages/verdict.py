@@ -1,4 +1,4 @@
-"""The first screen of a run's report: how good the model is, what exchange gained, and doubts."""
+"""Build the report's opening summary: model quality, gain from exchange and caveats."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ _SHARE = Metric("share")
 
 
 class KeyFigure(NamedTuple):
+    """A headline number of the report, with an optional detail such as its interval."""
+
     name: str
     value: str
     detail: str = ""
@@ -44,13 +46,13 @@ class KeyFigure(NamedTuple):
 
 @dataclass(frozen=True)
 class RunAssessment:
-    """What a reader sees first.
+    """Summary of results and caveats shown at the top of a report.
 
     Attributes:
         sentences: how good the models are, and how they compare with local training
-        figures: at most four
-        faults: why the run cannot be relied on
-        limits: what its figures do not show
+        figures: up to four headline numbers
+        faults: problems that make the run unreliable
+        limits: limitations to consider when interpreting the results
     """
 
     sentences: tuple[str, str]
@@ -60,21 +62,31 @@ class RunAssessment:
 
 
 def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
-    """Return the verdict on a run."""
-    judge = judge_classifier if run.classifier else _judge_leading_metric
-    quality, comparison, figures = judge_detector(run) if run.detector else judge(run)
+    """Summarise a run's model quality, gain over local training, problems and limitations."""
+    if run.detector:
+        quality, comparison, figures = judge_detector(run)
+    elif run.classifier:
+        quality, comparison, figures = judge_classifier(run)
+    else:
+        quality, comparison, figures = _assess_leading_metric(run)
     faults = [fault for fault in _list_faults(run) if fault]
     limits = list(_list_limits(run))
     if audit:
         found = format_sentence(f"privacy audit: {audit.verdict[0]}")
-        (faults if audit.exposes_patients else limits).append(found)
+        if audit.exposes_patients:
+            faults.append(found)
+        else:
+            limits.append(found)
     return RunAssessment(
         (quality, comparison), figures[:4], [*map(format_sentence, faults)], limits
     )
 
 
 def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -> str:
-    """Format a share in percent or, with the `sign` "+", in points; else as a plain number."""
+    """Format a metric value as a percentage or as a plain number, depending on the metric.
+
+    With `sign="+"`, the value is a signed difference, and fractions are shown in percentage points.
+    """
     if value is None:
         return NO_VALUE
     if not metric.is_share or metric.tested_key == AUROC.key:
@@ -83,21 +95,21 @@ def format_value(value: float | None, metric: Metric = _SHARE, sign: str = "") -
 
 
 def format_limits(interval: Interval, metric: Metric = _SHARE, sign: str = "") -> str:
-    """Format the limits of an interval without their unit, "" if there are none."""
+    """Format confidence limits without their unit, or return "" if there are none."""
     if not interval or interval[1] is None:
         return ""
     return " to ".join(format_value(end, metric, sign).split()[0] for end in interval[1:])
 
 
 def make_key_figure(name: str, interval: Interval, metric: Metric, sign: str = "") -> KeyFigure:
-    """Return a value with its interval; `sign` is as for `format_value`."""
+    """Build a headline number with its confidence interval. Pass `sign="+"` for a difference."""
     limits = format_limits(interval, metric, sign)
     value = format_value(interval[0] if interval else None, metric, sign)
     return KeyFigure(name, value, limits and f"95 % CI {limits}")
 
 
 def name_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
-    """Name the heads that the twins chose; with several twins, also how many chose each."""
+    """Describe which heads the twins chose, with counts if there are several twins."""
     heads = Counter(choice["head"] for choice in choices.values()).most_common()
     if len(choices) == 1:
         return HEADS[heads[0][0]]
@@ -105,7 +117,7 @@ def name_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
-    """Return a sentence on its quality, one on local training, and its key figures."""
+    """Return a classifier's quality summary, comparison with local training and key figures."""
     classifier = run.classifier
     scores = classifier["by_image"]
     positive = classifier["positive_class"]
@@ -118,10 +130,11 @@ def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     difference = classifier.get("local_baseline", {}).get("difference", {}).get("auroc")
     difference, comparison = _compare_with_local(run, AUROC, difference)
     title = "AUROC gain over local"
+    # The within-site difference describes the shared head, which not every twin may use.
     if difference and difference is run.benefit.get("mean", {}).get("difference"):
         choices = run.benefit["choices"]
         if any(choice["head"] != SHARED for choice in choices.values()):
-            title = "AUROC, shared − own"  # the other figures are of another model
+            title = "AUROC, shared − own"  # the other figures describe the heads in use
             comparison += f" In use: {name_heads(choices)}."
     if difference:
         figures.append(make_key_figure(title, difference, AUROC, "+"))
@@ -134,15 +147,17 @@ def _describe_classifier(run: RunRecord) -> str:
     classifier = run.classifier
     scores = classifier["by_image"]
     positive = classifier["positive_class"]
-    kind = "synthetic " * run.synthetic + "internal " * any(
-        m.test == "left_out" for m in run.metrics
-    )
+    kind = "synthetic " if run.synthetic else ""
+    if any(metric.test == "left_out" for metric in run.metrics):
+        kind += "internal "
     tested = format_count(scores["images"], f"{kind}test {run.unit}")
     if run.facts.group == "patient" != run.unit:
         tested += f" of {format_count(scores['patients'], 'patient')}"
-    tested += " of this site" * bool(run.site)
+    if run.site:
+        tested += " of this site"
     models = {row.model for row in run.state.honest_rows}
     who = "the model" if len(models) <= 1 else "a twin's model, on average,"
+    # Without a positive class, or with only one class in the test set, report the accuracy.
     if positive is None or not scores["auroc"]:
         weakest, entry = min(
             classifier["classes"].items(), key=lambda item: (item[1]["sensitivity"] or [1])[0]
@@ -154,6 +169,7 @@ def _describe_classifier(run: RunRecord) -> str:
             f"On {tested}, {who} is right for {format_value(scores['accuracy'][0])}; it does worst"
             f" for “{weakest}”, of which it finds {format_value(entry['sensitivity'][0])}."
         )
+    # For a binary classifier, report the counts of the confusion matrix.
     row = run.classes.index(positive)
     cases, others = (classifier["confusion"][label] for label in (row, 1 - row))
     total = round(sum(cases))
@@ -166,7 +182,7 @@ def _describe_classifier(run: RunRecord) -> str:
 
 
 def judge_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
-    """Return how good a detector is, how it compares with local training, and its key figures."""
+    """Return a detector's quality summary, comparison with local training and key figures."""
     scores = run.detector["all"]
     lead = run.metrics["map_50"]
     figures = [
@@ -183,7 +199,7 @@ def judge_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     return quality, comparison, figures
 
 
-def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+def _assess_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     summary = run.summary
     (lead, *others) = run.metrics.headline
     estimated = summary.get("evaluation", {}).get("leading", {})
@@ -198,7 +214,9 @@ def _judge_leading_metric(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     if local and run.facts.has_partners and local["margin"].get(lead.key) is not None:
         margin = margin or [local["margin"][lead.key], None, None]
         figures.append(make_key_figure(f"{lead.title} against local", margin, lead, "+"))
-    return _describe_mean(run), _describe_margin(run, lead, margin), figures * (value is not None)
+    if value is None:
+        figures = []
+    return _describe_mean(run), _describe_margin(run, lead, margin), figures
 
 
 def _describe_mean(run: RunRecord) -> str:
@@ -217,8 +235,11 @@ def _describe_mean(run: RunRecord) -> str:
 
 
 def _compare_with_local(run: RunRecord, metric: Metric, margin: Interval) -> tuple[Interval, str]:
-    """Return the gain over local training, and a sentence; `margin` is that on all patients."""
-    # What counts for a hospital is its own patients, unless there are too few to tell.
+    """Return the gain over local training and a sentence that describes it.
+
+    `margin` is the gain on all test patients together.
+    """
+    # Prefer the gain on each hospital's own patients, unless there are too few of them.
     within = run.benefit.get("mean", {})
     if within.get("difference") and (not margin or within["patients"] >= FEW_TEST_PATIENTS):
         return within["difference"], _describe_benefit(run, metric)
@@ -226,18 +247,20 @@ def _compare_with_local(run: RunRecord, metric: Metric, margin: Interval) -> tup
 
 
 def _describe_benefit(run: RunRecord, metric: Metric) -> str:
-    """Say whether the shared model beat each site's own on that site's patients."""
+    """Describe whether the shared model beat each site's local model on its patients."""
     value, low, high = run.benefit["mean"]["difference"]
     change = f"{metric.title}\u00a0{format_value(value, metric, '+')}"
     own = "this site's own" if run.site else "a site's own, on that site's patients"
     if low is None or low <= 0 <= high:
         return f"This test does not show that the shared model differs from {own} ({change})."
     better = "better" if metric.is_better(value, 0.0) else "worse"
-    return f"The shared model is {'on average ' * (not run.site)}{better} than {own} ({change})."
+    if not run.site:
+        better = f"on average {better}"
+    return f"The shared model is {better} than {own} ({change})."
 
 
 def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
-    """Say whether learning together beat local training by `metric`."""
+    """Describe whether federated training beat local-only training on `metric`."""
     if not margin and run.benefit.get("mean", {}).get("difference"):
         return _describe_benefit(run, metric)
     if run.benefit and not margin:
@@ -245,7 +268,7 @@ def _describe_margin(run: RunRecord, metric: Metric, margin: Interval) -> str:
     if (run.is_live and not margin) or not run.facts.has_partners:
         return "This run has no comparison with local training."
     if not margin:
-        advice = " (local_baseline: true does that)" * (run.summary["status"] == "done")
+        advice = " (local_baseline: true does that)" if run.summary["status"] == "done" else ""
         return f"It was not compared with local training{advice}."
     value, low, high = margin
     if not value:
@@ -273,16 +296,18 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
     yield from state.records.list_findings()
     yield from state.list_warnings()
     yield from list_noise_warnings(run.facts)
-    yield from run.confounding.list_warnings() if run.confounding else ()
+    if run.confounding:
+        yield from run.confounding.list_warnings()
 
 
 def list_classifier_limits(run: RunRecord) -> Iterator[str]:
-    """Yield what the test of a classifier does not show; nothing for another task."""
+    """Yield caveats about a classifier's test results, or nothing for other tasks."""
+    # Warn if the lower confidence limits of both AUROC and accuracy are no better than guessing.
     if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
         scores = run.classifier["by_image"]
         if (scores["accuracy"][1] or 0) <= (share := max(scores["labels"]) / scores["images"]):
             yield (
-                "The test does not show that the model is better than guessing: always answering"
+                "The test does not show that the model is better than guessing: always predicting"
                 f" the commonest class is right for {format_value(share)}."
             )
     if run.classifier.get("positive_assumed"):
@@ -293,6 +318,7 @@ def list_classifier_limits(run: RunRecord) -> Iterator[str]:
 
 
 def _list_limits(run: RunRecord) -> Iterator[str]:
+    """Yield caveats about a run's scores, training, data, privacy and generalisation."""
     test = run.summary.get("evaluation", {}).get("flow", {}).get("test")
     group = run.facts.group
     for metric in run.metrics.leading_on_all_tests:

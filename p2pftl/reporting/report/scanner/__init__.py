@@ -1,4 +1,4 @@
-"""The page of a scanner and the overview of several, for runs and for `p2pftl twin watch`.
+"""Build scanner pages and scanner overviews, for runs and for `p2pftl twin watch`.
 
 May import `report.figures`, `report.page` and the packages below `report`.
 """

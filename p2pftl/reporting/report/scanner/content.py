@@ -1,4 +1,4 @@
-"""What runs and watches share: the page of one scanner, and the overview of several."""
+"""Scanner page content shared by run reports and `p2pftl twin watch`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ class Overview:
 
 @dataclass(frozen=True)
 class ProtocolSection:
-    """The phantoms of one protocol: those that are shown of `total`, and the present limits."""
+    """Section of a scanner page with the phantom scans and current limits of one protocol.
+
+    `scans` holds the scans that are shown, and `total` counts all scans of the protocol.
+    """
 
     name: str
     scans: Sequence[Phantom]
@@ -39,8 +42,9 @@ def render_scanner_page(
     """Render the page of a scanner.
 
     Args:
-        figures: those of `list_page_figures` that are to be drawn
-        context: `watch` and `policy`; or `run`, `learning` and the number of `undrawn` figures
+        figures: the figures to draw, selected from `list_page_figures`
+        context: template values. Pass `watch` and `policy` for a monitored scanner, or `run`,
+            `learning` and the number of `undrawn` figures for a run.
     """
     sections: dict[str, list[Figure]] = {}
     for (section, _), figure in figures.items():

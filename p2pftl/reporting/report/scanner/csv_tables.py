@@ -1,4 +1,4 @@
-"""CSV tables of a folder of twins: phantoms, inserts, doses and incidents of all its scanners."""
+"""Export the scanners' phantom scans, inserts, doses and incidents as CSV tables."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
 
 
 def format_csv_table(name: str, scanners: Sequence[ScannerRecord]) -> str:
-    """Return the table `name` of `CSV_TABLES`, scanner by scanner and oldest row first."""
+    """Return the named table as CSV text, grouped by scanner and sorted by time."""
     columns, list_rows = CSV_TABLES[name]
     text = io.StringIO()
-    text.write("\ufeff")  # without it Excel does not read UTF-8
+    text.write("\ufeff")  # Excel needs the byte order mark to detect UTF-8
     writer = csv.writer(text)
     writer.writerow(("scanner", "time", *columns))
     for scanner in scanners:
@@ -45,7 +45,7 @@ def format_csv_table(name: str, scanners: Sequence[ScannerRecord]) -> str:
 def _format_cell(value: object) -> object:
     if isinstance(value, float):
         return round(value, 4)
-    # a spreadsheet would run such a text as a formula
+    # Prefix text that a spreadsheet would otherwise run as a formula.
     return f"'{value}" if isinstance(value, str) and value.startswith(FORMULA_STARTS) else value
 
 

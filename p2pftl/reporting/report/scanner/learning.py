@@ -1,4 +1,4 @@
-"""What the learning of a run made of a scanner, for the page of that scanner."""
+"""Summarise how a scanner's condition affected training, for the scanner's page."""
 
 from __future__ import annotations
 
@@ -17,19 +17,20 @@ from p2pftl.reporting.results.scanners.fleet import ScannerState
 from p2pftl.reporting.results.table import Table
 from p2pftl.scanner.simulator.faults import FAULT_KINDS
 
-MAX_PICTURE_BYTES = 300_000  # all pictures of a page together
+MAX_PICTURE_BYTES = 300_000  # total size of the preview images on one page
 MAX_REASONS = 4
 
 
 @dataclass(frozen=True)
-class Learning:
-    """The twin of a scanner in a run.
+class LearningSummary:
+    """Summary of how a scanner's condition affected its twin's training in a run.
 
     Attributes:
         images: number of training images at the end
-        withheld: rounds in which it sent no update, and why; "" if none
-        unrecalled: neighbours that merged its updates while its scanner was in doubt
-        pictures: (caption, file) of its sample slices
+        withheld: the rounds in which the twin withheld its update, and why. Empty if there were
+            none.
+        unrecalled: neighbours that merged the twin's updates while the scanner was in doubt
+        pictures: (caption, file) of the twin's sample slices
     """
 
     state: ScannerState
@@ -39,8 +40,8 @@ class Learning:
     pictures: Sequence[tuple[str, Path]]
 
 
-def build_learning(run: RunRecord, name: str) -> Learning:
-    """Collect what the twin `name` did about its scanner."""
+def build_learning(run: RunRecord, name: str) -> LearningSummary:
+    """Collect the training section of the scanner page for the twin `name`."""
     device = run.history.devices[name]
     shard = run.history.shards.get(name)
     state = run.state.fleet.find_scanner(name) or ScannerState()
@@ -50,19 +51,19 @@ def build_learning(run: RunRecord, name: str) -> Learning:
         days = f"{device.day(window.since):.0f} to {device.day(window.detected_at):.0f}"
         for neighbour, rounds in find_unrecalled_updates(window, merges).items():
             rows.append((days, neighbour, format_rounds(rounds), window.reason))
-    return Learning(
+    return LearningSummary(
         state,
         shard.train if shard and state.training_images is None else state.training_images,
         _describe_rounds(run, device.withheld_updates),
         Table(("days", "neighbour", "its rounds", "found later"), rows),
-        _list_pictures(run, name),
+        _list_previews(run, name),
     )
 
 
 def find_unrecalled_updates(
     window: QuarantineWindow, merge_weights: Sequence[MergeWeight]
 ) -> dict[str, list[int]]:
-    """Find the merges that used an update of this twin during a quarantine window.
+    """Find the merges that used a twin's updates during one of its quarantine windows.
 
     The window starts at the last passing phantom, before the fault was detected. Updates that were
     already on their way when it was detected are included.
@@ -82,7 +83,7 @@ def find_unrecalled_updates(
 
 
 def format_rounds(numbers: Sequence[int]) -> str:
-    """Format round numbers: "round 4", "rounds 4 to 6 and 9"."""
+    """Format round numbers as text, such as "round 4" or "rounds 4 to 6 and 9"."""
     rounds = sorted(set(numbers))
     ranges: list[list[int]] = []  # [first, last]
     for number in rounds:
@@ -90,30 +91,37 @@ def format_rounds(numbers: Sequence[int]) -> str:
             ranges[-1][1] = number
         else:
             ranges.append([number, number])
-    text = join_names(
-        str(a) if a == b else f"{a} to {b}" if b > a + 1 else f"{a}, {b}" for a, b in ranges
-    )
+    parts = []
+    for first, last in ranges:
+        if first == last:
+            parts.append(str(first))
+        elif last == first + 1:
+            parts.append(f"{first}, {last}")
+        else:
+            parts.append(f"{first} to {last}")
+    text = join_names(parts)
     return f"round {text}" if len(rounds) == 1 else f"rounds {text}"
 
 
 def _describe_rounds(run: RunRecord, events: Sequence[UpdateWithheld]) -> str:
-    """Return the rounds of the events and their reasons: "rounds 4 to 6 (noise too high)"."""
+    """Describe when and why updates were withheld, as in "rounds 4 to 6 (noise too high)"."""
     if not events:
         return ""
     reasons = list(dict.fromkeys(event.reason for event in events))
-    reasons[MAX_REASONS:] = ["and others"] * (len(reasons) > MAX_REASONS)
+    if len(reasons) > MAX_REASONS:
+        reasons[MAX_REASONS:] = ["and others"]
     rounds = format_rounds([run.state.round_number(event.round) for event in events])
     return f"{rounds} ({'; '.join(reasons)})"
 
 
-def _list_pictures(run: RunRecord, name: str) -> list[tuple[str, Path]]:
-    """Return (caption, file) of a twin's sample slices: at the start, at incidents, at the end."""
+def _list_previews(run: RunRecord, name: str) -> list[tuple[str, Path]]:
+    """Return (caption, file) of a twin's sample slices from the start, incidents and end."""
     previews = run.folder / "previews"
     files = [("at the start, one slice of each class", previews / f"{name}.png")]
     pattern = re.compile(rf"{re.escape(name)}-({'|'.join(sorted(FAULT_KINDS))})(-\d+)?\.png")
     for file in sorted(previews.glob(f"{name}-*.png")):
         match = pattern.fullmatch(file.name)
-        # a file of this form can also belong to a twin whose name begins with this one's
+        # Skip the preview of another twin whose name happens to match the pattern.
         if match and file.stem not in run.state.rows:
             incident = f"{match[1].replace('_', ' ')}{match[2] or ''}"
             files.append((f"{incident}: before and after, and what changed", file))

@@ -1,4 +1,4 @@
-"""The scanners of a run: their sections of its report, and their pages in its folder `twins`."""
+"""Build the scanner sections of a run report, and write a page for each scanner."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from p2pftl.reporting.results.table import Cell, Table
 
 ALL_SCANNERS = "all"
 MAX_SCANNERS = 100  # the most eventful ones are listed and have a page
-MAX_CHARTS = 6  # on all pages together, unless more are asked for: each takes about 0.15 s
-PAGES_PER_CHART = 20  # so many pages take as long as a chart, and replace one
+MAX_CHARTS = 6  # default limit for all pages together, because each chart takes about 0.15 s
+PAGES_PER_CHART = 20  # this many pages take as long as one chart, so they lower the limit by one
 FIRST_CHARTS = ("water", "noise", "life", "cusum", "merge_weights", "training_images")
 PageFigures = Mapping[tuple[str, str], Figure]
 
 
 @dataclass(frozen=True)
 class ScannerSections:
-    """The content of the template scanner/run_sections.html.
+    """Data for the scanner sections of a run report (scanner/run_sections.html).
 
     Attributes:
         models: each scanner beside the scores of its twin's model
@@ -45,11 +45,11 @@ class ScannerSections:
 
 
 def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
-    """Return the sections on the scanners of a run; None if no twin has a device."""
+    """Build the scanner sections of a run report, or return None if it has no scanners."""
     if not record.scanners:
         return None
     listed = sorted(record.scanners[:MAX_SCANNERS], key=lambda scanner: scanner.name)
-    # bars that are all alike say no more than the table
+    # A timeline of identical bars would add nothing to the table.
     states = {tuple(scanner.history.lifecycle_changes) for scanner in listed}
     is_eventful = len(states) > 1 or listed[0].history.quarantines
     timelines = [devices.build_states_figure(record.scanners)] if is_eventful else []
@@ -70,14 +70,17 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
         in_full: names of scanners whose pages get all their charts, or "all"
 
     Raises:
-        UsageError: E613 if `in_full` names no scanner of the run
+        UsageError: E613 if `in_full` contains an unknown scanner name
         CheckpointError: E510 if a page cannot be written
     """
     names = [scanner.name for scanner in record.scanners]
     for name in in_full:
         if name not in (*names, ALL_SCANNERS):
-            fix = suggest_name(name, sorted(names)) if names else "no twin of it has a `device`"
+            fix = "no twin in this run has a `device` section"
+            if names:
+                fix = suggest_name(name, sorted(names))
             raise UsageError(codes.INVALID_OPTIONS, f"the run has no scanner {name}", fix=fix)
+    # Requested scanners get all their charts. The others share the chart limit.
     asked = names if ALL_SCANNERS in in_full else in_full
     scanners = [s for n, s in enumerate(record.scanners) if n < MAX_SCANNERS or s.name in asked]
     figures = {each.name: devices.list_page_figures(each, record.history) for each in scanners}
@@ -85,15 +88,15 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
     folder = record.folder / TWINS_FOLDER
     for scanner in scanners:
         name = scanner.name
-        own = figures[scanner.name]
-        drawn = {key: own[key] for key in own if name in asked or (name, key) in chosen}
+        available = figures[scanner.name]
+        drawn = {key: available[key] for key in available if name in asked or (name, key) in chosen}
         page = render_scanner_page(
             scanner,
             f"{name}, {record.title}: p2pftl report",
             drawn,
             run=record,
             learning=build_learning(record, name),
-            undrawn=len(own) - len(drawn),
+            undrawn=len(available) - len(drawn),
         )
         try:
             make_private_folder(folder)
@@ -103,14 +106,18 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
                 codes.OUTPUT_NOT_WRITABLE,
                 "the page of a scanner cannot be written",
                 where=str(folder),
-                fix="is the folder yours and the disk not full?",
+                fix="check that the folder is writable and that the disk is not full",
             ) from error
 
 
 def _choose_charts(
     scanners: Sequence[ScannerRecord], figures: Mapping[str, PageFigures]
 ) -> list[tuple[str, tuple[str, str]]]:
-    """Return (scanner, key) of charts with alarms, then of troubled scanners, then of all."""
+    """Choose which charts to draw within the chart limit, as (scanner, key) pairs.
+
+    Charts with alarms come first, then charts of scanners with incidents or quarantines. Ties
+    follow the order of `FIRST_CHARTS`.
+    """
     ranks = {}
     for scanner in scanners:
         calm = not scanner.history.incidents, not scanner.history.quarantines
@@ -118,9 +125,8 @@ def _choose_charts(
             has_alarm = isinstance(figure.chart, ControlChart) and figure.chart.alarms
             place = (*FIRST_CHARTS, key[1]).index(key[1])
             ranks[scanner.name, key] = not has_alarm, *calm, place
-    return sorted(ranks, key=lambda chart: ranks[chart])[
-        : MAX_CHARTS - min(len(scanners), MAX_SCANNERS) // PAGES_PER_CHART
-    ]
+    limit = MAX_CHARTS - min(len(scanners), MAX_SCANNERS) // PAGES_PER_CHART
+    return sorted(ranks, key=lambda chart: ranks[chart])[:limit]
 
 
 def _get_link(name: str) -> str:

@@ -1,4 +1,4 @@
-"""The tables of the page of a scanner, and of the overview of several."""
+"""Build the tables for scanner pages and the scanner overview."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ STATUS_TONES = {"pass": "good", "warn": "warn", "fail": "bad"}
 
 
 def build_overview_table(scanners: Sequence[ScannerRecord], link: Callable[[str], str]) -> Table:
-    """Return a row for each scanner; `link` gives the address of a page from the name."""
+    """Build a table with one row per scanner. `link` maps a scanner name to its page URL."""
     return tabulate([_describe_scanner(scanner, link(scanner.name)) for scanner in scanners])
 
 
 def tabulate(rows: Sequence[Mapping[str, object]]) -> Table:
-    """Make a table of rows that map headings to values, without the columns that are empty."""
+    """Build a table from heading-to-value mappings, omitting empty columns."""
     headings = list(dict.fromkeys(key for row in rows for key in row))
     headings = [key for key in headings if any(row.get(key) is not None for row in rows)]
     return Table(headings, [[row.get(key) for key in headings] for row in rows])
 
 
 def build_protocol_table(scanner: ScannerRecord) -> Table:
-    """Return the last result of each protocol, with a link to its section."""
+    """Tabulate the latest phantom result of each protocol, with a link to its section."""
     format_time = scanner.history.format_time
     rows = [
         (_show_status(scans[-1]), Cell(name, link=f"#protocol-{number}"), format_time(scans[-1].t))
@@ -48,7 +48,7 @@ def build_protocol_table(scanner: ScannerRecord) -> Table:
 
 
 def build_phantom_table(scanner: ScannerRecord, scans: Sequence[Phantom]) -> Table:
-    """Return the last phantoms, earlier ones that did not pass, and the range of all."""
+    """Tabulate recent phantom scans, earlier scans that did not pass, and the value range."""
     columns = {name: (f"{name}, HU", 1) for name in scans[-1].inserts} or WATER_COLUMNS
     problems = [scan for scan in scans[:-LAST_PHANTOMS] if scan.problem]
     rows: list[Sequence[object]] = []
@@ -73,7 +73,7 @@ def build_phantom_table(scanner: ScannerRecord, scans: Sequence[Phantom]) -> Tab
 
 
 def build_dose_table(scanner: ScannerRecord) -> Table:
-    """Return median and quartiles of the doses of each protocol."""
+    """Tabulate the median and quartiles of each protocol's radiation dose."""
     rows = [
         (
             Cell(row.protocol, "lower bound" if row.estimated else ""),
@@ -88,7 +88,7 @@ def build_dose_table(scanner: ScannerRecord) -> Table:
 
 
 def build_event_table(scanner: ScannerRecord) -> Table:
-    """Return what happened last: in order for a simulated scanner, newest first for a real one."""
+    """Tabulate a scanner's recent events, newest first if real and oldest first if simulated."""
     history = scanner.history
     events = scanner.history.list_events()
     rows = [(history.format_time(t), kind, text) for t, kind, text in events[-MAX_EVENTS:]]

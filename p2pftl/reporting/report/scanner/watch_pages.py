@@ -1,7 +1,8 @@
-"""Write the pages and CSV tables of a folder of twins, once or periodically during a watch.
+"""Write the HTML pages and CSV tables of monitored scanners, once or periodically.
 
-They are plain files that need no server. A browser loads them again by itself, and says so when
-nobody has written them for too long: an old page without alarms must not look like good news.
+The pages are static files that need no server. They reload themselves in the browser and show a
+warning when they are out of date, so that a stale page without alarms is not mistaken for good
+news.
 """
 
 from __future__ import annotations
@@ -32,9 +33,12 @@ PAGES_FOLDER = "pages"
 OVERVIEW_FILE = "index.html"
 TONES = ("bad", "warn", "none", "good")  # the most urgent first
 RELOAD_S = 30
-MIN_PAUSE_S, MAX_PAUSE_S = 5.0, 300.0  # between two writes of a watch
-MAX_WRITING_SHARE = 0.05  # of a watch's time, however long its logs are
-# age at which a page calls itself old: that of a running watch, and one that a daily job may renew
+# Bounds on the pause between two updates of the pages.
+MIN_PAUSE_S = 5.0
+MAX_PAUSE_S = 300.0
+MAX_WRITING_SHARE = 0.05  # fraction of the monitoring time that may be spent writing pages
+
+# Age at which a page warns that it is stale, for continuous monitoring and for a daily job.
 WATCH_LIFETIME_S = 900.0
 DAILY_LIFETIME_S = 26 * 3600.0
 PAGE_SCRIPT = (
@@ -45,7 +49,12 @@ PAGE_SCRIPT = (
 
 @dataclass(frozen=True)
 class Watch:
-    """When pages are written, as text, and when they become old: POSIX seconds, None for never."""
+    """Update time, expiry time and reload settings of the scanner monitoring pages.
+
+    Attributes:
+        updated: formatted time at which the pages were written
+        old_after: POSIX time after which the pages are stale, or None if they never are
+    """
 
     updated: str
     old_after: float | None
@@ -55,13 +64,13 @@ class Watch:
 
     @property
     def policy(self) -> str:
-        """The content security policy, which allows this one script."""
+        """The content security policy, which allows only the page's reload script."""
         digest = base64.b64encode(hashlib.sha256(PAGE_SCRIPT.encode()).digest()).decode()
         return f"{CONTENT_SECURITY_POLICY}; script-src 'sha256-{digest}'"
 
 
-class _KeptFigure(Figure):
-    """A figure that is drawn only once."""
+class _CachedFigure(Figure):
+    """A figure that caches its HTML rendering."""
 
     @cached_property
     def _html(self) -> str:
@@ -72,15 +81,15 @@ class _KeptFigure(Figure):
 
 
 def keep_figure(drawn: dict[object, Figure], key: object, figure: Figure) -> Figure:
-    """Return `figure` in a form that is drawn anew only if it differs from `drawn[key]`."""
-    new = _KeptFigure(figure.title, figure.chart)
+    """Return the cached figure `drawn[key]`, replacing it first if `figure` differs."""
+    new = _CachedFigure(figure.title, figure.chart)
     if drawn.get(key) != new:
         drawn[key] = new
     return drawn[key]
 
 
 def format_local_time(t: float) -> str:
-    """Format POSIX seconds by this machine's clock: "2025-03-01 14:05 CET"."""
+    """Format a POSIX time in the local time zone, such as "2025-03-01 14:05 CET"."""
     return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(t))
 
 
@@ -95,11 +104,11 @@ def write_watch_pages(
 
     Args:
         now: present time, POSIX seconds
-        lifetime: seconds after which the pages of real scanners say that they are old
-        drawn: keeps the figures from call to call; only those whose numbers changed are drawn anew
+        lifetime: seconds after which the pages of real scanners warn that they are stale
+        drawn: figure cache to reuse between calls, so that only changed figures are redrawn
 
     Raises:
-        UsageError: E510 if a file cannot be written; all others are written first
+        UsageError: E510 if a file cannot be written. The remaining files are still written.
     """
     files = _render_pages(scanners, now, lifetime, {} if drawn is None else drawn)
     files |= {name: format_csv_table(name, scanners) for name in CSV_TABLES}
@@ -111,7 +120,7 @@ def write_watch_pages(
         except OSError as failure:  # such as a table that a spreadsheet holds open on a share
             problems.append(f"{name} cannot be written ({describe_os_error(failure)})")
     if problems:
-        fix = "is the folder yours and the disk not full?"
+        fix = "check that the folder is writable and that the disk is not full"
         raise UsageError(codes.OUTPUT_NOT_WRITABLE, problems[0], where=folder.name, fix=fix)
     return folder / OVERVIEW_FILE
 
@@ -119,7 +128,7 @@ def write_watch_pages(
 def _render_pages(
     scanners: Sequence[ScannerRecord], now: float, lifetime: float, drawn: dict[object, Figure]
 ) -> dict[str, str]:
-    """Return the name of each file -> its page."""
+    """Render the overview and the scanner pages, and return their HTML by file name."""
     keep = partial(keep_figure, drawn)
     scanners = sorted(scanners, key=lambda scanner: TONES.index(scanner.tone))
     real = [scanner for scanner in scanners if scanner.history.dated]
@@ -132,7 +141,7 @@ def _render_pages(
         figures = {key: keep((name, key), new) for key, new in list_page_figures(scanner).items()}
         page = render_scanner_page(scanner, title, figures, watch=watch, policy=watch.policy)
         pages[_get_page_file(name)] = page
-    groups = enumerate((real, simulated))  # each has a calendar of its own
+    groups = enumerate((real, simulated))  # the two groups have different time axes
     timelines = [keep(index, build_states_figure(group)) for index, group in groups if group]
     pages[OVERVIEW_FILE] = render_page(
         "scanner/index.html",
@@ -151,21 +160,23 @@ def _get_page_file(name: str) -> str:
 
 
 def get_page_link(name: str) -> str:
-    """Return the address of a scanner's page, relative to the folder of the pages."""
+    """Return the URL of a scanner's page, relative to the pages folder."""
     return quote(_get_page_file(name))
 
 
 def _format_title(name: str, scanners: Sequence[ScannerRecord]) -> str:
-    """Return the text for the tab of the browser, which begins with the number of open alarms."""
+    """Return the page title, prefixed with the number of open alarms if there are any."""
     count = sum(len(scanner.alarms) for scanner in scanners)
     return f"({format_count(count, 'alarm')}) {name}" if count else name
 
 
 class PageUpdater:
-    """Update the pages of a watch. A failure is reported once and never ends the watch.
+    """Keeps the scanner pages up to date during `p2pftl twin watch`.
+
+    A failed update is reported once and never stops the monitoring.
 
     Attributes:
-        problem: why the last write failed, "" if it did not
+        problem: why the last write failed, or "" if it succeeded
     """
 
     def __init__(self, folder: Path, say: Callable[[str], None], *, once: bool = False) -> None:
@@ -180,19 +191,24 @@ class PageUpdater:
         self._drawn: dict[object, Figure] = {}
 
     def update(self, logs: Mapping[str, DeviceLog], *, urgent: bool = False) -> None:
-        """Write the pages if the logs have changed or the pages are ageing; at once if `urgent`."""
+        """Rewrite the pages if an update is due, or immediately if `urgent`.
+
+        Changes to the logs are written after a pause that grows with the time a write takes.
+        Without changes, the pages are refreshed every `MAX_PAUSE_S` seconds.
+        """
         heads = [log.head_hash for log in logs.values()]
         start = time.monotonic()
         pause = MAX_PAUSE_S if heads == self._heads else self._pause
         self._unwritten = None if heads == self._heads else logs
         if urgent or start - self._written >= pause:
             self._write(logs)
-            self._heads, self._written = heads, time.monotonic()
+            self._heads = heads
+            self._written = time.monotonic()
             pause = (self._written - start) / MAX_WRITING_SHARE
             self._pause = min(MAX_PAUSE_S, max(MIN_PAUSE_S, pause))
 
     def flush(self) -> None:
-        """Write the changes that still wait for the end of a pause."""
+        """Write any changes that rate limiting has delayed."""
         if self._unwritten is not None:
             self._write(self._unwritten)
 
@@ -208,7 +224,7 @@ class PageUpdater:
             self.problem = f"pages not updated: {problem}"
         except Exception as failure:  # alarms matter more than pages
             self.problem = (
-                f"pages not updated: {type(failure).__name__}; p2pftl twin page says more"
+                f"pages not updated: {type(failure).__name__}; run p2pftl twin page for details"
             )
         line = self.problem or f"page: {self._folder / OVERVIEW_FILE}"
         if line != self._last_line:

@@ -17,7 +17,7 @@ CELL_STYLES = {"good": "green", "warn": "yellow", "bad": "red", "dim": "dim", "s
 
 
 class TerminalConsole(Console):
-    """A console that shows control characters and markup of a text as they are written."""
+    """A Rich console that escapes control characters and does not interpret markup."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(markup=False, emoji=False, highlight=False, **options)
@@ -25,13 +25,13 @@ class TerminalConsole(Console):
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterable[Segment]:
-        """Render an object; it calls this for each object within it."""
+        """Render an object with control characters escaped, including in nested objects."""
         for text, style, control in super().render(renderable, options):
             yield Segment(text if control else escape_control_characters(text), style, control)
 
 
 def make_rich_table(table: Table) -> RichTable:
-    """Convert a table for the terminal; it has no header if all headings are empty."""
+    """Convert a table to a Rich table, omitting the header if all headings are empty."""
     shown = RichTable(
         box=None,
         pad_edge=False,
@@ -48,7 +48,7 @@ def make_rich_table(table: Table) -> RichTable:
 
 
 def format_table(table: Table, console: Console | None = None) -> str:
-    """Return a table as `console` would print it; if not given, as plain text.
+    """Format a table as `console` would print it, or as plain text by default.
 
     Lines are folded only on a terminal, and do not end with spaces.
     """

@@ -33,7 +33,7 @@ TONE_MARKS = {"bad": "!!", "warn": "! ", "good": "+ ", "info": "  "}
 
 
 class RunDisplay(Protocol):
-    """Event sink that shows a run to a person.
+    """Interface for event sinks that show the progress of a run to the user.
 
     `LiveDisplay`, `PlainDisplay` and `QuietDisplay` implement it.
     """
@@ -41,15 +41,15 @@ class RunDisplay(Protocol):
     def __call__(self, event: Event) -> None: ...
 
     def replay(self, event: Event) -> None:
-        """Take in an event from before the run was stopped, which was shown then."""
+        """Process an earlier event of a resumed run without announcing it again."""
         ...
 
     def show_note(self, text: str) -> None:
-        """Show a line that stays, also before the display is entered."""
+        """Print a permanent line. This also works before the context manager is entered."""
         ...
 
     def show_status(self, text: str) -> None:
-        """Show what the run waits for, before its first event or between two runs."""
+        """Show a status message before the first event of a run or between two runs."""
         ...
 
     def show_progress(self, task: str, done: int, total_count: int) -> None:
@@ -66,7 +66,7 @@ class RunDisplay(Protocol):
 
 
 class PlainDisplay:
-    """Display that prints lines to `stream` (standard output)."""
+    """Run display that prints plain lines to `stream`, by default standard output."""
 
     def __init__(
         self, stream: TextIO | None = None, now: Callable[[], float] = time.monotonic
@@ -92,9 +92,11 @@ class PlainDisplay:
                 self._print_line(f"{TONE_MARKS['warn']} {warning}")
             self._notes_seen = run_state.note_count
             return
+        # A note with a `kind` can repeat. Hold it back so that it is printed once, with its count.
         if run_state.note_count != self._notes_seen:
             self._print_pending_note()
-            self._notes_seen, self._pending_note = run_state.note_count, run_state.notes[-1]
+            self._notes_seen = run_state.note_count
+            self._pending_note = run_state.notes[-1]
             if not self._pending_note.kind:
                 self._print_pending_note()
         elif self._pending_note is not None and run_state.notes:
@@ -110,7 +112,8 @@ class PlainDisplay:
             self(event)
             return
         self.run_state.feed(event)
-        self._last_round, self._notes_seen = self.run_state.mean_round, self.run_state.note_count
+        self._last_round = self.run_state.mean_round
+        self._notes_seen = self.run_state.note_count
 
     def show_note(self, text: str) -> None:
         self._print_line(text)
@@ -159,7 +162,7 @@ class PlainDisplay:
 
 
 class QuietDisplay:
-    """Display that prints only unscripted losses, to `stream` (standard error)."""
+    """Run display that prints only lost twins and unscripted crashes, by default to stderr."""
 
     def __init__(self, stream: TextIO | None = None) -> None:
         self.run_state = RunState()
@@ -199,30 +202,38 @@ def describe_run_start(run_state: RunState) -> str:
     plan = run_state.plan
     if plan is None:
         return "a run whose plan is not known"
-    kind = run_state.facts.topology.get("kind", "")
-    words = [
-        f"{plan.name}: {format_count(len(run_state.rows), 'twin')}"
-        + (f" on {kind}" if kind else ""),
-        format_count(plan.rounds, "round")
-        + " for each batch of new studies" * run_state.is_endless,
-        *(["with a cloud"] if run_state.cloud is not None else []),
-        *(["with secure aggregation"] if run_state.facts.secure_aggregation else []),
-        *([f"with {name_mechanism(run_state.facts.privacy)}"] if run_state.facts.privacy else []),
-        *(["local-only baseline"] if not run_state.facts.exchange else []),
-        f"seed {plan.seed}",
-        *([describe_live_mode(run_state)] if run_state.is_live else []),
-        *(["synthetic data"] if plan.synthetic else []),
-    ]
+    facts = run_state.facts
+    twins = format_count(len(run_state.rows), "twin")
+    if kind := facts.topology.get("kind", ""):
+        twins += f" on {kind}"
+    rounds = format_count(plan.rounds, "round")
+    if run_state.is_endless:
+        rounds += " for each batch of new studies"
+
+    words = [f"{plan.name}: {twins}", rounds]
+    if run_state.cloud is not None:
+        words.append("with a cloud")
+    if facts.secure_aggregation:
+        words.append("with secure aggregation")
+    if facts.privacy:
+        words.append(f"with {name_mechanism(facts.privacy)}")
+    if not facts.exchange:
+        words.append("local-only baseline")
+    words.append(f"seed {plan.seed}")
+    if run_state.is_live:
+        words.append(describe_live_mode(run_state))
+    if plan.synthetic:
+        words.append("synthetic data")
     return ", ".join(words)
 
 
 def describe_live_mode(run_state: RunState) -> str:
-    """Say where a live run is."""
+    """Return "live at site NAME", or "live rehearsal" for a live run without a site."""
     return f"live at site {run_state.site}" if run_state.site else "live rehearsal"
 
 
 def describe_run_progress(run_state: RunState) -> str:
-    """Describe the progress in one line.
+    """Describe the progress of a run in one line.
 
     For example "round 3/12: accuracy 0.61 (0.48 to 0.70, test), loss 0.91, 3.2 MB sent".
     """
@@ -230,12 +241,16 @@ def describe_run_progress(run_state: RunState) -> str:
     scores = run_state.score_range(run_state.split)
     if scores is not None:
         mean, low, high = scores
-        whose = ", this site" if run_state.site else ", honest twins" * bool(run_state.attackers)
+        scope = ""
+        if run_state.site:
+            scope = ", this site"
+        elif run_state.attackers:
+            scope = ", honest twins"
         spread = (
             "" if run_state.has_one_own_twin else f"{format_metric(low)} to {format_metric(high)}, "
         )
         title = run_state.headline_metric.title
-        words.append(f"{title} {format_metric(mean)} ({spread}{run_state.split}{whose})")
+        words.append(f"{title} {format_metric(mean)} ({spread}{run_state.split}{scope})")
     loss = run_state.mean_loss()
     if loss is not None:
         words.append(f"loss {format_metric(loss)}")
@@ -268,10 +283,12 @@ def _count_abnormal_scanners(run_state: RunState) -> list[str]:
 
 def describe_run_end(run_state: RunState) -> str:
     """Describe the end of the run in one line."""
-    at = format_seconds(run_state.now) + " virtual" * (not run_state.is_live)
+    at = format_seconds(run_state.now)
+    if not run_state.is_live:
+        at += " virtual"
     return f"{run_state.status} at {at}: {describe_run_progress(run_state)}"
 
 
 def format_note(note: TickerNote) -> str:
-    """Return the text of a note, and how often it came if more than once."""
+    """Return the text of a note, with its count if it was repeated."""
     return note.text if note.count == 1 else f"{note.text} ({note.count} times)"

@@ -1,4 +1,4 @@
-"""Log the events of a run, in the words of the terminal views."""
+"""Log the events of a run with the same wording as the terminal views."""
 
 from __future__ import annotations
 
@@ -14,15 +14,17 @@ from p2pftl.reporting.results.run_state import RunState
 
 logger = logging.getLogger(__name__)
 
-# Other fields can hold values of single patients or of scanners' headers.
+# Only these fields are logged. Others can contain patient-level values or DICOM header values.
 DEBUG_FIELDS = ("twin", "round", "sender", "to", "bytes", "code", "site", "state", "split")
 
 
 class EventLogger:
-    """Event sink that logs rounds, incidents, refusals and peers; at DEBUG every event.
+    """Event sink that logs rounds, incidents, refused messages and peer status changes.
+
+    At DEBUG level, every event is logged.
 
     Args:
-        state: must get each event before this sink does
+        state: the run state, which must receive each event before this sink does
     """
 
     def __init__(self, state: RunState) -> None:
@@ -48,8 +50,9 @@ class EventLogger:
             self._log_round()
 
     def replay(self, event: events.Event) -> None:
-        """Skip an event from before the run was stopped, which was logged then."""
-        self._round, self._note_count = self._state.mean_round, self._state.note_count
+        """Skip an earlier event of a resumed run, because it has already been logged."""
+        self._round = self._state.mean_round
+        self._note_count = self._state.note_count
 
     def _log_round(self) -> None:
         if self._state.mean_round > self._round:

@@ -1,4 +1,4 @@
-"""The live view in a terminal."""
+"""Show a continuously updated view of a run in the terminal."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ TROUBLE_ORDER |= {"disk full": 1, "absent": 2, "not heard": 2, "alone": 2}
 
 
 class LiveDisplay:
-    """Event sink that shows the run on a terminal screen.
+    """Event sink that shows a continuously updated view of the run in a terminal.
 
-    A call only updates the state. The screen is drawn by a thread of rich, REFRESH_PER_SECOND times
-    a second.
+    An event only updates the state. A Rich background thread redraws the screen
+    `REFRESH_PER_SECOND` times per second.
     """
 
     def __init__(
@@ -73,7 +73,8 @@ class LiveDisplay:
 
     def __call__(self, event: Event) -> None:
         with self._lock:
-            # the actors start after the plan: keep the status that says so
+            # The actors start after the plan event, so keep the status message until the next
+            # event.
             if not isinstance(event, RunPlanned):
                 if self._first_event_at is None:
                     self._first_event_at = self._now()
@@ -108,7 +109,8 @@ class LiveDisplay:
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
-            self._status = "" if self.run_state.rows else self._status
+            if self.run_state.rows:
+                self._status = ""
         self._screen.stop()
 
     def _render_screen(self) -> RenderableType:
@@ -121,6 +123,8 @@ class LiveDisplay:
         head: list[RenderableType] = [self._render_title(width), self._render_status_line(width)]
         if not run_state.rows:
             return Group(*head)
+        # The notes get the lines that the full table leaves free, but at least two. The table is
+        # then cut to the remaining height.
         participant_count = len(run_state.rows) + (run_state.cloud is not None)
         lines_left = height - 6 - bool(self._dashboard_url) - participant_count
         ticker = self._render_ticker(width, max(2, lines_left))
@@ -152,17 +156,20 @@ class LiveDisplay:
             words = [
                 format_count(len(run_state.rows), "twin") + (f", {kind}" if kind else ""),
                 f"seed {plan.seed}",
-                *(["local-only baseline"] if not run_state.facts.exchange else []),
-                *(["secure sum"] if run_state.facts.secure_aggregation else []),
-                *([f"epsilon {run_state.epsilon:.3g}"] if run_state.facts.privacy else []),
             ]
+            if not run_state.facts.exchange:
+                words.append("local-only baseline")
+            if run_state.facts.secure_aggregation:
+                words.append("secure sum")
+            if run_state.facts.privacy:
+                words.append(f"epsilon {run_state.epsilon:.3g}")
             if run_state.attackers:
                 words.append(format_count(len(run_state.attackers), "scripted attacker"))
             if plan.synthetic:
                 words.append("synthetic data")
             if run_state.is_live:
                 words.append(describe_live_mode(run_state))
-            # the first words are those that a reader needs least
+            # If the line is too long, drop the first items, which are the least important.
             while words[1:] and len(" · ".join(words)) > width - left.cell_len - right.cell_len - 2:
                 del words[0]
             left.append(" · ".join(words), style="not bold dim")
@@ -172,6 +179,7 @@ class LiveDisplay:
         run_state = self.run_state
         if self._status:
             return self._render_waiting_line(width)
+        # The right side shows scores and traffic, with more detail on wider terminals.
         right = Text()
         scores = run_state.score_range(run_state.split)
         if scores is not None:
@@ -193,6 +201,7 @@ class LiveDisplay:
             )
         if run_state.fleet.images_arrived and width >= 100:
             right.append(f"  {run_state.fleet.images_arrived:,} new images", style="default")
+        # The left side shows the round, and a progress bar fills the space between.
         ending = f" {run_state.status}" if run_state.status else ""
         left = Text(f" round {run_state.mean_round}/{run_state.rounds}{ending} ")
         bar_width = max(8, width - left.cell_len - right.cell_len - 2)
@@ -200,7 +209,7 @@ class LiveDisplay:
         return _justify_line(left, right, width)
 
     def _render_waiting_line(self, width: int) -> Text:
-        """Render what the run waits for, and the progress of the side task if there is one."""
+        """Render the status message with a spinner, and the progress of any side task."""
         message = SPINNER_FRAMES[int(self._now() * 8) % len(SPINNER_FRAMES)]
         text = Text.assemble((f" {message} ", "cyan"), self._status)
         if self._side_task is None:
@@ -211,7 +220,7 @@ class LiveDisplay:
         return _justify_line(text, bar, width)
 
     def _estimate_time_left(self) -> float | None:
-        """Return the wall time to the end of the run, seconds; None before the first round."""
+        """Estimate the remaining wall time in seconds, or return None before any progress."""
         progress = self.run_state.progress
         done = progress - self._first_progress
         if self._first_event_at is None or done <= 0:
@@ -219,7 +228,7 @@ class LiveDisplay:
         return (self._now() - self._first_event_at) * (1 - progress) / done
 
     def _render_ticker(self, width: int, max_lines: int) -> list[RenderableType]:
-        """Render the last notes; spare lines let long ones go on, the newest first."""
+        """Render the latest notes. Long notes wrap into spare lines, newest note first."""
         notes = list(self.run_state.notes)[-min(MAX_TICKER_NOTES, max_lines) :]
         lines: list[RenderableType] = []
         spare_lines = max_lines - len(notes)
@@ -256,8 +265,8 @@ def choose_display(quiet: bool = False, console: Console | None = None) -> RunDi
     return LiveDisplay(console) if fits else PlainDisplay()
 
 
-def _draw_progress_bar(share: float, width: int) -> Text:
-    full = int(share * width)
+def _draw_progress_bar(fraction: float, width: int) -> Text:
+    full = int(fraction * width)
     return Text.assemble(("━" * full, "cyan"), ("━" * (width - full), "bright_black"))
 
 

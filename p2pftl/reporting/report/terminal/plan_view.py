@@ -38,7 +38,7 @@ def print_plan(
     security: str = "",
     profiles: Profiles | None = None,
 ) -> None:
-    """Print graph, twins and their data, predicted cost and incidents of a planned run.
+    """Print the topology, twins, data, predicted cost and incidents of a planned run.
 
     Args:
         console: where to print, standard output if None
@@ -61,7 +61,7 @@ def print_plan(
     )
     screen.print(make_rich_table(_build_twin_table(facts)))
     if profiles and len(profiles) > 1:
-        first = f" of the first {len(profiles)} twins" * (len(profiles) < len(facts.twins))
+        first = f" of the first {len(profiles)} twins" if len(profiles) < len(facts.twins) else ""
         screen.print(f"training and validation data{first}", style="italic")
         for table in list_narrow_tables(profiles, with_histograms=not screen.options.ascii_only):
             screen.print(make_rich_table(table))
@@ -103,7 +103,7 @@ def _describe_source_run(source: SourceFacts) -> str:
 def _list_overview(
     plan: RunPlanned, facts: PlanFacts, method: str, packing: str, security: str
 ) -> Iterator[tuple[str, str]]:
-    """Yield title and text of each line of the overview."""
+    """Yield the title and text of each line of the plan overview."""
     if method:
         yield "method", method
     graph = facts.topology
@@ -112,6 +112,7 @@ def _list_overview(
         "mixing",
         f"{graph['mixing']}, spectral gap {graph['spectral_gap']:.3f} (of {graph['gap_of']})",
     )
+    # Data and model
     yield "data", _describe_data(facts)
     if facts.unit != "image":
         cases = format_count(facts.data["cases"], facts.unit)
@@ -123,6 +124,7 @@ def _list_overview(
     yield "model", _describe_model(facts)
     if settings := facts.model.get("settings"):
         yield "task", settings
+    # Policies, privacy and security
     policies = ", ".join(f"{key} {policy}" for key, policy in facts.policies.items())
     yield "policies", policies
     if facts.privacy:
@@ -142,6 +144,7 @@ def _list_overview(
         yield "attacks", "\n".join(lines)
     if tolerated := facts.robustness.get("tolerates"):
         yield "robust", "\n".join(tolerated)
+    # Predicted cost and execution
     predicted = facts.predicted
     assert predicted is not None
     if "exchange" in predicted:
@@ -189,7 +192,7 @@ def _describe_data(facts: PlanFacts) -> str:
 
 def _describe_model(facts: PlanFacts) -> str:
     model = facts.model
-    if model.get("behind"):  # a knowledge policy sends other numbers than the model
+    if model.get("behind"):  # a knowledge policy sends values that are not model parameters
         shared = f"{model['shared']:,} numbers travel"
     elif model["shared"] == model["parameters"]:
         shared = "all shared"
@@ -229,7 +232,7 @@ def _build_twin_table(facts: PlanFacts) -> Table:
 
 
 def _format_plan_scanner(scanner: Mapping[str, Any]) -> str:
-    """Describe the configuration of a scanner, without values that are unknown or the default."""
+    """Describe a scanner's configuration, omitting unknown and default values."""
     if "vendor" not in scanner:
         return str(scanner.get("seen") or "-")
     parts = [scanner["vendor"], scanner["kernel"], f"{scanner['slice_mm']:g} mm"]

@@ -8,7 +8,7 @@ from p2pftl.reporting.report.terminal.console import TerminalConsole
 
 
 class ProgressBar:
-    """A bar on standard error, if that is a terminal; it disappears when its task is done."""
+    """Transient progress bar on standard error, shown only if that is a terminal."""
 
     def __init__(self) -> None:
         console = TerminalConsole(stderr=True)

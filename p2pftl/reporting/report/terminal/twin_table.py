@@ -57,24 +57,31 @@ TROUBLE_ORDER = {"lost": 0, "crashed": 1, "down": 2, "left": 3, "not yet": 4}
 
 
 class TwinTable:
-    """The table of twins, with the columns that fit the width and the twins that fit the height."""
+    """Terminal table of the twins, limited to the columns and rows that fit the screen."""
 
     def __init__(self, run_state: RunState, width: int, max_rows: int) -> None:
         self.run_state = run_state
         self.width = width
         self.split = run_state.split
+        # All sparklines share one scale, taken from the twins' recent scores.
         values = [
             value
             for row in run_state.rows.values()
             for value in row.headline_scores.get(self.split, ())[-30:]
         ]
-        self.low, self.high = (min(values), max(values)) if values else (0.0, 1.0)
+        self.low = min(values, default=0.0)
+        self.high = max(values, default=1.0)
         self.has_scanner_names = any(
             row.scanner not in ("", row.name) for row in run_state.rows.values()
         )
         longest = max(len(row.name) for row in run_state.all_participants())
         self.name_width = min(longest, 16 if self.has_scanner_names or width < 80 else 20)
-        self.sparkline_width = 14 if width >= 130 else 9 if width >= 100 else 7
+        if width >= 130:
+            self.sparkline_width = 14
+        elif width >= 100:
+            self.sparkline_width = 9
+        else:
+            self.sparkline_width = 7
         self.visible_rows = _select_visible_rows(run_state, self.split, max_rows)
 
     def build_table(self) -> Table:
@@ -105,6 +112,7 @@ class TwinTable:
             ("sent", 7, "right", width >= (92 if has_devices else 66)),
             ("stale", 7, "right", width >= (124 if has_devices else 94)),
         ]
+        # The second column takes the remaining width. At a live site, it shows sites, not scanners.
         width_left = width - sum(cells + 2 for _, cells, _, shown in columns if shown)
         longest = max([len(row.scanner) for row in self.run_state.rows.values()] or [0])
         self.abbreviates_vendors = width_left < longest
@@ -128,7 +136,7 @@ class TwinTable:
         return table
 
     def summarize_hidden_rows(self) -> list[RenderableType]:
-        """Return one line about the twins that do not fit into the table, [] if all do."""
+        """Return a summary line for the twins that do not fit, or an empty list if all fit."""
         names = {row.name for row in self.visible_rows}
         hidden_rows = [row for row in self.run_state.rows.values() if row.name not in names]
         if not hidden_rows:
@@ -176,6 +184,7 @@ class TwinTable:
             cells["scanner"] = Text(f"attacker: {', '.join(attacks)}", style="red")
         if row is self.run_state.cloud:
             cells |= self._build_cloud_cells(row, mark, style)
+        # The title of the score column varies, so that column is the fallback of the lookup.
         table.add_row(*(cells.get(title, cells["score"]) for title, *_ in self.visible_columns))
 
     def _build_cloud_cells(
@@ -210,7 +219,7 @@ class TwinTable:
 
 
 def _select_visible_rows(run_state: RunState, split: str, max_rows: int) -> list[ParticipantStatus]:
-    """Return all rows if they fit, else those of twins in trouble and with the lowest scores."""
+    """Select the rows that fit, preferring twins with problems, then the lowest scores."""
     rows = list(run_state.rows.values())
     if len(rows) <= max_rows:
         return rows
@@ -227,9 +236,10 @@ def _select_visible_rows(run_state: RunState, split: str, max_rows: int) -> list
 
 
 def _format_device(scanner: ScannerState | None, wide: bool) -> Text:
-    """Return the lifecycle of a scanner, and its health as bars; "?" for an unknown value.
+    """Format a scanner's lifecycle state and health bars, with "?" for unknown values.
 
-    A wide column has a bar for each of HEALTH_BARS, a narrow one a bar for the lowest of them.
+    A wide column has a bar for each entry of `HEALTH_BARS`. A narrow column shows only the lowest
+    health value.
     """
     if scanner is None or not scanner.lifecycle:
         return Text(NO_VALUE, style="dim")
@@ -243,7 +253,12 @@ def _format_device(scanner: ScannerState | None, wide: bool) -> Text:
 def _format_health_bar(value: float | None) -> tuple[str, str]:
     if value is None:
         return "?", "dim"
-    colour = "green" if value > 0.5 else "yellow" if value > 0.2 else "red"
+    if value > 0.5:
+        colour = "green"
+    elif value > 0.2:
+        colour = "yellow"
+    else:
+        colour = "red"
     return BAR_CHARACTERS[min(7, max(0, int(8 * value)))], colour
 
 
@@ -261,7 +276,7 @@ def _draw_sparkline(values: list[float], low: float, high: float) -> str:
 
 
 def _format_partners(names: tuple[str, ...]) -> str:
-    """Join names and write a prefix that repeats only once: "ct-02 08 cloud"."""
+    """Join partner names, omitting repeated prefixes, as in "ct-02 08 cloud"."""
     words = []
     last_prefix = ""
     for name in names:
@@ -278,6 +293,7 @@ def _abbreviate_vendor(scanner: str) -> str:
 
 
 def format_cloud_policy(policy: object) -> str:
+    """Format the cloud's policy and merge interval, such as "fedavg every 2"."""
     if not isinstance(policy, Mapping):
         return ""
     every = policy.get("every")
@@ -285,4 +301,5 @@ def format_cloud_policy(policy: object) -> str:
 
 
 def make_dim_line(text: str) -> Text:
+    """Return a dimmed line of text that is truncated instead of wrapped."""
     return Text(text, style="dim", no_wrap=True, overflow="ellipsis")

@@ -1,4 +1,4 @@
-"""Compare the shared model with each site's own, on that site's test patients."""
+"""Compare the shared model with each site's local model on that site's test patients."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ USED = "used"
 
 @dataclass(frozen=True)
 class SiteEstimates:
-    """One metric on the test cases of one site.
+    """Estimates of one metric for several models on the test cases of one site.
 
     Attributes:
-        by_model: SHARED, OWN and USED; None where undefined. Each site numbers its own patients
+        by_model: estimates for the keys SHARED, OWN and USED, or None where undefined. Patient
+            indices are local to the site.
     """
 
     cases: int
@@ -46,7 +47,11 @@ def estimate_site_aurocs(
 def summarize_benefit(
     metric: str, sites: Mapping[str, SiteEstimates], choices: Mapping[str, HeadChosen]
 ) -> dict[str, object]:
-    """Return the entry `evaluation.benefit`; its mean weights the sites by their test cases."""
+    """Summarise how the shared model compares with the local models, by site and on average.
+
+    The result is the `evaluation.benefit` entry of the run summary. The mean weights each site by
+    its number of test cases.
+    """
     judged = [site for site in sites.values() if all(site.by_model.values())]
     cases = [site.cases for site in judged]
     means = {
@@ -66,10 +71,11 @@ def summarize_benefit(
 
 
 def _renumber_patients(sites: Sequence[SiteEstimates], model: str) -> Iterator[Estimate | None]:
+    """Yield each site's estimate with patient indices shifted to be unique across sites."""
     start = 0
     for site in sites:
-        one = site.by_model[model]
-        yield one and replace(one, influence=np.pad(one.influence, (start, 0)))
+        estimate = site.by_model[model]
+        yield estimate and replace(estimate, influence=np.pad(estimate.influence, (start, 0)))
         start += site.patients
 
 

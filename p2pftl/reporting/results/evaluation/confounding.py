@@ -1,11 +1,22 @@
-"""Measure whether a classifier can have learnt the site instead of the finding.
+"""Measure whether a classifier may have learnt the site instead of the disease.
 
-Site alone is the AUROC of a score that is each site's share of a class. Site share is the part of
-the gap g between the mean scores of a class and the rest that is not found within sites:
+If a disease is more common at some sites, a model can score well by recognising their scanners. Two
+statistics reveal this confounding.
+
+*Site alone* is the AUROC obtained by scoring each case with the prevalence of the class at its
+site. It depends only on the labels.
+
+*Site share* is the fraction of the model's class separation that disappears within sites. Let g be
+the gap between the mean log odds of the positive and the negative cases, and g_j the same gap at
+site j, which has n_j0 negative and n_j1 positive cases out of n_j. The site share is:
 
     1 - (sum_j h_j g_j / sum_j h_j) / g,    h_j = n_j0 n_j1 / n_j
 
-With more than two classes, each is the highest value of a class against the rest.
+For example, if three sites have 80, 50 and 20 positives among 100 cases each, the site alone gives
+an AUROC of 0.77. If the model's gap is 2.0 overall but 1.5 within each site, its site share is 1 -
+1.5 / 2.0 = 0.25. Either value triggers a warning.
+
+With more than two classes, each statistic is the maximum over the one-vs-rest problems.
 """
 
 from __future__ import annotations
@@ -27,11 +38,14 @@ MIN_GAP = 0.4
 
 @dataclass(frozen=True)
 class SiteConfounding:
-    """The two numbers; see the module.
+    """Statistics on how strongly the class labels are confounded with the sites.
 
     Attributes:
-        site_share: None if it is undefined or not measured
-        is_inseparable: whether some class is only at sites that have no other
+        sites: number of sites that have cases
+        site_alone: AUROC of predicting the label from the site alone
+        is_inseparable: whether some class occurs only at sites that have no other class
+        site_share: fraction of the model's class separation that disappears within sites, or None
+            if it is undefined or was not measured
     """
 
     sites: int
@@ -40,10 +54,12 @@ class SiteConfounding:
     site_share: float | None = None
 
     def describe(self, unmeasured: str = "is not measurable") -> str:
+        """Describe both statistics in one line, using `unmeasured` for a missing site share."""
         share = unmeasured if self.site_share is None else f"{self.site_share:z.2f}"
         return f"site alone gives AUROC {self.site_alone:.2f}; site share {share}"
 
     def list_warnings(self) -> Iterator[str]:
+        """Yield a warning if the model may have learnt the site instead of the disease."""
         if self.is_inseparable:
             yield (
                 f"{codes.SITE_CONFOUNDED} disease and site cannot be told apart, as no site has"
@@ -62,8 +78,11 @@ class SiteConfounding:
 def assess_sites(
     labels: Mapping[str, Sequence[float]], site_share: float | None = None
 ) -> SiteConfounding | None:
-    """Assess the cases of each class by site; None with fewer than two sites or classes."""
-    counts = np.array([own for own in labels.values() if sum(own)], np.float64)
+    """Measure how well the site predicts the label, given each site's class counts.
+
+    Return None if there are fewer than two sites or two classes.
+    """
+    counts = np.array([by_class for by_class in labels.values() if sum(by_class)], np.float64)
     if len(counts) < 2 or counts.any(0).sum() < 2:
         return None
     totals = counts.sum(1)
@@ -71,8 +90,9 @@ def assess_sites(
     is_inseparable = False
     for positives in counts.T[counts.any(0)]:
         negatives = totals - positives
-        shares = positives / totals
-        wins = (1 + np.sign(shares[:, None] - shares)) / 2
+        prevalences = positives / totals
+        # wins[i, j] is 1 if a case of site i outranks a case of site j, and 0.5 for a tie.
+        wins = (1 + np.sign(prevalences[:, None] - prevalences)) / 2
         aurocs.append(float(positives @ wins @ negatives / positives.sum() / negatives.sum()))
         is_inseparable |= not positives @ negatives
     return SiteConfounding(len(counts), round(max(aurocs), DIGITS), is_inseparable, site_share)
@@ -81,7 +101,10 @@ def assess_sites(
 def measure_site_share(
     logits: Floats, labels: Integers, sites: Integers, weights: Floats | None = None
 ) -> float | None:
-    """Return the site share of one model's held-out logits [N, classes]; None if undefined.
+    """Return the fraction of a model's class separation that disappears within sites.
+
+    `logits` are held-out predictions of shape [N, classes]. Return None if the fraction is
+    undefined.
 
     Args:
         weights: number of cases that each row stands for, [N]
@@ -95,6 +118,7 @@ def measure_site_share(
 
 
 def _measure_class(scores: Floats, is_in: Bools, sites: Integers, weights: Floats) -> float | None:
+    # `counts` and `sums` have shape [2, sites], with the negative cases in the first row.
     counts = np.array([np.bincount(sites, weights * rows) for rows in (~is_in, is_in)])
     if not ((has_both := counts.all(0)).any() and np.isfinite(scores).all()):
         return None
@@ -102,6 +126,7 @@ def _measure_class(scores: Floats, is_in: Bools, sites: Integers, weights: Float
     gap = float(np.diff(sums.sum(1) / counts.sum(1))[0])
     if not np.ptp(scores) or gap <= MIN_GAP * np.sqrt(np.cov(scores, aweights=weights, ddof=0)):
         return None
+    # Only sites with both positive and negative cases have a within-site gap.
     counts = counts[:, has_both]
     sums = sums[:, has_both]
     within = np.average(np.diff(sums / counts, axis=0)[0], weights=counts.prod(0) / counts.sum(0))
@@ -111,7 +136,9 @@ def _measure_class(scores: Floats, is_in: Bools, sites: Integers, weights: Float
 def assess_live_sites(
     labels: Mapping[str, Sequence[float]], confusions: Mapping[str, Sequence[Sequence[int]]]
 ) -> SiteConfounding | None:
-    """Assess what members have shared; their predicted classes stand in for scores.
+    """Measure site confounding from the counts that the sites of a live federation shared.
+
+    The predicted classes in the confusion matrices take the place of scores.
 
     Args:
         labels: patients of each class by site, where known

@@ -1,4 +1,14 @@
-"""Evaluate detectors: FROC analysis and average precision, with 95 % intervals over patients."""
+"""Evaluate object detectors by FROC analysis and average precision.
+
+A finding is a ground-truth box. The free-response ROC (FROC) curve plots the fraction of findings
+that are detected against the number of false positives per image. For example, if the boxes above
+some score hit 30 of 40 findings in 100 images and include 50 false positives, the curve passes
+through a sensitivity of 0.75 at 0.5 false positives per image.
+
+Images of one patient are correlated, so the 95 % confidence intervals treat the patient as the
+sampling unit. Each estimate carries the influence of each patient (see `core.intervals`), which
+also allows paired comparisons of models on the same images.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +46,15 @@ from p2pftl.reporting.results.evaluation.predictions import (
 
 CURVE_RATES = tuple(2 ** (step / 4) for step in range(-16, 13))  # they include FROC_RATES
 SIZE_LIMITS = (0, 6, 8, 15, 30, 60, 120, math.inf)  # in mm, the first are those of Lung-RADS
-_SLOPE_FACTOR = 1.5  # the slope of the FROC curve is measured between rates so far from its point
+_SLOPE_FACTOR = 1.5  # the FROC slope is measured from rate / factor to rate * factor
 
 
 @dataclass(frozen=True)
 class DetectorPredictions:
-    """The boxes of a twin's last model in its test images; `truth` needs no pixels."""
+    """Boxes predicted by a twin's final model on its test images, with the ground truth.
+
+    `truth` does not need to contain pixel data.
+    """
 
     detections: Detections
     truth: BoxCohort
@@ -50,10 +63,10 @@ class DetectorPredictions:
 
 @dataclass(frozen=True)
 class ScoredDetections:
-    """The boxes of one model in N images.
+    """Predicted and true boxes for one model and N images, with methods to score them.
 
     Attributes:
-        patients: a number from 0 for the patient of each image, [N]
+        patients: zero-based patient index of each image, [N]
         thresholds: the score above which a box of each image is reported, [N]
     """
 
@@ -64,7 +77,7 @@ class ScoredDetections:
 
     @classmethod
     def join(cls, parts: Sequence[DetectorPredictions], patients: Integers) -> ScoredDetections:
-        """Return the answers for several sets of images, one after the other, as one."""
+        """Concatenate the predictions for several sets of images."""
         cohorts = [part.truth for part in parts]
         thresholds = np.repeat([part.threshold.value for part in parts], [*map(len, cohorts)])
         detections = [boxes for part in parts for boxes in part.detections]
@@ -72,17 +85,18 @@ class ScoredDetections:
 
     @cached_property
     def matches(self) -> Matches:
+        """The predicted boxes matched to the ground-truth boxes."""
         return match_detections(self.detections, self.truth)
 
     def select(self, chosen: Bools) -> ScoredDetections:
-        """Return the answers for some of the images."""
+        """Return the predictions for the images selected by a boolean mask."""
         rows = np.flatnonzero(chosen).tolist()
         patients = np.unique(self.patients[rows], return_inverse=True)[1]
         detections = [self.detections[row] for row in rows]
         return type(self)(detections, self.truth.select(rows), patients, self.thresholds[rows])
 
     def score(self) -> Estimates:
-        """Return average precisions, the sensitivity at 1 FP, and the rates at the threshold."""
+        """Estimate mAP, sensitivity at 1 false positive per image, and rates at the threshold."""
         return {
             **{key: self.estimate_precision(iou) for key, iou in PRECISION_IOUS.items()},
             **self.score_findings(),
@@ -90,52 +104,61 @@ class ScoredDetections:
         }
 
     def score_findings(self, counted: Bools | None = None) -> Estimates:
-        """Return the sensitivity for the `counted` findings [F] at 1 FP, and at the threshold."""
+        """Estimate the sensitivity at 1 false positive per image and at the threshold.
+
+        `counted` is a boolean mask of the findings to include, [F]. By default, all are included.
+        """
         return {
             "sensitivity": self.estimate_sensitivity(1.0, counted),
             "found": self._estimate_hits(self.thresholds, counted),
         }
 
     def estimate_sensitivity(self, rate: float, counted: Bools | None = None) -> Estimate | None:
-        """Return the sensitivity at `rate` false positives per image.
+        """Estimate the sensitivity at `rate` false positives per image.
 
-        The same patients decide the score at which that rate is reached. The delta method adds
-        this uncertainty: that of the rate, times the slope of the curve.
+        The score threshold for that rate is estimated from the same patients. The delta method
+        accounts for this by adding the uncertainty of the rate times the slope of the curve.
         """
         rates = rate / _SLOPE_FACTOR, rate, rate * _SLOPE_FACTOR
         limits = [np.full(len(self.patients), self.matches.find_threshold(one)) for one in rates]
-        below, share, above = (self._estimate_hits(limit, counted) for limit in limits)
+        below, hits, above = (self._estimate_hits(limit, counted) for limit in limits)
         false = self._estimate_false_positives(limits[1])
-        if not (below and share and share.sizes and above and false):
+        if not (below and hits and hits.sizes and above and false):
             return None
         slope = (above.value - below.value) / (rates[2] - rates[0])
-        influence = share.influence - slope * false.influence
-        before, after = (float(one @ one) for one in (share.influence, influence))
-        least = share.sizes[0] * (before / after if 1e-20 < before < after else 1)
-        return replace(share, influence=influence, sizes=(least, share.sizes[1]))
+        influence = hits.influence - slope * false.influence
+
+        # If the correction raises the variance, lower the minimum effective sample size to match.
+        before = float(hits.influence @ hits.influence)
+        after = float(influence @ influence)
+        min_size = hits.sizes[0] * (before / after if 1e-20 < before < after else 1)
+        return replace(hits, influence=influence, sizes=(min_size, hits.sizes[1]))
 
     def estimate_precision(self, iou: float) -> Estimate | None:
         """Return pycocotools' mean average precision, with a variance by the delta method."""
         level = IOUS.index(iou)
-        share = self._estimate_hits(self.thresholds, None)
-        if share is None or share.sizes is None:
+        hits = self._estimate_hits(self.thresholds, None)
+        if hits is None or hits.sizes is None:
             return None
         kinds = np.unique(np.concatenate(self.truth.kinds))
         by_image = np.mean([self._measure_influence(level, kind) for kind in kinds], axis=0)
         influence = np.asarray(np.bincount(self.patients, by_image), float)
         value = float(self.matches.precisions[level])
-        (least, most) = share.sizes
+        min_size, max_size = hits.sizes
         if (variance := float(influence @ influence)) > 1e-20 and 0 < value < 1:
-            least = min(least, value * (1 - value) / variance)  # false positives scatter too
-        return Estimate(value, influence, share.patients, (least, most))
+            # False positives add variance too, which can lower the effective sample size.
+            min_size = min(min_size, value * (1 - value) / variance)
+        return Estimate(value, influence, hits.patients, (min_size, max_size))
 
     def _measure_influence(self, level: int, kind: int) -> Floats:
-        """Return the derivative of the precision's mean over a class by each image's weight."""
+        """Return the gradient of one class's average precision in the image weights."""
         matches = self.matches
         own = (matches.boxes[:, 5] == kind) & (matches.is_hit[level] | matches.is_false[level])
         hits = matches.is_hit[level, own]
         ranks = np.arange(1, own.sum() + 1)
         precisions = hits * np.cumsum(hits) / ranks
+        # A hit raises the precision at its own and all later ranks. Every box also lowers those
+        # precisions, because it adds to their denominators.
         raised, lowered = (np.cumsum((part / ranks)[::-1])[::-1] for part in (hits, precisions))
         gains = np.bincount(matches.rows[own], precisions + hits * raised - lowered, matches.images)
         findings = np.array([(kinds == kind).sum() for kinds in self.truth.kinds])
@@ -166,7 +189,7 @@ Models = Sequence[ScoredDetections]
 def summarize_detections(
     models: Models, subgroups: Mapping[str, Sequence[str]], classes: Sequence[str]
 ) -> dict[str, object]:
-    """Return the entry `detector`: the means over models that have answered the same images.
+    """Summarise detection scores, averaged over models evaluated on the same images.
 
     Args:
         subgroups: kind, such as "site" -> the subgroup of each image, "" for none
@@ -191,7 +214,7 @@ def summarize_detections(
 
 
 def compare_detections(models: Models, others: Models) -> dict[str, object]:
-    """Return the scores of `others` on the same images, and the paired differences to them."""
+    """Return the scores of the baseline models `others` and the paired gain of `models`."""
     ours, theirs = (_average(part, ScoredDetections.score) for part in (models, others))
     return {
         "all": _describe_images(others),
@@ -229,13 +252,16 @@ def _describe_findings(models: Models, groups: Mapping[str, Bools]) -> list[dict
 
 
 def _trace_froc(models: Models, rates: Sequence[float]) -> list[list[float | None]]:
-    """Return false positives per image, sensitivity and its limits; nothing without findings."""
+    """Return FROC points as [false positives per image, sensitivity, lower, upper limit].
+
+    The list is empty if there are no findings.
+    """
     points = _average(models, lambda one: {f"{r:.4f}": one.estimate_sensitivity(r) for r in rates})
     return [[float(rate), *point.interval] for rate, point in points.items() if point]
 
 
 def _average(models: Models, score: Callable[[ScoredDetections], Estimates]) -> Estimates:
-    """Return the mean of each score; more models do not make the sample of patients larger."""
+    """Average each score over the models, without increasing the effective sample size."""
     scores = [*map(score, models)]
     means = dict(scores[0])
     for key in means:

@@ -11,16 +11,16 @@ import numpy as np
 from p2pftl.core.intervals import Estimate, Floats, Integers, average_estimates, estimate_mean
 
 SUFFIX = "_by_patient"
-"""Of the key of a score: METRIC_by_patient holds the values of the test patients by part."""
+"""Suffix of the score keys, such as dice_by_patient, that hold per-patient values by part."""
 
 
 @dataclass(frozen=True)
 class PartialScores:
-    """A metric by part and patient, the mean over the twins of a run.
+    """Values of a metric per test case and part (such as an organ), averaged over the twins.
 
     Attributes:
         values: [parts, cases]; NaN where it is undefined
-        patients: a number for the patient of each case, [cases]
+        patients: patient index of each case, [cases]
     """
 
     parts: tuple[str, ...]
@@ -29,7 +29,7 @@ class PartialScores:
 
     @classmethod
     def join(cls, folds: Sequence[PartialScores]) -> PartialScores:
-        """Return the scores of the cases of several test sets."""
+        """Concatenate the scores of several test sets."""
         values = np.concatenate([fold.values for fold in folds], 1)
         return cls(folds[0].parts, values, np.concatenate([fold.patients for fold in folds]))
 
@@ -44,14 +44,16 @@ class PartialScores:
 def average_twins(
     test_scores: Mapping[str, Mapping[str, Any]], patients: Sequence[int] | Integers = ()
 ) -> dict[str, PartialScores]:
-    """Return for each metric that all twins report by part and patient its mean over the twins.
+    """Average the per-patient scores over the twins, for each metric that all twins report.
 
     Args:
-        patients: of the test cases; without them each case counts as a patient
+        patients: patient index of each test case. By default, each case is a separate patient.
     """
     scores = list(test_scores.values())
+    if not scores:
+        return {}
     averaged = {}
-    for key in scores[0] if scores else ():
+    for key in scores[0]:
         if key.endswith(SUFFIX) and all(key in other for other in scores):
             parts = tuple(scores[0][key])
             values = np.array([[other[key][part] for part in parts] for other in scores], float)

@@ -1,6 +1,13 @@
-"""Score the answers of classifiers for a test set, in which every image counts once.
+"""Compute test metrics and curves from the predictions of one or more classifiers.
 
-Where several twins answer for one image, each has an equal part of it.
+The twins of a run can end with different models, which are evaluated on the same test images.
+Counting each prediction separately would overstate the sample size. Instead, every image counts
+once and is divided equally among the models. For example, if two of three twins detect a positive
+image, it adds 2/3 to the true positives and 1/3 to the false negatives. The confusion matrix
+therefore always sums to the number of images.
+
+ROC curves of several models are averaged vertically, as in Fawcett (2006), "An introduction to ROC
+analysis", https://doi.org/10.1016/j.patrec.2005.10.010.
 """
 
 from __future__ import annotations
@@ -25,9 +32,8 @@ from p2pftl.core.intervals import (
 )
 
 CURVE_POINTS = 200
-MANY_IMAGES = 500  # then the calibration plot has 10 bins, else 5
-
-MAX_SUBGROUPS = 24  # of one kind: the largest ones
+MANY_IMAGES = 500  # from this many images, the calibration plot has 10 bins instead of 5
+MAX_SUBGROUPS = 24  # per attribute; the largest subgroups are kept
 Estimates = dict[str, Estimate | None]
 Curve = tuple[list[float], list[float]]
 
@@ -39,9 +45,9 @@ class ScoredPredictions:
     Attributes:
         probabilities: [M, N, classes]
         labels: true class, [N]
-        patients: a number for each patient, [N]
-        positive: of two classes the positive one; None for more classes, where the most probable
-            one is predicted
+        patients: patient index of each image, [N]
+        positive: index of the positive class in a binary task. None for a multiclass task, where
+            the most probable class is predicted.
         thresholds: the positive class is predicted above this probability, [M, N]
     """
 
@@ -53,7 +59,7 @@ class ScoredPredictions:
 
     @cached_property
     def predicted(self) -> Floats:
-        """The share of the models that predict each class, [N, classes]."""
+        """The fraction of the models that predict each class, [N, classes]."""
         classes = self.probabilities.argmax(2)
         if self.positive is not None:
             is_above = self.probabilities[..., self.positive] > self.thresholds
@@ -68,11 +74,11 @@ class ScoredPredictions:
 
     @property
     def judged_classes(self) -> list[int]:
-        """The positive class, or else all that occur."""
+        """The classes to score: the positive class if there is one, else all classes present."""
         return np.unique(self.labels).tolist() if self.positive is None else [self.positive]
 
     def select(self, rows: Bools) -> ScoredPredictions:
-        """Return the answers for some images."""
+        """Return the predictions for the images selected by a boolean mask."""
         return ScoredPredictions(
             self.probabilities[:, rows],
             self.labels[rows],
@@ -82,7 +88,7 @@ class ScoredPredictions:
         )
 
     def pool_patients(self) -> ScoredPredictions:
-        """Return one answer for each patient: the mean probability of the patient's images.
+        """Return one prediction per patient by averaging the probabilities of their images.
 
         Patients with images of several classes are left out.
         """
@@ -96,10 +102,11 @@ class ScoredPredictions:
         return pooled.select(lowest == np.maximum.reduceat(self.labels[order], starts))
 
     def at_threshold(self, threshold: float) -> ScoredPredictions:
+        """Return a copy that uses the same decision threshold for all models and images."""
         return replace(self, thresholds=np.full(self.thresholds.shape, threshold))
 
     def count_confusion(self) -> Floats:
-        """Return the images by true and predicted class, [classes, classes]; they sum to N."""
+        """Return the confusion matrix [true, predicted], which sums to the number of images."""
         return self.truth.T @ self.predicted
 
     def score_class(self, label: int) -> Estimates:
@@ -118,17 +125,20 @@ class ScoredPredictions:
         }
 
     def score(self) -> Estimates:
-        """Return the mean of `score_class` over `judged_classes`, accuracy and Brier score.
+        """Estimate the macro-averaged class metrics, the accuracy and the Brier score.
 
         The Brier score is from 0 to 1 for two classes and from 0 to 2 for more, as in scikit-learn.
         """
         by_class = [self.score_class(label) for label in self.judged_classes]
         scores = {key: average_estimates([one[key] for one in by_class]) for key in by_class[0]}
-        for key in ("ppv", "npv"):  # leaving out a class that is never predicted would flatter
-            scores[key] = scores[key] if all(one[key] for one in by_class) else None
+        # Averaging without a class that is never predicted would overstate the predictive values.
+        for key in ("ppv", "npv"):
+            if not all(class_scores[key] for class_scores in by_class):
+                scores[key] = None
         ones = np.ones(len(self.labels))
         errors = ((self.probabilities - self.truth) ** 2).sum(2).mean(0)
-        errors /= 1 if self.positive is None else 2
+        if self.positive is not None:
+            errors /= 2
         return scores | {
             "accuracy": estimate_proportion(
                 (self.truth * self.predicted).sum(1), ones, self.patients
@@ -137,10 +147,11 @@ class ScoredPredictions:
         }
 
     def compute_roc(self, label: int) -> Curve:
-        """Return false and true positive rates; of several models the mean at each false one.
+        """Return the false and true positive rates of a class's ROC curve.
 
-        The area under it is the mean AUROC (vertical averaging, Fawcett 2006). Both classes must
-        occur.
+        With several models, the true positive rates are averaged at each false positive rate, so
+        the area under the curve is the mean AUROC. The test set must contain both positive and
+        negative cases.
         """
         negatives = int((self.labels != label).sum())
         grid = np.unique(np.linspace(0, negatives, CURVE_POINTS).round())
@@ -152,7 +163,10 @@ class ScoredPredictions:
         return _simplify_curve(sides.round() / negatives, np.mean(rates, axis=0))
 
     def compute_precisions(self, label: int) -> Floats:
-        """Return the mean precision when 1, 2, ... positives are found; its mean is the AP."""
+        """Return the precision at each recalled positive case, averaged over the models.
+
+        The mean of the result is the average precision.
+        """
         found = np.arange(1, (self.labels == label).sum() + 1)
         curves = [
             (true / (true + false))[np.searchsorted(true, found)]
@@ -161,16 +175,17 @@ class ScoredPredictions:
         return np.asarray(np.mean(curves, axis=0))
 
     def compute_precision_recall(self, label: int) -> Curve:
-        """Return recall and precision as a line of steps. The class must occur."""
+        """Return the precision-recall step curve of a class that occurs in the test set."""
         precisions = self.compute_precisions(label)
         steps = np.unique(np.linspace(0, len(precisions), CURVE_POINTS).round().astype(int))
         recalls = np.repeat(steps, 2)[1:-1] / len(precisions)
         return _simplify_curve(recalls, np.repeat(precisions[steps[1:] - 1], 2))
 
     def compute_calibration(self) -> Iterator[tuple[float, float, Estimate]]:
-        """Yield mean probability, images and observed share of each bin that is not empty.
+        """Yield the mean probability, size and observed frequency of each calibration bin.
 
-        With more than two classes, of the predicted class.
+        Empty bins are skipped. With more than two classes, the probability of the predicted class
+        is used.
         """
         if self.positive is None:
             stated = self.probabilities.max(2)
@@ -186,7 +201,7 @@ class ScoredPredictions:
                 yield float(stated[is_in].mean()), float(images.sum()), observed
 
     def _count_above(self, label: int) -> Iterator[tuple[Integers, Integers]]:
-        """Yield for each model the true and false positives at each of its scores, descending."""
+        """Yield each model's cumulative true and false positive counts by descending score."""
         for scores in self.probabilities[..., label]:
             order = np.argsort(-scores, kind="stable")
             ends = np.r_[np.flatnonzero(np.diff(scores[order])), len(order) - 1]
@@ -204,10 +219,10 @@ def _simplify_curve(x: Floats, y: Floats) -> Curve:
 
 
 def list_largest_subgroups(names: Sequence[str]) -> list[str]:
-    """Return the subgroups that are reported, sorted, from that of each image."""
+    """Return the sorted names of the largest subgroups, given the subgroup of each image."""
     return sorted(name for name, _ in Counter(filter(None, names)).most_common(MAX_SUBGROUPS))
 
 
 def list_intervals(estimates: Estimates) -> dict[str, object]:
-    """Return the value and the limits of each estimate, as summary.json has them."""
+    """Convert each estimate to its value and confidence limits, as stored in summary.json."""
     return {key: estimate and estimate.interval for key, estimate in estimates.items()}

@@ -1,6 +1,6 @@
-"""Build the entry `evaluation` of summary.json (docs/reference/run-folder.md#evaluation).
+"""Build the `evaluation` entry of summary.json (docs/reference/run-folder.md#evaluation).
 
-The answers for single images stay in memory; only counts, rates and curves are written.
+Per-image predictions stay in memory. Only counts, rates and curves are written.
 """
 
 from __future__ import annotations
@@ -49,22 +49,25 @@ MAX_CURVES = 7  # with more classes no curves are kept
 
 @dataclass(frozen=True)
 class HeldOutSet:
-    """What is known of the N test images of a run, in their order.
+    """Metadata of the N test images of a run, in test set order.
 
     Attributes:
-        flow: the entry `flow`
-        patients: a number for each patient, [N]
+        flow: content of the `evaluation.flow` entry of summary.json
+        patients: patient index of each image, [N]
         subgroups: kind ("site", "vendor", "kernel") -> the subgroup of each image, "" for none
-        positive: the positive one of two classes
-        is_assumed: whether neither the scenario nor the names of the classes tell the positive one
-        owners: at a site the twin that tests each image, [N]; empty if every twin tests all
+        positive: index of the positive class in a binary task
+        is_assumed: whether the positive class is a guess, because neither the scenario nor the
+            class names identify it
+        owners: at a live site, the twin that tests each image, [N]. Empty if every twin tests all
+            images.
         has_patients: False if `patients` are only blocks of files, or single images
-        unit: what stands in the place of an image where labels belong to bags, such as "study"
-        pooling: what such a one is judged by, in words
+        unit: the unit that is scored, such as "study" if labels belong to bags of images
+        pooling: description of how the images of a bag are combined into one prediction
         sites: the twin whose site each image is from, "" for none
         origins: the true site or scanner of each image, as far as it is known
-        columns: those kinds of `subgroups` that are columns of the table -> their groups in order
-        covariate_baselines: covariates -> the probabilities [N, classes] by them alone
+        columns: ordered group names for each key of `subgroups` that is a column of the data table
+        covariate_baselines: covariates -> class probabilities [N, classes] predicted from those
+            covariates alone
     """
 
     flow: Mapping[str, object]
@@ -84,12 +87,12 @@ class HeldOutSet:
 
 @dataclass(frozen=True)
 class TwinPredictions:
-    """The last model of a twin on its test images.
+    """Predictions of a twin's final classifier on its test images.
 
     Attributes:
         probabilities: [images, classes], without the site's class prior
         labels: [images]
-        heads: logits of the shared closed-form head and of the twin's own, if it has such
+        heads: logits of the shared and the local closed-form head, if the twin has them
     """
 
     probabilities: Floats
@@ -99,48 +102,55 @@ class TwinPredictions:
 
     @property
     def logits(self) -> Floats:
+        """The log probabilities, clipped to be finite, [images, classes]."""
         return np.log(np.maximum(self.probabilities, np.finfo(np.float64).tiny))
 
 
 @dataclass
 class RunPredictionSet:
-    """The test set of a run, and the answers of its honest classifiers or detectors."""
+    """A run's test set metadata and the predictions of its honest twins."""
 
     test: HeldOutSet
     twins: dict[str, TwinPredictions] = field(default_factory=dict)
     detectors: dict[str, DetectorPredictions] = field(default_factory=dict, kw_only=True)
     at_sites: dict[str, Estimate | None] = field(default_factory=dict, kw_only=True)
-    """Of other tasks, the leading metric of each twin at its own site."""
+    """For other tasks, each twin's leading metric on the test cases of its own site."""
     local: RunPredictionSet | None = field(default=None, kw_only=True)
-    """The same for the models that a live site has trained alone."""
+    """Predictions of the local-only models of a live site."""
 
     def without(self, twin: str, test: HeldOutSet) -> RunPredictionSet:
-        """Return the answers of the other twins, for a test set in which one twin's has changed."""
-        by_twin = {key: own for key, own in vars(self).items() if isinstance(own, dict)}
+        """Return a copy with the new test set `test` and without the predictions of `twin`."""
+        by_twin = {key: value for key, value in vars(self).items() if isinstance(value, dict)}
         kept: dict[str, Any] = {
-            key: {name: own[name] for name in own if name != twin} for key, own in by_twin.items()
+            key: {name: entry for name, entry in entries.items() if name != twin}
+            for key, entries in by_twin.items()
         }
         return RunPredictionSet(test, **kept, local=self.local and self.local.without(twin, test))
 
-    def add(self, twin: str, answers: TwinPredictions | DetectorPredictions) -> None:
-        """Keep the answers of a twin."""
-        if isinstance(answers, DetectorPredictions):
-            self.detectors[twin] = answers
+    def add(self, twin: str, predictions: TwinPredictions | DetectorPredictions) -> None:
+        """Store the predictions of a twin."""
+        if isinstance(predictions, DetectorPredictions):
+            self.detectors[twin] = predictions
         else:
-            self.twins[twin] = answers
+            self.twins[twin] = predictions
 
     def join_detections(self) -> list[ScoredDetections]:
-        """Return the boxes of each twin, or at a site those of all as one; empty if some lack."""
+        """Return each twin's detections, ready for scoring.
+
+        At a live site, the twins test different images, so their detections are concatenated into
+        one item. The list is empty if some test images have no predictions.
+        """
         owners = [*dict.fromkeys(self.test.owners)]
         if not (self.detectors.keys() >= {*owners} and len(self.test.patients)):
             return []
+        groups = [owners] if owners else [[name] for name in self.detectors]
         return [
             ScoredDetections.join([self.detectors[name] for name in names], self.test.patients)
-            for names in ([owners] if owners else [[name] for name in self.detectors])
+            for names in groups
         ]
 
     def join(self) -> ScoredPredictions | None:
-        """Return the answers of all twins; None if there are none, or some images have none."""
+        """Combine the twins' class predictions, or return None if any test image has none."""
         names = list(dict.fromkeys(self.test.owners)) or list(self.twins)
         if not names or not self.twins.keys() >= set(names):
             return None
@@ -149,12 +159,16 @@ class RunPredictionSet:
             np.full(len(twin.labels), twin.threshold.value if twin.threshold else DEFAULT_THRESHOLD)
             for twin in twins
         ]
-        parts = [twin.probabilities for twin in twins], thresholds
+        by_twin = [twin.probabilities for twin in twins]
         if self.test.owners:
-            probabilities, limits = (np.concatenate(part)[None] for part in parts)
+            # Each twin tested different images, so the twins are scored as a single model.
+            probabilities = np.concatenate(by_twin)[None]
+            limits = np.concatenate(thresholds)[None]
             labels = np.concatenate([twin.labels for twin in twins])
         else:
-            (probabilities, limits), labels = map(np.stack, parts), twins[0].labels
+            probabilities = np.stack(by_twin)
+            limits = np.stack(thresholds)
+            labels = twins[0].labels
         return ScoredPredictions(
             probabilities, labels, self.test.patients, self.test.positive, limits
         )
@@ -163,26 +177,27 @@ class RunPredictionSet:
 def summarize_evaluation(
     run: RunPredictionSet, state: RunState, baseline: tuple[RunPredictionSet, RunState] | None
 ) -> dict[str, object]:
-    """Return the entry `evaluation`.
+    """Evaluate a run's test predictions and return the `evaluation` entry of summary.json.
 
     Args:
-        baseline: the same of the local-only baseline, if there was one
+        baseline: predictions and state of the local-only baseline, if there was one
     """
     summary: dict[str, object] = {"flow": run.test.flow}
     alone = baseline[0] if baseline else run.local or RunPredictionSet(run.test)
     if run.test.unit != "image":
         summary |= {"unit": run.test.unit, "pooling": run.test.pooling}
-    if answers := run.join():
+    # Classifiers and detectors get a full analysis. Other tasks get only their leading metric.
+    if predictions := run.join():
         classes = state.plan.classes if state.plan else ()
-        classifier = summary["classifier"] = summarize_classifier(run, answers, classes)
+        classifier = summary["classifier"] = summarize_classifier(run, predictions, classes)
         if run.test.columns:
             classifier["columns"] = run.test.columns
         if by_column := run.test.covariate_baselines:
             classifier["covariates"] = {
-                name: _compare_auroc(answers, own) for name, own in by_column.items()
+                name: _compare_auroc(predictions, own) for name, own in by_column.items()
             }
         if local := alone.join():
-            classifier["local_baseline"] = _compare_classifiers(answers, local, classes)
+            classifier["local_baseline"] = _compare_classifiers(predictions, local, classes)
         if sites := _compare_within_sites(run, alone.twins):
             summary["benefit"] = summarize_benefit("auroc", sites, state.records.choices)
         labels = state.facts.data.get("site_labels")
@@ -200,7 +215,7 @@ def summarize_evaluation(
 
 
 def _measure_site_share(run: RunPredictionSet) -> float | None:
-    """Return the site share of the shared model: the mean of the twins' logits."""
+    """Measure site confounding of the shared model, using the mean of the twins' logits."""
     origins, sites = np.unique(run.test.origins, return_inverse=True)
     if len(origins) < 2 or len(np.unique(run.test.patients)) < MIN_PATIENTS:
         return None
@@ -225,7 +240,7 @@ def _pair_sites(
 def _compare_within_sites(
     run: RunPredictionSet, local: Mapping[str, TwinPredictions]
 ) -> dict[str, SiteEstimates]:
-    """Return the AUROCs of each twin that has a model of its own, and test images."""
+    """Estimate the shared and local models' AUROC on each twin's own test images."""
     sites = np.array(run.test.sites, str)
     estimates = {}
     for name, twin in run.twins.items():
@@ -242,7 +257,7 @@ def _compare_within_sites(
 def summarize_detector(
     run: RunPredictionSet, classes: Sequence[str], baseline: RunPredictionSet | None = None
 ) -> dict[str, Any]:
-    """Return the entry `detector`, which is empty unless all test images have been answered."""
+    """Summarise the detectors' test results, or return {} if predictions are missing."""
     if not (models := run.join_detections()):
         return {}
     detector = summarize_detections(models, run.test.subgroups, classes)
@@ -253,41 +268,42 @@ def summarize_detector(
 
 
 def summarize_classifier(
-    run: RunPredictionSet, answers: ScoredPredictions, classes: Sequence[str]
+    run: RunPredictionSet, predictions: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, object]:
-    """Return the entry `evaluation.classifier` for the joined `answers` of a run."""
-    positive = answers.positive
-    patients = answers.pool_patients()
+    """Summarise a classifier's test metrics, curves and subgroups for summary.json."""
+    positive = predictions.positive
+    patients = predictions.pool_patients()
     thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
-    # A block is of one class by construction, so its mean would make use of the labels.
+    # A block contains only one class by construction, so pooling by block would leak the labels.
     has_patients = run.test.has_patients and len(patients.labels) > 0
-    has_patients &= answers.patients.max() + 1 < len(answers.labels)
-    is_moved = bool((answers.thresholds != DEFAULT_THRESHOLD).any())
+    has_patients &= predictions.patients.max() + 1 < len(predictions.labels)
+    is_moved = bool((predictions.thresholds != DEFAULT_THRESHOLD).any())
     return {
         "positive_class": None if positive is None else classes[positive],
         "positive_assumed": run.test.is_assumed,
         "twins": len(run.twins),
         **({} if run.test.unit == "image" else {"unit": run.test.unit}),
         "thresholds": {name: asdict(threshold) for name, threshold in thresholds.items()},
-        "by_image": _describe(answers),
+        "by_image": _describe(predictions),
         "by_patient": _describe(patients) if has_patients else None,
-        "at_half": _describe(answers.at_threshold(DEFAULT_THRESHOLD)) if is_moved else None,
-        "confusion": answers.count_confusion().round(DIGITS).tolist(),
-        "classes": _describe_classes(answers, classes),
+        "at_half": _describe(predictions.at_threshold(DEFAULT_THRESHOLD)) if is_moved else None,
+        "confusion": predictions.count_confusion().round(DIGITS).tolist(),
+        "classes": _describe_classes(predictions, classes),
         "calibration": [
             [round(stated, DIGITS), round(images, DIGITS), *observed.interval]
-            for stated, images, observed in answers.compute_calibration()
+            for stated, images, observed in predictions.compute_calibration()
         ],
         "subgroups": {
-            kind: _describe_subgroups(answers, names) for kind, names in run.test.subgroups.items()
+            kind: _describe_subgroups(predictions, names)
+            for kind, names in run.test.subgroups.items()
         },
     }
 
 
 def _compare_classifiers(
-    answers: ScoredPredictions, local: ScoredPredictions, classes: Sequence[str]
+    predictions: ScoredPredictions, local: ScoredPredictions, classes: Sequence[str]
 ) -> dict[str, object]:
-    scores = answers.score()
+    scores = predictions.score()
     local_scores = local.score()
     differences = {
         key: score - other if score and (other := local_scores[key]) else None
@@ -300,46 +316,48 @@ def _compare_classifiers(
     }
 
 
-def _compare_auroc(answers: ScoredPredictions, baseline: Floats) -> dict[str, object]:
-    """Return the AUROC of other probabilities [N, classes], and the model's paired lead."""
-    other = replace(answers, probabilities=baseline[None], thresholds=answers.thresholds[:1])
-    own = answers.score()["auroc"]
+def _compare_auroc(predictions: ScoredPredictions, baseline: Floats) -> dict[str, object]:
+    """Return the AUROC of baseline probabilities [N, classes] and the model's paired gain."""
+    other = replace(
+        predictions, probabilities=baseline[None], thresholds=predictions.thresholds[:1]
+    )
+    own = predictions.score()["auroc"]
     auroc = other.score()["auroc"]
     return list_intervals({"auroc": auroc, "difference": own - auroc if own and auroc else None})
 
 
-def _describe(answers: ScoredPredictions) -> dict[str, object]:
+def _describe(predictions: ScoredPredictions) -> dict[str, object]:
     return {
-        "images": len(answers.labels),
-        "patients": len(np.unique(answers.patients)),
-        "labels": answers.truth.sum(0).astype(int).tolist(),
-        **list_intervals(answers.score()),
+        "images": len(predictions.labels),
+        "patients": len(np.unique(predictions.patients)),
+        "labels": predictions.truth.sum(0).astype(int).tolist(),
+        **list_intervals(predictions.score()),
     }
 
 
-def _describe_classes(answers: ScoredPredictions, classes: Sequence[str]) -> dict[str, object]:
-    """Return the scores and curves of each judged class against the rest."""
+def _describe_classes(predictions: ScoredPredictions, classes: Sequence[str]) -> dict[str, object]:
+    """Return the one-vs-rest scores and curves of each evaluated class."""
     described: dict[str, object] = {}
-    for label in answers.judged_classes:
-        entry = described[classes[label]] = list_intervals(answers.score_class(label))
-        entry["images"] = int(answers.truth[:, label].sum())
+    for label in predictions.judged_classes:
+        entry = described[classes[label]] = list_intervals(predictions.score_class(label))
+        entry["images"] = int(predictions.truth[:, label].sum())
         if entry["auroc"]:
-            precision = float(answers.compute_precisions(label).mean())
+            precision = float(predictions.compute_precisions(label).mean())
             entry["average_precision"] = round(precision, DIGITS)
         if entry["auroc"] and len(classes) <= MAX_CURVES:
-            entry["roc"] = answers.compute_roc(label)
-            entry["precision_recall"] = answers.compute_precision_recall(label)
+            entry["roc"] = predictions.compute_roc(label)
+            entry["precision_recall"] = predictions.compute_precision_recall(label)
     return described
 
 
-def _describe_subgroups(answers: ScoredPredictions, names: Sequence[str]) -> dict[str, object]:
+def _describe_subgroups(predictions: ScoredPredictions, names: Sequence[str]) -> dict[str, object]:
     largest = list_largest_subgroups(names)
     of_image = np.array(names)
-    return {name: _describe(answers.select(of_image == name)) for name in largest}
+    return {name: _describe(predictions.select(of_image == name)) for name in largest}
 
 
 def estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
-    """Return the mean over parts and images, if the task reports it for each, as it does Dice."""
+    """Estimate the leading test metric from per-case scores, or return None without them."""
     scores = {row.name: row.metrics["test"] for row in state.honest_rows if "test" in row.metrics}
     if len(set(test.owners)) > 1:  # their test sets differ
         return None

@@ -1,4 +1,4 @@
-"""Measure what a source task and the exchange each gained, on the common test set."""
+"""Measure the gains from transfer learning and model exchange on the common test set."""
 
 from __future__ import annotations
 
@@ -12,20 +12,25 @@ from p2pftl.reporting.results.run_state import RunState
 
 TRANSFER = "transfer"
 EXCHANGE = "exchange"
-Answered = tuple[RunPredictionSet, RunState]
+EvaluatedRun = tuple[RunPredictionSet, RunState]
 
 
-def summarize_gains(run: Answered, without: Mapping[str, Answered]) -> dict[str, object]:
-    """Return the entry `gains` of summary.json: the leading metric, and a classifier's AUROC.
+def summarize_gains(run: EvaluatedRun, without: Mapping[str, EvaluatedRun]) -> dict[str, object]:
+    """Summarise a run's gains over its ablations in the leading metric and, if defined, AUROC.
 
     Args:
-        without: the same run without TRANSFER, and maybe without EXCHANGE
+        without: the ablated runs, under the key TRANSFER and optionally EXCHANGE
     """
-    metrics = [run[1].headline_metric.key, *["auroc"] * bool(run[0].twins)]
+    predictions, state = run
+    metrics = [state.headline_metric.key]
+    if predictions.twins:  # only classifiers have an AUROC
+        metrics.append("auroc")
     return {metric: gains for metric in metrics if (gains := _compare(run, without, metric))}
 
 
-def _compare(run: Answered, without: Mapping[str, Answered], metric: str) -> dict[str, object]:
+def _compare(
+    run: EvaluatedRun, without: Mapping[str, EvaluatedRun], metric: str
+) -> dict[str, object]:
     if (score := _estimate(*run, metric)) is None:
         return {}
     others = {name: _estimate(*other, metric) for name, other in without.items()}
@@ -37,13 +42,13 @@ def _compare(run: Answered, without: Mapping[str, Answered], metric: str) -> dic
     return {"value": score.interval, **gains}
 
 
-def _estimate(answers: RunPredictionSet, state: RunState, metric: str) -> Estimate | None:
-    """Return the mean over the twins; without an interval if it is not known by patient."""
-    if predictions := answers.join():
-        return predictions.score().get(metric)
-    if detectors := answers.join_detections():
+def _estimate(predictions: RunPredictionSet, state: RunState, metric: str) -> Estimate | None:
+    """Estimate a metric's mean over the twins, with an interval if per-patient values exist."""
+    if classifiers := predictions.join():
+        return classifiers.score().get(metric)
+    if detectors := predictions.join_detections():
         return average_models([detector.score().get(metric) for detector in detectors])
-    if estimate := estimate_leading_metric(answers.test, state):
+    if estimate := estimate_leading_metric(predictions.test, state):
         return estimate
     scores = [row.metrics.get("test", {}).get(metric) for row in state.honest_rows]
     known = [score for score in scores if score is not None and np.isfinite(score)]

@@ -16,7 +16,7 @@ from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
 from p2pftl.scanner.state.text_view import LogCalendar
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
-ONLY_PROTOCOL = "water phantom"  # of a log whose phantoms name none, as that of a simulation
+ONLY_PROTOCOL = "water phantom"  # default for scans without a protocol, such as simulated ones
 LIFECYCLE_LABELS = {
     "commissioning": "being commissioned",
     "baseline": "learning its baseline",
@@ -38,19 +38,19 @@ DEVICE_EVENT_TYPES = (
 
 @dataclass(frozen=True, slots=True)
 class Phantom:
-    """One scan of a phantom, at the time `t`; `data` is that of its fact `qa` in the log."""
+    """A phantom scan at time `t`, with the `data` of its `qa` entry in the device log."""
 
     t: float
     data: Mapping[str, Any]
 
     @property
     def values(self) -> Mapping[str, Any]:
-        """Path below `qa` in the state of a device -> value, such as "last.mean" -> HU."""
+        """The scan's QA values by key, such as "last.mean" for the mean CT number in HU."""
         return self.data["values"]  # type: ignore[no-any-return]
 
     @property
     def inserts(self) -> dict[str, float]:
-        """Material -> HU, the lowest first; empty for a water phantom."""
+        """The CT number of each insert material in ascending order. Empty for a water phantom."""
         return dict(sorted(self.data.get("inserts", {}).items(), key=lambda item: item[1]))
 
     @property
@@ -59,11 +59,11 @@ class Phantom:
 
     @property
     def problem(self) -> str:
-        """Why it did not pass; "" if it did."""
+        """The reason why the scan did not pass, or "" if it passed."""
         return "" if self.status == "pass" else str(self.values["reason"])
 
     def read_policy(self, default: QaPolicy) -> QaPolicy:
-        """Return the limits that it was judged by; `default` if its fact names none."""
+        """Return the QA policy applied to this scan, or `default` if none was logged."""
         if "limits" not in self.data:
             return default
         return QaPolicy(QaLimits(**self.data["limits"]), ChartPolicy(**self.data["charts"]))
@@ -71,7 +71,7 @@ class Phantom:
 
 @dataclass(frozen=True, slots=True)
 class QuarantineWindow:
-    """A period whose images the learning leaves out.
+    """A period whose images are excluded from training because of a scanner fault.
 
     Attributes:
         since: time of the last passing phantom, virtual seconds
@@ -87,7 +87,7 @@ class QuarantineWindow:
 
 @dataclass
 class DeviceHistory:
-    """The history of one scanner.
+    """Phantom scans, state changes, services and incidents of one scanner over time.
 
     Attributes:
         day_s: length of a device day, s
@@ -99,7 +99,7 @@ class DeviceHistory:
         services: (time, description)
         incidents: (time, description)
         quarantines: start of the window -> quarantine
-        software_changed: when its present software followed another; None if never
+        software_changed: time of the last software version change, or None if there was none
         study_withdrawals: images that were removed or may be used again
         withheld_updates: rounds in which its twin sent no update
     """
@@ -121,7 +121,7 @@ class DeviceHistory:
     installed_at: float = 0.0
 
     def feed(self, event: events.Event) -> None:
-        """Add the next event of this device; a restarted twin sends some of them again."""
+        """Add a scanner event, skipping log entries that a restarted twin sends again."""
         withheld = self.withheld_updates
         match event:
             case events.DeviceLogged():
@@ -137,7 +137,7 @@ class DeviceHistory:
                 withheld.append(event)
 
     def add_fact(self, kind: str, t: float, data: Mapping[str, Any]) -> None:
-        """Add the next fact of the device log."""
+        """Add the next device log entry to the history."""
         match kind:
             case "created":
                 self.installed_at = 0.0 if self.dated else t
@@ -169,7 +169,7 @@ class DeviceHistory:
 
     @property
     def learning_start(self) -> float:
-        """Device day on which the learning began."""
+        """The day, counted from the scanner's installation, on which training began."""
         return self.day(0.0)
 
     @property
@@ -178,7 +178,7 @@ class DeviceHistory:
         return self.day(self.daily_values[-1][0]) + 1 if self.daily_values else 0.0
 
     def list_events(self) -> list[tuple[float, str, str]]:
-        """Return (time, kind, text) of what happened, oldest first and causes before effects."""
+        """Return the scanner's events as (time, kind, text) in time order, causes first."""
         entries = [(t, "incident", text) for t, text in self.incidents]
         entries += [(t, "service", text) for t, text in self.services]
         entries += [

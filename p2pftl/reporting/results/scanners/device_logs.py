@@ -1,4 +1,4 @@
-"""The device logs of a run: `twins/NAME.device.jsonl`, the log of each twin's scanner.
+"""Write the log of each twin's scanner to `twins/NAME.device.jsonl` during a run.
 
 `p2pftl twin` reads them. The lines are the same as those of `device.log.DeviceLog`, so that
 `p2pftl twin verify` can check their chain of hashes.

@@ -19,7 +19,7 @@ LIFECYCLE_TONES: dict[str, Tone] = {
     "retired": "warn",
 }
 DOUBTFUL_QUALITY = 0.5  # quality of a device in doubt
-NO_ROUND = -2  # two rounds before the first, so that round 0 does not seem to continue it
+NO_ROUND = -2  # with -1, an update withheld in round 0 would appear to continue a streak
 
 
 @dataclass(slots=True)
@@ -29,12 +29,12 @@ class ScannerState:
     Attributes:
         lifecycle: such as "active" or "quarantined", "" while unknown
         status: result of its last phantom, such as "pass" or "stale"
-        quality: how much its updates count among those of its peers, 0 to 1
+        quality: quality score that the twin reports to its peers, from 0 to 1
         health: part -> 0 to 1, None if unknown
         training_images: number of training images now, None if the set is fixed
         images_left_out: images that quarantines removed
         updates_withheld: updates that its twin did not send
-        withheld_reason: why it did
+        withheld_reason: why the last update was withheld
         totals_by_round: rounds done -> images_arrived, images_left_out and updates_withheld by then
     """
 
@@ -53,12 +53,12 @@ class ScannerState:
 
     @property
     def lowest_health(self) -> float | None:
-        """The lowest known value of its health, None if all are unknown."""
+        """The scanner's lowest health score, or None if all scores are unknown."""
         return min((value for value in self.health.values() if value is not None), default=None)
 
 
 class ScannerFleet:
-    """All scanners of a run; empty if no twin has a device."""
+    """The current state of all scanners in a run."""
 
     def __init__(self) -> None:
         self.scanners: dict[str, ScannerState] = {}
@@ -66,7 +66,7 @@ class ScannerFleet:
 
     @property
     def has_scanners(self) -> bool:
-        """Whether any twin has a device."""
+        """Whether any twin has a scanner."""
         return bool(self.scanners)
 
     def find_scanner(self, twin: str) -> ScannerState | None:
@@ -74,14 +74,14 @@ class ScannerFleet:
         return self.scanners.get(twin)
 
     def apply_event(self, event: Event) -> tuple[Tone, str] | None:
-        """Update the state with an event; return (tone, text) of a message about it, or None."""
+        """Apply a scanner event, and return the (tone, text) of a status message or None."""
         scanner = self.scanners.setdefault(event.twin, ScannerState())
         if isinstance(event, events.StudiesArrived):
             self.images_arrived += event.images
         return _SCANNER_EVENT_HANDLERS[type(event)](scanner, event)
 
     def save_totals(self, twin: str, rounds: int) -> None:
-        """Save the totals of `twin` after `rounds` rounds, from which it may be restarted."""
+        """Save a twin's image and update counters after `rounds` rounds, in case of a restart."""
         if (scanner := self.scanners.get(twin)) is not None:
             scanner.totals_by_round[rounds] = (
                 scanner.images_arrived,
@@ -90,9 +90,9 @@ class ScannerFleet:
             )
 
     def restore_totals(self, twin: str, rounds: int) -> None:
-        """Reset the totals of `twin` to those after `rounds` rounds.
+        """Restore a twin's image and update counters to their values after `rounds` rounds.
 
-        After a restart from there its later events come again and must not count twice.
+        A restarted twin repeats its later events, which must not be counted twice.
         """
         if (scanner := self.scanners.get(twin)) is not None:
             before = scanner.images_arrived
@@ -108,8 +108,11 @@ def _update_lifecycle(
     before = scanner.lifecycle
     status_before = scanner.status
     was_doubtful = scanner.quality == DOUBTFUL_QUALITY
-    scanner.lifecycle, scanner.status, scanner.reason = event.lifecycle, event.status, event.reason
-    scanner.quality, scanner.health = event.quality, event.health
+    scanner.lifecycle = event.lifecycle
+    scanner.status = event.status
+    scanner.reason = event.reason
+    scanner.quality = event.quality
+    scanner.health = event.health
     if before and before == event.lifecycle:
         return _describe_quality_change(event, status_before, was_doubtful)
     if not before:
@@ -123,17 +126,17 @@ def _update_lifecycle(
 def _describe_quality_change(
     event: events.DeviceChanged, status_before: str, was_doubtful: bool
 ) -> tuple[Tone, str] | None:
-    """Describe the change of a device that stays in the same lifecycle state.
+    """Describe a change in a scanner's quality score within the same lifecycle state.
 
     Args:
-        was_doubtful: whether its updates counted half before
+        was_doubtful: whether the previous quality score was `DOUBTFUL_QUALITY`
     """
     if event.status == "stale" and status_before != "stale":
-        return "warn", f"no phantom of {event.twin} for too long: it counts half"
+        return "warn", f"the phantom scan of {event.twin} is overdue: its quality score is halved"
     if event.status != "stale" and event.quality == DOUBTFUL_QUALITY and not was_doubtful:
-        return "info", f"{event.twin} counts half: {event.reason}"
+        return "info", f"the quality score of {event.twin} is halved: {event.reason}"
     if was_doubtful and event.quality > DOUBTFUL_QUALITY:
-        return "good", f"{event.twin} counts in full again"
+        return "good", f"the quality score of {event.twin} is restored"
     return None
 
 
@@ -155,7 +158,7 @@ def _add_withdrawn_images(
     if event.until is None:
         return None
     until = format_seconds(event.until)
-    return "good", f"what the scanner of {event.twin} acquires from {until} on counts again"
+    return "good", f"images from the scanner of {event.twin} are used again from {until} on"
 
 
 def _add_withheld_update(
@@ -165,7 +168,8 @@ def _add_withheld_update(
         event.round <= scanner.last_withheld_round + 1 and event.reason == scanner.withheld_reason
     )
     scanner.updates_withheld += 1
-    scanner.last_withheld_round, scanner.withheld_reason = event.round, event.reason
+    scanner.last_withheld_round = event.round
+    scanner.withheld_reason = event.reason
     return None if continues else ("warn", f"{event.twin} withholds its updates: {event.reason}")
 
 

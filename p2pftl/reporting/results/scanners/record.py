@@ -1,4 +1,4 @@
-"""The record of one scanner, of a run or watched, from which its page and figures are made."""
+"""Collect the data for the page and figures of a simulated or monitored scanner."""
 
 from __future__ import annotations
 
@@ -23,20 +23,21 @@ from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import LogCalendar
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
-CHART_DAYS = 180  # how far the phantoms and doses of a watched scanner are shown
+CHART_DAYS = 180  # days of phantom scans and doses shown for a monitored scanner
 HEALTH_PARTS = ("calibration", "noise", "uniformity", "tube", "data_freshness")
 
 
 @dataclass(frozen=True)
 class ScannerRecord:
-    """One scanner.
+    """History, QA limits, alarms and doses of one scanner, as shown on its page.
 
     Attributes:
         model: vendor and model, or the configuration of a simulated one
         day_range: first and last device day of its life
-        policy: limits of phantoms whose facts name none
-        shown_days: how far phantoms and doses are shown, back from the last of each
-        alarms: those that are open at a watched scanner
+        policy: default QA limits for phantom scans that were logged without any
+        shown_days: number of days of phantom scans and doses to show, counted back from the latest
+            of each
+        alarms: open alarms of a monitored scanner
         exams: doses, oldest first
     """
 
@@ -68,7 +69,7 @@ class ScannerRecord:
 
         Args:
             now: present time, POSIX seconds; not used for a simulated scanner
-            twin: its facts in the plan, if the log is that of a run
+            twin: the twin's plan details, if the log belongs to a run
         """
         twin = twin or TwinFacts()
         calendar = LogCalendar.from_log(log, (twin.device or {}).get("day_s", SECONDS_PER_DAY))
@@ -81,7 +82,7 @@ class ScannerRecord:
             # files come in any order, so the log may have been created later than its first phantom
             times = [t for t, _, _ in history.lifecycle_changes] + [t for t, _ in history.services]
             history.lifecycle_changes[0] = (min(times), *history.lifecycle_changes[0][1:])
-            # whole days, so that a watch need not draw its timeline again at each update
+            # Round up to whole days, so that the timeline is not redrawn at every update.
             first = history.day(min(times))
             last = math.floor(history.day(max(now, *times))) + 1
         return cls(
@@ -97,7 +98,7 @@ class ScannerRecord:
 
     @property
     def lifecycle(self) -> str:
-        """Its present state, such as "baseline"."""
+        """The scanner's current lifecycle state, such as "baseline"."""
         return self.history.lifecycle_changes[-1][1]
 
     @property
@@ -106,7 +107,7 @@ class ScannerRecord:
 
     @property
     def tone(self) -> str:
-        """How urgent its state is: "bad", "warn", "none" while it is not judged, or "good"."""
+        """The severity of the scanner's state: "bad", "warn", "good", or "none" if unassessed."""
         windows = self.history.quarantines.values()
         if self.lifecycle != "retired" and any(window.until is None for window in windows):
             return "bad"
@@ -116,23 +117,24 @@ class ScannerRecord:
 
     @property
     def software(self) -> str:
+        """The scanner's software version for display, or "" if it is unknown."""
         version = self.history.observed.get("config.software") or ""
         return "version not recognised" if version.startswith(HASH_PREFIX) else version
 
     @property
     def protocols(self) -> dict[str, list[Phantom]]:
-        """Protocol -> its phantoms; failing protocols first, then frequent ones."""
+        """The phantom scans by protocol, with failing protocols first, then the most frequent."""
         items = self.history.phantoms.items()
         return dict(sorted(items, key=lambda item: (item[1][-1].status != "fail", -len(item[1]))))
 
     @property
     def water_protocol(self) -> str | None:
-        """The first of `protocols` that is of a water phantom."""
+        """The name of the first protocol that uses a water phantom, or None."""
         return next((name for name, scans in self.protocols.items() if not scans[-1].inserts), None)
 
     @property
     def health(self) -> dict[str, float | None]:
-        """Part -> 0 (at a limit) to 1 (as new) on the last day; empty for a real scanner."""
+        """The latest health scores, from 0 (at a limit) to 1 (as new). Empty for a real scanner."""
         if self.history.dated or not self.history.daily_values:
             return {}
         get = self.history.observed.get
@@ -140,35 +142,38 @@ class ScannerRecord:
 
     @property
     def tube_life(self) -> list[float]:
-        """Percentiles 10, 50 and 90 of the tube's remaining days; empty if unknown.
+        """The 10th, 50th and 90th percentiles of the X-ray tube's remaining life in days.
 
-        The wear of a real tube before its first file is not known, so it has none.
+        The list is empty if there is no estimate. A real scanner never has one, because the wear
+        before monitoring began is unknown.
         """
         days = [self.history.observed.get(f"tube.rul_days.p{share}") for share in (10, 50, 90)]
         return [] if self.history.dated else [value for value in days if value is not None]
 
     @property
     def patient_exams(self) -> list[ExamDose]:
-        """The exams that are not of a test object, oldest first."""
+        """The scanner's exams excluding phantom scans, oldest first."""
         if not self.exams:
-            return []  # the report of a run does not wait for the import of pydicom
+            return []  # avoid the slow import of pydicom when writing a run report
         from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL
 
         return [exam for exam in self.exams if exam.protocol != PHANTOM_PROTOCOL]
 
     @property
     def shown_exams(self) -> list[ExamDose]:
+        """The exams within `shown_days` of the latest exam."""
         seconds = self.shown_days * self.history.day_s
         return [exam for exam in self.exams if self.exams[-1].t - exam.t < seconds]
 
     def list_shown_phantoms(self, protocol: str) -> list[Phantom]:
+        """Return a protocol's phantom scans within `shown_days` of its latest scan."""
         scans = self.history.phantoms[protocol]
         day = self.history.day
         return [scan for scan in scans if day(scans[-1].t) - day(scan.t) <= self.shown_days]
 
 
 def note_overdue_phantom(log: DeviceLog, now: float) -> None:
-    """Add to a real scanner's log, in memory only, what a watch would notice at time `now`."""
+    """Record in a real scanner's in-memory log if a phantom scan is overdue at time `now`."""
     if facts := [entry.fact for entry in log.entries if "limits" in entry.fact.data]:
         policy = Phantom(facts[-1].t, facts[-1].data).read_policy(QaPolicy())
         record_overdue_phantom(log, now, SECONDS_PER_DAY, policy)

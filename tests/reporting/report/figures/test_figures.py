@@ -299,7 +299,7 @@ def test_figures_command_writes_selected_figures_and_formats(run, figures, tmp_p
     [
         ("--format csv,eps", "allowed: pdf, svg, png, csv"),
         ("--only acuracy", "did you mean accuracy?"),
-        ("--width 3.5", "give millimetres"),
+        ("--width 3.5", "give the width in millimetres"),
         ("--format csv --out /dev/null/x", "E510"),
     ],
 )

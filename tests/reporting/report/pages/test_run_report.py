@@ -80,7 +80,7 @@ def recorded(run, stream):
     ("comes_back", "words"),
     [
         (False, r"cloud failed at 62.0 s of \S+ s and did not come back.*that, reaches 50.0 %"),
-        (True, r"went on without its answer \d+ times. The cloud&#39;s own model reaches 50.0 %"),
+        (True, r"went on without its reply \d+ times. The cloud&#39;s own model reaches 50.0 %"),
     ],
 )
 def test_report_shows_cloud_model_score_next_to_cloud_outage(tmp_path, comes_back, words):

@@ -111,7 +111,7 @@ def test_run_notices_report_scanner_changes_once_and_skip_image_arrivals() -> No
     told = [note.text for note in board.notes]
     assert [text.split(" ct-01")[0] for text in told if "scanner" in text] == [
         "the scanner of",
-        "what the scanner of",
+        "images from the scanner of",
     ]
     assert sum("withholds" in text for text in told) == 2
     assert len(told) == 5
@@ -164,7 +164,12 @@ def test_run_notices_report_missing_phantom_scan_and_halved_merge_weight() -> No
         (1.0, "pass"),
     ):
         board.feed(replace(changed("baseline", quality), status=status))
-    patterns = ("no phantom.*ct-01.*half", "ct-01.*full", "ct-01.*half: so", "ct-01.*full")
+    patterns = (
+        "the phantom scan of ct-01 is overdue.*halved",
+        "the quality score of ct-01 is restored",
+        "the quality score of ct-01 is halved: so",
+        "the quality score of ct-01 is restored",
+    )
     for pattern, note in zip(patterns, board.notes, strict=True):
         assert re.match(pattern, note.text)
 

@@ -74,4 +74,4 @@ def test_console_log_flushes_buffered_notices_on_interrupt():
             if event.t > 80.0:
                 break
             view(event)
-    assert "no answer from the cloud" in stream.getvalue()
+    assert "no reply from the cloud" in stream.getvalue()
