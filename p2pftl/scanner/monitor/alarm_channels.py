@@ -26,11 +26,13 @@ ALARM_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class AlarmChannel:
-    """A receiver of alarms.
+    """A destination to which alarms are delivered.
 
     Attributes:
-        target: its command, path or address; never printed or saved, since it may hold a token
-        send: hands one alarm on; returns "" or what went wrong, or raises TimeoutError
+        target: the command, file path or URL. It may contain a token, so it is never printed or
+            saved.
+        send: delivers one alarm. Returns "" on success or a description of the failure, or raises
+            TimeoutError.
     """
 
     option: str
@@ -41,15 +43,16 @@ class AlarmChannel:
 def create_alarm_channels(
     command: str = "", file: Path | None = None, webhook: str = "", timeout: float = ALARM_TIMEOUT_S
 ) -> list[AlarmChannel]:
-    """Return a channel for each receiver that is given.
+    """Create an alarm channel for each of `command`, `file` and `webhook` that is set.
 
     Args:
         command: shell command; gets the alarm as JSON on its input, and in P2PFTL_ALARM_* variables
         webhook: http or https address that the JSON is posted to
-        timeout: seconds that each may take for one alarm
+        timeout: maximum time that a channel may take to deliver one alarm, seconds
 
     Raises:
-        UsageError: E613 if `webhook` is no such address, or `file` has no folder or is one
+        UsageError: E613 if `webhook` is not a valid URL, or if `file` is a folder or its parent
+            folder does not exist
     """
     channels = []
     if command:
@@ -60,15 +63,15 @@ def create_alarm_channels(
         if os.path.isdir(file) or not os.path.isdir(file.parent):
             raise UsageError(
                 codes.INVALID_OPTIONS,
-                "is a folder, or its folder does not exist",
+                "the alarm file path is a folder, or its parent folder does not exist",
                 where="--alarm-file",
                 fix="give a file in a folder that exists",
             )
-        send = partial(_send_in_time, partial(_append_line, file), timeout)
+        send = partial(_send_with_timeout, partial(_append_line, file), timeout)
         channels.append(AlarmChannel("--alarm-file", os.path.abspath(file), send))
     if webhook:
         _check_webhook_address(webhook)
-        send = partial(_send_in_time, partial(_post_json, webhook, timeout), timeout)
+        send = partial(_send_with_timeout, partial(_post_json, webhook, timeout), timeout)
         channels.append(AlarmChannel("--alarm-webhook", webhook, send))
     return channels
 
@@ -79,7 +82,8 @@ def _encode_alarm(alarm: Alarm) -> bytes:
 
 def _run_command(command: str, timeout: float, alarm: Alarm) -> str:
     variables = {f"P2PFTL_ALARM_{name.upper()}": text for name, text in alarm.to_dict().items()}
-    # a session of its own: Ctrl-C does not reach it, and its children can be ended with it
+    # Start a new session, so that Ctrl-C does not reach the command and a timeout can kill its
+    # child processes too.
     with subprocess.Popen(
         command,
         shell=True,
@@ -96,8 +100,11 @@ def _run_command(command: str, timeout: float, alarm: Alarm) -> str:
     return f"exit code {process.returncode}" if process.returncode else ""
 
 
-def _send_in_time(send: Callable[[Alarm], str], timeout: float, alarm: Alarm) -> str:
-    """Give up on `send` after `timeout`; name lookups and network drives have no such limit."""
+def _send_with_timeout(send: Callable[[Alarm], str], timeout: float, alarm: Alarm) -> str:
+    """Call `send` in a thread, and raise TimeoutError after `timeout` seconds.
+
+    A thread is needed because DNS lookups and writes to network drives cannot be given a timeout.
+    """
     results: list[str | Exception] = []
 
     def keep_result() -> None:
@@ -122,7 +129,10 @@ def _append_line(file: Path, alarm: Alarm) -> str:
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """urllib would follow with a GET, which loses the alarm and looks like success."""
+    """A handler that refuses HTTP redirects.
+
+    urllib would follow a redirect with a GET, which drops the alarm but looks like success.
+    """
 
     def redirect_request(self, *_: object, **__: object) -> None:
         return None
@@ -133,13 +143,13 @@ def _post_json(address: str, timeout: float, alarm: Alarm) -> str:
     request = urllib.request.Request(address, _encode_alarm(alarm), headers)
     try:
         urllib.request.build_opener(_NoRedirects).open(request, timeout=timeout).close()
-    except urllib.error.HTTPError as answer:
-        answer.close()
-        return f"HTTP status {answer.code}"
+    except urllib.error.HTTPError as response:
+        response.close()
+        return f"HTTP status {response.code}"
     except urllib.error.URLError as failure:
         raise (failure.reason if isinstance(failure.reason, OSError) else failure) from None
     except http.client.HTTPException:
-        return "no HTTP answer"
+        return "no valid HTTP response"
     return ""
 
 
@@ -152,7 +162,7 @@ def _check_webhook_address(address: str) -> None:
             return
     raise UsageError(
         codes.INVALID_OPTIONS,
-        "is not the address of a webhook",
+        "the webhook address is not a valid URL",
         where="--alarm-webhook",
         fix="allowed: http:// or https://, a host and a path, without user name or spaces",
     )

@@ -1,10 +1,10 @@
-"""Print the alarms of watched scanners and dispatch each once.
+"""Print the alarms of monitored scanners and deliver each alarm once per channel.
 
     with AlarmDispatcher(out, channels, say) as dispatcher:
         dispatcher.update(logs)  # after each poll; never waits for a channel
 
-`alarms.json` in the folder of the twins remembers what each channel was given, so that a restart
-neither repeats an alarm nor loses one that could not be delivered.
+`alarms.json` in the output folder records which alarms each channel has received. A restart
+therefore neither repeats a delivered alarm nor loses an undelivered one.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ from p2pftl.scanner.state.log import DeviceLog
 
 ALARMS_FILE = "alarms.json"
 TERMINAL = "terminal"
-FIRST_RETRY_S, LAST_RETRY_S = 10.0, 3600.0  # the pause doubles from one to the other
+# The delay between delivery attempts doubles from FIRST_RETRY_S up to LAST_RETRY_S.
+FIRST_RETRY_S = 10.0
+LAST_RETRY_S = 3600.0
 
 
 class AlarmDispatcher:
-    """Print new alarms and send them to each channel in its own thread.
+    """Prints new alarms and delivers them to the channels, using one thread per channel.
 
     Args:
-        channels: receivers besides `say`
-        announce: shows an alarm in place of `say`, given whether it was raised before
+        channels: destinations for alarms, in addition to the terminal
+        announce: displays an alarm instead of `say`. The second argument is True if the alarm was
+            raised before.
 
     Attributes:
         alarms: conditions of all scanners at the last update
@@ -64,7 +67,7 @@ class AlarmDispatcher:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Wait until each channel has had its attempt at the last alarms."""
+        """Wait until every channel has tried to deliver the latest alarms."""
         with self._changed:
             self._closing = True
             self._changed.notify_all()
@@ -72,14 +75,17 @@ class AlarmDispatcher:
             thread.join()
 
     def update(self, logs: Mapping[str, DeviceLog]) -> bool:
-        """Say the alarms that are new, at first also the open ones; return whether any was new."""
+        """Announce the new alarms in the logs, and return whether there were any.
+
+        The first call also announces the alarms that were raised earlier and are still open.
+        """
         heads = [log.head_hash for log in logs.values()]
         if heads == self._heads:
             return False
         is_first = self._heads is None
         self._heads = heads
         with self._changed:
-            if is_first:  # not before: only now the folder is locked for this process
+            if is_first:  # the folder is not yet locked for this process during __init__
                 self._load_delivered()
             self.alarms = [alarm for _, log in sorted(logs.items()) for alarm in find_alarms(log)]
             news = self._list_undelivered(TERMINAL)
@@ -93,6 +99,8 @@ class AlarmDispatcher:
         return bool(news)
 
     def _serve_channel(self, channel: AlarmChannel) -> None:
+        """Deliver alarms to one channel until shutdown, retrying with exponential backoff."""
+        # The name is saved to disk, so hash the target: it may contain a token.
         name = hashlib.sha256(os.fsencode(f"{channel.option} {channel.target}")).hexdigest()[:16]
         failed: list[Alarm] = []
         pause = FIRST_RETRY_S
@@ -109,7 +117,10 @@ class AlarmDispatcher:
             failed = self._send_alarms(channel, name, alarms)
 
     def _send_alarms(self, channel: AlarmChannel, name: str, alarms: list[Alarm]) -> list[Alarm]:
-        """Send alarms and return those that failed; a channel that hangs is waited for once."""
+        """Send alarms through a channel and return the alarms that were not delivered.
+
+        After the first timeout, the remaining alarms count as failed without being tried.
+        """
         failed = []
         hangs = False
         for alarm in alarms:
@@ -128,13 +139,16 @@ class AlarmDispatcher:
                 failed.append(alarm)
                 when = "at the next start" if self._closing else "later"
                 self._say(
-                    f"{channel.option} failed: {problem}; the alarm of {alarm.scanner} is not"
-                    f" delivered and is tried again {when}"
+                    f"{channel.option} failed: {problem}; the alarm of {alarm.scanner} was not"
+                    f" delivered and will be tried again {when}"
                 )
         return failed
 
     def _list_undelivered(self, name: str) -> list[Alarm]:
-        """Return the news for a channel; an "ok" is none unless the channel heard the alarm."""
+        """Return the alarms that a channel has not received yet.
+
+        An all-clear ("ok") is included only if the channel received the alarm that it clears.
+        """
         return [
             alarm
             for alarm in self.alarms

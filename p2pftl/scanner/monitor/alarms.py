@@ -1,7 +1,7 @@
-"""Derive the alarms of a watched scanner from its log.
+"""Derive the alarms of a monitored scanner from its device log.
 
-An alarm is a condition that holds, not an entry of the log. So a folder with two years of phantoms
-raises the alarms that are still open, and not all that there ever were.
+An alarm describes a current condition rather than a past log entry. Ingesting two years of phantom
+scans therefore raises only the alarms that are still open.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ LATE_FAILURE = "late_failure"  # kind of a fact `happened`, with params {protoco
 
 @dataclass(frozen=True)
 class Alarm:
-    """Alarm state of a scanner for one topic; of kind "ok" if nothing is wrong.
+    """The alarm state of a scanner for one topic. The kind is "ok" if nothing is wrong.
 
     Attributes:
-        topic: what it is about; a later alarm of the same scanner and topic replaces it
-        since: when it began, as `LogCalendar` writes it
-        detail: what else the reader must know, "" for nothing
+        topic: the subject of the alarm. A later alarm with the same scanner and topic replaces this
+            one.
+        since: start time of the condition, formatted by `LogCalendar`
+        detail: additional explanation, or ""
     """
 
     scanner: str
@@ -39,7 +40,7 @@ class Alarm:
 
     @property
     def identity(self) -> str:
-        """Text that stays the same for as long as this is the same alarm."""
+        """A deduplication key that changes when the alarm's kind or start time changes."""
         return "ok" if self.kind == "ok" else f"{self.kind} {self.since}"
 
     @property
@@ -48,22 +49,24 @@ class Alarm:
         return self.kind in ("quarantined", "verifying")
 
     def format_line(self, *, known: bool = False) -> str:
-        """Return the alarm as one line; `known` says that it was raised before."""
+        """Format the alarm as one line. Set `known` if the alarm was raised before."""
         word = f"still {self.kind}" if known else self.kind.upper()
         line = f"{self.scanner}: {word}, {self.reason}; since {self.since}"
         return f"{line}; {self.detail}" if self.detail else line
 
     def to_dict(self) -> dict[str, Any]:
-        """Return what other programs are given; chat services show the key `text`."""
+        """Return the JSON payload for alarm channels. Chat services display its `text`."""
         names = ("scanner", "kind", "topic", "reason", "since")
         return {**{name: getattr(self, name) for name in names}, "text": self.format_line()}
 
 
 def find_alarms(log: DeviceLog, calendar: LogCalendar | None = None) -> list[Alarm]:
-    """Return the condition of a scanner in each topic; in a quarantine only that, and failures.
+    """Return the current alarm state of a scanner for each topic.
+
+    During a quarantine, warnings and overdue phantom scans are not reported.
 
     Args:
-        calendar: calendar for the times, that of the log by default
+        calendar: formats the times. Defaults to the calendar of the log.
     """
     state = log.state
     calendar = calendar or LogCalendar.from_log(log)
@@ -95,8 +98,9 @@ def _find_quarantine_alarms(state: DeviceState, calendar: LogCalendar) -> list[A
 
 
 def _find_further_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]:
-    """Return an alarm for each protocol whose present run of failures began no quarantine."""
-    first_failures: dict[str, DeviceFact | None] = {}  # None: a quarantine has told of this run
+    """Return an alarm for each failing protocol that did not itself trigger a quarantine."""
+    # Protocol -> first of its current consecutive failures, or None if a quarantine reports them.
+    first_failures: dict[str, DeviceFact | None] = {}
     label = ""
     for fact in (entry.fact for entry in log.entries):
         if fact.kind == "qa" and "protocol" in fact.data:
@@ -120,9 +124,9 @@ def _find_further_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]
 
 
 def _find_late_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]:
-    """Return an alarm for each protocol of which a failing phantom came after a newer one.
+    """Return an alarm for each protocol with a failed phantom scan that arrived out of order.
 
-    It is over with the next service, or phantom of that protocol that passes, after its arrival.
+    The alarm is cleared by the next service, or by the next passing scan of that protocol.
     """
     alarms: dict[str, Alarm] = {}
     for fact in (entry.fact for entry in log.entries):
@@ -150,7 +154,7 @@ def _find_late_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]:
 
 
 def _find_warnings(state: DeviceState, calendar: LogCalendar) -> list[Alarm]:
-    """Return the verdict on the last phantom of each protocol, unless its warning has lapsed."""
+    """Return a warning or all-clear for each protocol's latest scan, except expired warnings."""
     charts = state.protocols or {"": state}
     newest = max(chart.get("qa.last.t", 0.0) for chart in charts.values())
     alarms = []
@@ -159,7 +163,8 @@ def _find_warnings(state: DeviceState, calendar: LogCalendar) -> list[Alarm]:
         reason = chart.get("qa.reason", "")
         topic = f"phantom {label}".rstrip()
         since = calendar.format_time(t)
-        # the scanner's own reason forgets its warnings when the next phantom is overdue
+        # The scanner-wide `qa.reason` drops its warnings once the next phantom scan is overdue, so
+        # check the age of the warning as well.
         is_recent = newest - t <= QaLimits().stale_days * calendar.day_s
         if chart.get("qa.status") == "pass":
             alarms.append(Alarm(state.name, topic, "ok", "the phantom passes again", since, label))

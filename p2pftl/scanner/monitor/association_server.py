@@ -1,6 +1,7 @@
-"""The server of the DICOM receiver, which keeps silent connections from pynetdicom.
+"""A DICOM server that filters out idle connections before they reach pynetdicom.
 
-pynetdicom spends milliseconds and two threads on each connection. Needs the extra `pacs`.
+pynetdicom spends milliseconds and two threads on each connection, so a flood of idle connections
+would stall it. Requires the `pacs` extra.
 """
 
 from __future__ import annotations
@@ -18,14 +19,17 @@ from pynetdicom.transport import ThreadedAssociationServer
 from p2pftl.core.utils.connections import WaitingConnections
 
 ASSOCIATE_REQUEST = 0x01
-MAX_REQUEST_BYTES = 2**20  # all 128 contexts with all transfer syntaxes take a quarter of it
-MAX_PEEKED_BYTES = 2**15  # they must fit into the buffer of the socket
+MAX_REQUEST_BYTES = 2**20  # four times the size of 128 contexts with all transfer syntaxes
+MAX_PEEKED_BYTES = 2**15  # must fit into the receive buffer of the socket
 POLL_SECONDS = 0.5
 _PDU_HEAD = struct.Struct(">BxL")  # type and length, PS3.8 table 9-11
 
 
 class GuardedServer(ThreadedAssociationServer):
-    """Hand on a connection after its TLS handshake, or else once its request has come.
+    """A server that passes a connection to pynetdicom only once the client has sent data.
+
+    With TLS, the client must complete the handshake. Without TLS, it must send an association
+    request.
 
     Args:
         note_failed_handshake: called with the caller's IP address
@@ -42,7 +46,7 @@ class GuardedServer(ThreadedAssociationServer):
         super().__init__(*arguments, **options)
 
     def get_request(self) -> tuple[socket.socket, Any]:
-        """Accept a connection, without the handshake: here one silent caller would stop all."""
+        """Accept a connection but defer the TLS handshake, which could block the listener."""
         assert self.socket is not None
         connection, address = self.socket.accept()
         if self.ssl_context:
@@ -62,7 +66,7 @@ class GuardedServer(ThreadedAssociationServer):
             self._note_failed_handshake(client_address[0])
 
     def service_actions(self) -> None:
-        """Keep a flood from hastening the garbage collection of pynetdicom, which stops all."""
+        """Rate-limit pynetdicom's garbage collection, which pauses all threads."""
         if time.monotonic() - self._serviced_at >= POLL_SECONDS:
             self._serviced_at = time.monotonic()
             super().service_actions()
@@ -75,7 +79,7 @@ class GuardedServer(ThreadedAssociationServer):
 
 
 def _wait_for_caller(connection: socket.socket, seconds: float | None) -> bool:
-    """Return whether the caller passes the handshake, or without TLS sends a request."""
+    """Return whether the client completes the TLS handshake or, without TLS, sends a request."""
     try:
         connection.settimeout(seconds)
         if isinstance(connection, ssl.SSLSocket):
@@ -92,7 +96,7 @@ def _wait_for_caller(connection: socket.socket, seconds: float | None) -> bool:
 
 
 def _peek(connection: socket.socket, size: int) -> bytes:
-    """Wait for the first bytes of a connection, and leave them there for pynetdicom."""
+    """Wait for the first `size` bytes of a connection and return them without consuming them."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     data = connection.recv(size, socket.MSG_PEEK)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)

@@ -1,7 +1,7 @@
-"""Write exams to the log of their scanner, and correct them there when more files arrive.
+"""Record exams in a scanner's device log, and correct them when more files arrive.
 
-The log is append-only. A correction is a new entry "exam", followed by "recounted": the totals of
-the tube from the exposures that are valid now.
+The log is append-only, so a correction is a new "exam" entry. If exposures were withdrawn or
+arrived out of order, a "recounted" entry follows with the recomputed totals of the X-ray tube.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ _QUALITY = {"rdsr": "measured", "header": "derived"}
 
 
 def record_changed_exams(store: IngestStore, device: DeviceRecord, state: DeviceState) -> None:
-    """Queue the facts for all exams of a scanner whose files have changed."""
+    """Queue log entries for every exam of a scanner that has received new files."""
     changes = []
     for study, arrived, old in store.changed_exams(device.name):
         exam = _assess_study(store, device.name, study, arrived)
         changes.append((study, old, _serialize_exam(exam) if exam else {}))
     if not changes:
         return
+    # Compare the exposures of each exam before and after, to update the tube totals.
     added: Counter[Load] = Counter()
     withdrawn: Counter[Load] = Counter()
     for study, old, new in sorted(changes, key=lambda change: _rank_exam(change[2])):
@@ -81,7 +82,7 @@ def _record_exam(
     old: StoredExam,
     new: StoredExam,
 ) -> None:
-    """Save an exam and log its dose if that has changed; `old` and `new` are empty for none."""
+    """Save an exam and log its dose if it changed. An empty `old` or `new` means no exam."""
     is_patient = bool(new) and new["dose"]["protocol"] != PHANTOM_PROTOCOL
     store.save_exam(device.name, study, new["t"] if is_patient else None, new)
     store.count_outcome("no load", new.get("no load", 0) - old.get("no load", 0))
@@ -104,9 +105,9 @@ def _record_tube_loads(
     added: list[Load],
     withdrawn: bool,
 ) -> None:
-    """Log new exposures, and count the tube anew unless they just follow the earlier ones.
+    """Log new exposures, and recompute the tube totals if any are withdrawn or out of order.
 
-    Heat, and with it wear, depends on the pauses between exposures, so their order matters.
+    The order matters because heat, and therefore wear, depends on the pauses between exposures.
     """
     for t, _, kvp, ma, seconds, source in added:
         load = {"kvp": kvp, "ma": ma, "s": seconds, "quality": _QUALITY[source]}
@@ -118,9 +119,15 @@ def _record_tube_loads(
         device.last_exposure = added[-1][0] if last is None else max(last, added[-1][0])
     if in_order and not withdrawn:
         return
+    # Replay every exposure since the current tube was installed.
     loads = sorted(_list_loads(store.all_exams(device.name)))
     loads = [load for load in loads if installed is None or load[0] >= installed]
-    t, source = (loads[-1][0], loads[-1][5]) if loads else (installed or last or 0.0, "rdsr")
+    if loads:
+        t = loads[-1][0]
+        source = loads[-1][5]
+    else:
+        t = installed or last or 0.0
+        source = "rdsr"
     tube = Tube(wear=state.wear, t=loads[0][0] if loads else t)
     for start, _, kvp, ma, seconds, _ in loads:
         tube = tube.cool_until(start).expose(kvp, ma, seconds)
@@ -129,13 +136,17 @@ def _record_tube_loads(
 
 
 def _record_newest_dose(store: IngestStore, device: DeviceRecord) -> None:
-    """Show the dose of the newest exam of a patient in the state, whichever arrived last."""
+    """Record the dose of the most recent patient exam, regardless of the order of arrival."""
     exam = max(store.newest_exams(device.name), key=_rank_exam, default=StoredExam())
     dose = exam.get("dose", {})
     shown = [exam[key] for key in ("t", "source", "dose", "ssde")] if exam else []
     if shown == device.recorded_dose:
         return
-    t, source = (exam["t"], exam["source"]) if exam else device.recorded_dose[:2]
+    if exam:
+        t = exam["t"]
+        source = exam["source"]
+    else:
+        t, source = device.recorded_dose[:2]
     device.recorded_dose = shown
     store.mark_changed(device)
     values = {

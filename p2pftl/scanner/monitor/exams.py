@@ -1,6 +1,6 @@
 """Compute the dose and tube load of one exam from its dose reports and images.
 
-The result depends on which files are there, never on their order or on the key of the hashes.
+The result does not depend on the order in which files arrive or on the key used to hash UIDs.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Exam:
     """Dose and tube load of one exam.
 
     Attributes:
-        source: rdsr or header
+        source: "rdsr" for a radiation dose structured report, "header" for image headers
         ssde: size specific dose estimate of the main scan, mGy; None if unknown
         exposures: the irradiation events that load the tube, each with a time
     """
@@ -41,16 +41,17 @@ class Exam:
 def assess_exam(
     reports: Sequence[DoseReport], series: Sequence[SeriesSummary], arrived: float
 ) -> Exam | None:
-    """Combine the files of one study on one scanner; None if they show no exposure.
+    """Combine a study's dose reports and series into an exam, or None without any exposure.
 
     Args:
-        arrived: time for an exam whose files have none, POSIX seconds
+        arrived: fallback exam time if the files contain no time, POSIX seconds
     """
     estimates = estimate_irradiations(series)
     reports = _drop_superseded_reports(reports)
     reported = list({event.key: event for report in reports for event in report.events}.values())
     if not reports and not estimates:
         return None
+    # Prefer reported events to estimates from image headers.
     events = reported or estimates
     dlp, complete, notes = _total_dlp(reports, events)
     times = [event.t for event in events] + [report.t for report in reports]
@@ -67,7 +68,7 @@ def assess_exam(
     dose = ExamDose(
         t, protocol, dlp, main.ctdi, main.ctdi_phantom, not complete, len(events), notes
     )
-    # reports made from dose screens have doses only; the images then know more about the tube
+    # Reports made from dose screenshots contain only doses. Take the tube load from the images.
     if estimates and not any(event.first_load for event in reported):
         events = estimates
     exposures = tuple(replace(event, t=t) if event.t is None else event for event in events)
@@ -75,7 +76,7 @@ def assess_exam(
 
 
 def _drop_superseded_reports(reports: Sequence[DoseReport]) -> list[DoseReport]:
-    """Return the reports that no other one repeats in full, the newest last.
+    """Drop dose reports whose events all appear in another report, and sort the rest by time.
 
     Siemens sends a growing report after each scan, but a separate one for a continued study.
     """
@@ -101,7 +102,7 @@ def _drop_superseded_reports(reports: Sequence[DoseReport]) -> list[DoseReport]:
 def _total_dlp(
     reports: Sequence[DoseReport], events: Sequence[IrradiationEvent]
 ) -> tuple[float | None, bool, tuple[str, ...]]:
-    """Return (total DLP in mGy cm, whether it is measured and complete, notes)."""
+    """Return the total dose-length product (mGy cm), whether it is fully measured, and notes."""
     notes = sorted({f"left out: {name}" for report in reports for name in report.odd_values})
     missing = sum(report.missing_events for report in reports)
     if missing:
@@ -112,6 +113,7 @@ def _total_dlp(
     complete = not missing and all(
         event.source == "rdsr" and (event.dlp or event.mode == "constant angle") for event in events
     )
+    # Use the totals of the reports only if every report has one and no event appears twice.
     totals = [report.total_dlp for report in reports if report.total_dlp is not None]
     overlap = sum(len(report.events) for report in reports) > len(events)
     if not reports or len(totals) < len(reports) or overlap:
@@ -123,9 +125,11 @@ def _total_dlp(
 
 
 def _select_main_scan(events: Sequence[IrradiationEvent]) -> IrradiationEvent:
-    """Return the scan with the largest DLP, or one without values if there are scouts only.
+    """Return the scan with the largest dose-length product (DLP), ignoring scout views.
 
-    If a moving scan has no DLP, bolus tracking must not stand in for it: the longest is taken.
+    If a scan with table movement has no DLP, the longest scan is chosen instead, so that bolus
+    tracking is not mistaken for the main scan. If there are only scouts, an empty event is
+    returned.
     """
     scans = [event for event in events if event.mode != "constant angle"]
     by_dose = all(event.dlp or event.mode == "stationary" for event in scans)

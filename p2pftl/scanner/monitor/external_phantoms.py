@@ -1,4 +1,4 @@
-"""Measure and judge DICOM images of phantoms that a user supplies.
+"""Measure phantom DICOM images supplied by a user and check them against the QA limits.
 
 Phantoms are judged for each scanner and protocol, study by study in order of time. A study with
 several images counts once, with the median of each value. A second study on the same day confirms
@@ -41,7 +41,7 @@ Pixels = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class _Slice:
-    """A slice of file `file_number`, from 1, with the values measured in it."""
+    """The measurements of one phantom slice, with the 1-based number of its file."""
 
     file_number: int
     acquisition: AcquisitionParameters
@@ -50,7 +50,7 @@ class _Slice:
 
 @dataclass(frozen=True)
 class PhantomCheck:
-    """Result for the phantom of one study.
+    """The QA result of one phantom study.
 
     Attributes:
         day: days since the first study of this scanner and protocol, None if the header has no time
@@ -75,7 +75,7 @@ class PhantomCheckReport:
         checks: scanner and protocol as text -> results of its studies
         refused: error code -> the files that could not be used
         left_out: reason -> number of phantom images that were not judged
-        rules: rules of the site that held for a scan
+        rules: the site's limit rules that applied to at least one scan
     """
 
     checks: Mapping[str, Sequence[PhantomCheck]]
@@ -90,14 +90,14 @@ def check_phantom_files(
     scanner: str = "",
     site: SitePhantomRule = NO_SITE_RULE,
 ) -> PhantomCheckReport:
-    """Measure and judge the phantoms in files and folders.
+    """Measure the phantom images in files and folders, and check them against the QA limits.
 
     Args:
-        scanner: name under which `policy` knows the scanner, besides its model and vendor
+        scanner: scanner name used to look up rules in `policy`, in addition to model and vendor
 
     Raises:
-        DataError: E301 if no file shows a phantom, E338 if none shows one that is judged; E307,
-            E308 if a folder cannot be read; the error of the file if there is only one
+        DataError: E301 if no file shows a phantom, E338 if no phantom can be evaluated, E307 or
+            E308 if a folder cannot be read. With a single file, the error of that file is raised.
     """
     images, refused = _measure_files(places, site)
     policy = policy or QaPolicy()
@@ -115,13 +115,13 @@ def check_phantom_files(
     if not checks:
         reasons_text = "; ".join(sorted(left_out))
         fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1"
-        problem = f"nothing to judge in these images: {reasons_text}"
+        problem = f"none of the phantom images can be evaluated: {reasons_text}"
         raise DataError(codes.UNKNOWN_PHANTOM, problem, fix=fix)
     return PhantomCheckReport(checks, refused, left_out, rules)
 
 
 def _group_by_scanner(slices: Sequence[_Slice]) -> dict[str, list[_Slice]]:
-    """Return title -> slices; a title that occurs twice gets the number of its first file."""
+    """Group slices by scanner, keyed by model name. Duplicate names get a file number."""
     groups: dict[tuple[str, str], list[_Slice]] = {}
     for image in slices:
         device = image.acquisition.device
@@ -137,16 +137,19 @@ def _group_by_scanner(slices: Sequence[_Slice]) -> dict[str, list[_Slice]]:
 def _measure_files(
     places: Sequence[Path], site: SitePhantomRule
 ) -> tuple[list[_Slice], Mapping[str, Sequence[Path]]]:
-    """Measure each image once; return the images, and error code -> the files not used."""
+    """Measure each distinct image. Return the slices and the rejected files by error code."""
     for place in places:
         if not place.exists():
             problem = "no such file or folder"
             raise DataError(codes.DATA_NOT_FOUND, problem, where=place.name, fix="check the path")
-    files = [
-        file for place in places for file in (list_files(place) if place.is_dir() else [place])
-    ]
+    files: list[Path] = []
+    for place in places:
+        if place.is_dir():
+            files.extend(list_files(place))
+        else:
+            files.append(place)
     if not files:
-        problem = "no file here"
+        problem = "the given folders contain no files"
         fix = "give DICOM files of a water phantom, or their folder"
         raise DataError(codes.DATA_NOT_FOUND, problem, fix=fix)
     salt = Salt(secrets.token_bytes(32))
@@ -170,7 +173,7 @@ def _measure_files(
     if not images:
         found_codes = ", ".join(f"{code} {len(paths)}" for code, paths in sorted(refused.items()))
         problem = f"no water phantom in {len(files)} files ({found_codes})"
-        raise DataError(codes.DATA_NOT_FOUND, problem, fix="give the right series")
+        raise DataError(codes.DATA_NOT_FOUND, problem, fix="give the series of a phantom scan")
     return images, refused
 
 
@@ -196,7 +199,7 @@ def _combine_studies(
 def _judge_scans(
     scans: Sequence[PhantomScan], policy: QaPolicy, names: Sequence[str | None]
 ) -> dict[str, list[PhantomCheck]]:
-    """Judge the scans of one scanner, and return protocol -> results."""
+    """Check the phantom scans of one scanner, and return the results by protocol."""
     log = DeviceLog.create("phantom", 0.0, source="qa")
     checks: dict[str, list[PhantomCheck]] = {}
     first: dict[str, float] = {}

@@ -54,9 +54,9 @@ from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 
 SERIES_QUIET_S = 5.0
 DOSE_REPORT_WAIT_S = 600.0
-# the state shows these of the newest exam, not of the newest series
+# The state takes these values from the newest exam rather than the newest series.
 _EXAM_PATHS = ("config.ctdi_mGy", "config.ctdi_phantom")
-# fields of `DeviceRecord` that the state shows below sync
+# Fields of `DeviceRecord` that appear in the state under `sync`.
 _COUNTS = ("images", "studies", "phantoms", "duplicates", "gaps")
 _LATEST = ("last_header", "last_rdsr", "lag_s", "missing")
 
@@ -80,7 +80,7 @@ class IngestResult:
 
 
 class DicomIngest:
-    """DICOM ingest into a folder with one log NAME.device.jsonl per twin and a shared store.
+    """Ingests DICOM files into a folder with one device log per twin and a shared store.
 
     Attributes:
         store: counts, unfinished series and pending facts
@@ -115,14 +115,16 @@ class DicomIngest:
     def ingest_file(
         self, path: Path, where: str, now: float, previous_outcome: str = "", twin: str = ""
     ) -> IngestResult:
-        """Read one file and store what it contains.
+        """Read one DICOM image or dose report and store its metadata and measurements.
 
         Args:
-            where: name of the file for messages; its path may contain a patient's name
+            where: label for the file in messages, used because the path may contain a patient's
+                name
             now: time of arrival, POSIX seconds
             previous_outcome: outcome of the same file when it was read before, so that it is not
                 counted twice
-            twin: name of the twin that it belongs to; "" to find or add one by its header
+            twin: name of the twin that the file belongs to. If "", the twin is found or created
+                from the header.
         """
         new_phantom = False
         readings = []
@@ -146,6 +148,7 @@ class DicomIngest:
                     self.store.save_reading(result.twin, content[0].study, now, reading)
                 if new_phantom and not readings:
                     self.store.count_outcome(UNJUDGED_PHANTOM)
+        # Update the outcome counts, so that a file that is read again still counts once.
         counted_before = is_counted_outcome(previous_outcome)
         if result.outcome == FILE_GONE or (result.outcome == "again" and counted_before):
             return result
@@ -158,7 +161,7 @@ class DicomIngest:
     def finish_series(
         self, now: float, *, series_timeout: float = 0.0, report_timeout: float = 0.0
     ) -> None:
-        """Record the configuration and the exposures of complete series, and the counts.
+        """Record the settings and exposures of completed series, and update the file counts.
 
         Args:
             now: present time, POSIX seconds
@@ -186,15 +189,16 @@ class DicomIngest:
     def add_fact(
         self, name: str, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
-        """Add a fact, such as a service, to the log of twin `name`; `commit` writes it."""
+        """Queue a log entry, such as a service, for twin `name`. `commit` writes the entry."""
         self.store.queue_fact(self.store.device_records[name], kind, t, source, data)
 
     def commit(self) -> None:
-        """Save the store and write the pending facts to the logs.
+        """Save the store and append the queued entries to the device logs.
 
         Raises:
             CheckpointError: E509 if a file cannot be written
         """
+        # Commit the queue first and empty it last, so that `_restore` can finish after a crash.
         self.store.commit()
         pending = self.store.pending_facts()
         if not pending:
@@ -212,7 +216,8 @@ class DicomIngest:
                     log.record(fact.kind, fact.t, fact.source, fact.data)
             if log is not None:
                 append_log_entries(self.log_path(name), log, since)
-                self.logs[name], heads[name] = log, log.head_hash
+                self.logs[name] = log
+                heads[name] = log.head_hash
         self.store.remove_written_facts(pending, heads)
         self.store.commit()
 
@@ -221,7 +226,7 @@ class DicomIngest:
     def _read(
         self, file: BinaryIO, where: str
     ) -> list[AcquisitionParameters] | rdsr.DoseReport | str:
-        """Return the frames of an image, a dose report, or why the file is set aside."""
+        """Parse a file into image frames or a dose report, or return the reason to skip it."""
         header = read_dicom_header(file, where)
         salt = self.store.salt
         match kind := header.kind:
@@ -232,7 +237,7 @@ class DicomIngest:
             case "screenshot" if is_dose_page(header.elements):
                 return parse_dose_page(header.elements, salt, self._site)
             case "document" | "foreign":
-                problem = "is not of a CT scanner"
+                problem = "the file is not a CT image or CT dose report"
                 raise DataError(codes.NOT_A_CT_SLICE, problem, where=where, fix="leave it out")
         return kind
 
@@ -262,7 +267,8 @@ class DicomIngest:
         device.images += 1
         device.phantoms += image.phantom
         if image.t is not None and (device.last_header is None or image.t > device.last_header):
-            device.last_header, device.lag_s = image.t, now - image.t
+            device.last_header = image.t
+            device.lag_s = now - image.t
         self.store.mark_changed(device)
         return IngestResult("phantom" if image.phantom else "image", device.name)
 
@@ -289,18 +295,22 @@ class DicomIngest:
         return self.logs[name].state if name in self.logs else DeviceState()
 
     def _count_duplicate(self, device: DeviceRecord, previous_outcome: str) -> IngestResult:
-        device.duplicates += not is_counted_outcome(previous_outcome)
+        if not is_counted_outcome(previous_outcome):
+            device.duplicates += 1
         self.store.mark_changed(device)
         return IngestResult("again", device.name)
 
     def _find_or_add_device(
         self, file: DeviceIdentity, study: str, t: float, twin: str
     ) -> DeviceRecord:
-        """Return the twin that a file belongs to, or add one.
+        """Return the device record that a file belongs to, creating the record if necessary.
 
-        Unless `twin` names it, it is found by its key; by its station, if the twin had no serial
-        number so far (GE writes it into reports, not into images); or by the study, if the file or
-        the twin does not identify its scanner.
+        Unless `twin` is given, the following are tried in order:
+
+        1. The device key.
+        2. The station, if that twin has no serial number yet. GE writes the serial number into dose
+           reports but not into images.
+        3. The study, if the file or the twin does not identify its scanner.
         """
         devices = self.store.device_records
         if twin:
@@ -323,7 +333,7 @@ class DicomIngest:
         return devices[name]
 
     def _add_device(self, file: DeviceIdentity, t: float, name: str = "") -> str:
-        """Add a twin, by default named after the vendor, as siemens-1, and return its name."""
+        """Add a twin and return its name. The default name follows the vendor: siemens-1."""
         vendors = [device.vendor for device in self.store.device_records.values()]
         name = name or f"{file.vendor.lower()}-{1 + vendors.count(file.vendor)}"
         device = DeviceRecord(name, file.vendor, file.model, file.serial, file.anonymous)
@@ -340,7 +350,7 @@ class DicomIngest:
     # ------------------------------------------------------------------ recording
 
     def _record_configuration(self, name: str, study: str, now: float) -> None:
-        """Record the configuration of the newest series of a study, unless a newer one is known.
+        """Record the scan settings of a study's newest series, unless newer ones are known.
 
         Phantoms and reformatted series are skipped.
         """
@@ -357,6 +367,8 @@ class DicomIngest:
         configuration = _rank_series(series, now)
         t = configuration[0]
         last = device.last_configuration
+        # Skip unchanged or older settings. Only the study that was recorded last may correct its
+        # settings to an earlier time.
         if configuration == last or (
             last and configuration < last and study != device.configured_by
         ):
@@ -382,9 +394,10 @@ class DicomIngest:
     def _select_configuration_values(
         self, name: str, image: SeriesImage
     ) -> tuple[dict[str, object], dict[str, object]]:
-        """Return the measured and the derived values of an image, without misleading gaps.
+        """Return the measured and the derived values of an image to record in the state.
 
-        A missing value neither hides a known attribute of the scanner nor a measured value.
+        A missing value is dropped if it would overwrite a known scanner attribute or a measured
+        value.
         """
         state = self._get_state(name)
         measured = {
@@ -408,7 +421,7 @@ class DicomIngest:
     # ------------------------------------------------------------------ after a stop
 
     def _restore(self) -> None:
-        """Read the logs, and write the facts that a crash left pending."""
+        """Load the device logs and write any entries that were still queued at a crash."""
         pending = self.store.pending_facts()
         incomplete = {fact.name for fact in pending}
         for name, device in self.store.device_records.items():
@@ -422,19 +435,20 @@ class DicomIngest:
             if len(log) < written or (device.head_hash and device.head_hash not in hashes):
                 raise CheckpointError(
                     codes.DAMAGED_STATE,
-                    "the end of the log is missing, or the log was replaced",
+                    "the end of the device log is missing, or the log was replaced",
                     where=self.log_path(name).name,
                     fix="restore the complete log",
                 )
             if name not in incomplete:
                 # entries may have been added by another program
-                device.entry_count, device.head_hash = len(log), log.head_hash
+                device.entry_count = len(log)
+                device.head_hash = log.head_hash
                 self.store.mark_changed(device)
         self.commit()
 
 
 def _extract_image_values(image: AcquisitionParameters) -> SeriesImage:
-    """Return the values of an image that may represent its series."""
+    """Extract the header values that are stored for a series' representative image."""
     return {
         "t": image.t,
         "z": image.z,
@@ -444,7 +458,7 @@ def _extract_image_values(image: AcquisitionParameters) -> SeriesImage:
 
 
 def _make_image_sort_key(image: SeriesImage) -> tuple[float, float, str]:
-    """Sort images by time and position; the first one represents the series."""
+    """Return a sort key of time and position. The first image represents its series."""
     numbers = [image["values"].get(path) for path in headers.NUMERIC_ATTRIBUTES]
     return (image["t"] or 0.0, image["z"] or 0.0, repr(numbers))
 
@@ -455,7 +469,7 @@ def _rank_series(series: SeriesRecord, now: float) -> tuple[float, str]:
 
 
 def _remove_partial_line(path: Path) -> None:
-    """Remove an incomplete last line that a crash left; the store still has its fact."""
+    """Remove a log line left incomplete by a crash. The entry is still queued in the store."""
     if not path.exists():
         return
     data = path.read_bytes()

@@ -1,4 +1,4 @@
-"""Open a file for an ingest, and classify why it is not used."""
+"""Open files for ingestion, and classify the files that cannot be used."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NOT_DICOM = "other"  # not DICOM, and its name does not suggest it
 
 @contextmanager
 def open_readable(path: Path, where: str) -> Iterator[BinaryIO]:
-    """Open a DICOM file; any error in reading it becomes a DataError without path or values."""
+    """Open a DICOM file, turning read errors into a DataError that reveals no path or value."""
     try:
         with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file:
             yield file
@@ -27,9 +27,12 @@ def open_readable(path: Path, where: str) -> Iterator[BinaryIO]:
         problem = translate_os_error(failure, where)
     except P2pftlError:
         raise
-    except Exception:  # one odd file is counted; it must not end the watch over all others
+    except Exception:  # one malformed file must not stop the monitoring of all others
         problem = DataError(
-            codes.MALFORMED_HEADER, "is not well formed", where=where, fix="export it again"
+            codes.MALFORMED_HEADER,
+            "the DICOM file is malformed",
+            where=where,
+            fix="export it again",
         )
     raise problem
 

@@ -1,8 +1,9 @@
-"""Persistent state of a DICOM ingest: images already counted, unfinished series, pending facts.
+"""Persistent state of DICOM ingestion: known images, unfinished series and queued log entries.
 
-It is one SQLite file beside the device logs, readable by its owner only. Facts wait in it (an
-outbox) until they are in the device logs, so that a crash neither loses a fact nor writes it twice.
-The file also holds the key of the keyed hashes, but no free text of a header and no file name.
+The store is one SQLite file next to the device logs, readable only by its owner. It follows the
+outbox pattern: a fact (the content of a log entry) stays queued in the store until it is in the
+device log, so a crash neither loses nor duplicates it. The file also holds the secret key for
+hashing identifiers. It contains no free text from DICOM headers and no file names.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ CREATE TABLE readings (id INTEGER PRIMARY KEY, name TEXT, study TEXT, arrived RE
 
 @dataclass
 class DeviceRecord:
-    """Stored state of one device, besides its log.
+    """The identity and ingestion counters of one scanner, stored outside its device log.
 
     Attributes:
         model: model name, None if the headers have none
@@ -72,7 +73,7 @@ class DeviceRecord:
         configured_by: keyed hash of the study of that series
         last_exposure: time of the newest exposure in the log, POSIX seconds
         recorded_dose: the exam whose dose the state shows
-        studies: series counted
+        studies: number of series received
         duplicates: images received more than once
         gaps: events missing from dose reports, None without a dose report
         last_header: time of the last image, POSIX seconds
@@ -106,7 +107,7 @@ class DeviceRecord:
 
 @dataclass(frozen=True)
 class PendingFact:
-    """A fact that will be entry number `entry` in the log of device `name`."""
+    """A queued entry for the log of device `name`, to be written at index `entry`."""
 
     id: int
     name: str
@@ -166,7 +167,7 @@ class SeriesRecord:
 
 @dataclass(frozen=True)
 class PendingReading:
-    """A phantom image that is measured but not judged yet.
+    """The measurements of a phantom image that have not been checked against limits yet.
 
     Attributes:
         study: keyed hash of the study UID
@@ -228,10 +229,10 @@ class IngestStore:
             stored_format = db.execute("SELECT value FROM meta WHERE name = 'format'").fetchone()
         except sqlite3.OperationalError as failure:
             if "locked" in str(failure):
-                problem = "another process uses this folder"
-                fix = "stop it, or choose another --out"
+                problem = "another process is using the output folder"
+                fix = "stop that process, or choose another --out"
                 raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
-            problem = "the folder cannot be written"
+            problem = "the output folder cannot be written"
             raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=where, fix=move) from None
         except sqlite3.DatabaseError:
             problem = f"{STORE_FILE} is damaged"
@@ -252,9 +253,11 @@ class IngestStore:
         return self._execute("INSERT OR IGNORE INTO seen VALUES (?)", key).rowcount == 1
 
     def is_known(self, key: str) -> bool:
+        """Return whether `key` was stored with `remember_key`."""
         return self._select_value("SELECT 1 FROM seen WHERE key = ?", key) is not None
 
     def count_outcome(self, outcome: str, by: int = 1) -> None:
+        """Add `by` to the count of an outcome."""
         upsert = "ON CONFLICT (outcome) DO UPDATE SET n = n + excluded.n"
         self._execute(f"INSERT INTO tally VALUES (?, ?) {upsert}", outcome, by)
 
@@ -278,7 +281,12 @@ class IngestStore:
     def save_file(
         self, row: int | None, inode: str, place: str, marks: tuple[int, int, int], outcome: str
     ) -> None:
-        """Store a file; `marks`: size in bytes, mtime and ctime in ns; `row` is None if new."""
+        """Store the outcome of reading a file.
+
+        Args:
+            row: id of the row to replace, or None for a new file
+            marks: size in bytes, mtime in ns and ctime in ns
+        """
         query = "INSERT OR REPLACE INTO files VALUES (?, ?, ?, ?, ?, ?, ?)"
         self._execute(query, row, inode, place, *marks, outcome)
 
@@ -290,6 +298,7 @@ class IngestStore:
         return None if name is None else str(name)
 
     def bind_device_key(self, key: str, name: str) -> None:
+        """Associate a device key with twin `name`, unless the key is already in use."""
         self._execute("INSERT OR IGNORE INTO keys VALUES (?, ?)", key, name)
 
     def add_device(self, device: DeviceRecord) -> None:
@@ -297,15 +306,16 @@ class IngestStore:
         self.mark_changed(device)
 
     def mark_changed(self, device: DeviceRecord) -> None:
-        """Have the next `commit` save this device."""
+        """Mark a device record to be saved by the next `commit`."""
         self._changed.add(device.name)
 
     def find_study(self, study: str) -> str | None:
-        """Return the name of the twin that had a study first, None if unknown."""
+        """Return the name of the twin that first received a study, or None if unknown."""
         name = self._select_value("SELECT name FROM studies WHERE study = ?", study)
         return None if name is None else str(name)
 
     def save_study(self, study: str, name: str) -> None:
+        """Associate a study with twin `name`, unless the study is already known."""
         self._execute("INSERT OR IGNORE INTO studies VALUES (?, ?)", study, name)
 
     def find_series(self, name: str, series: str) -> SeriesRecord | None:
@@ -325,6 +335,7 @@ class IngestStore:
         self._execute("INSERT OR REPLACE INTO strips VALUES (?, ?, ?, ?, ?, ?, ?)", *values)
 
     def unfinished_series(self) -> list[SeriesRecord]:
+        """Return the series whose exposures have not been recorded yet."""
         return self._select_series("stage < ?", SERIES_DONE)
 
     def series_of_study(self, name: str, study: str) -> list[SeriesRecord]:
@@ -344,13 +355,13 @@ class IngestStore:
     # ------------------------------------------------------------------ exams
 
     def save_report(self, name: str, report: DoseReport, now: float) -> None:
-        """Store a dose report with its exam.
+        """Store a dose report and assign it to an exam.
 
-        That is its study, unless its events are known from another one: a PACS that splits or
-        merges studies sends the same report under several study UIDs.
+        The exam is the report's study, unless its events are already known from another study. A
+        PACS that splits or merges studies sends the same report under several study UIDs.
         """
         query = "SELECT exam FROM events WHERE name = ? AND key = ?"
-        # with the time, since an anonymizer may give all events one UID
+        # Include the time in the key, because an anonymiser may give all events the same UID.
         keys = [f"{event.key} {report.t}" for event in report.events]
         known = (self._select_value(query, name, key) for key in keys)
         exam = next(filter(None, known), report.study)
@@ -370,6 +381,7 @@ class IngestStore:
         return [DoseReport.from_json(json.loads(body)) for (body,) in rows]
 
     def mark_exam_changed(self, name: str, study: str, now: float) -> None:
+        """Flag an exam for reassessment, creating the exam if it is new."""
         query = (
             "INSERT INTO exams VALUES (?, ?, ?, 1, NULL, '{}') ON CONFLICT (name, study) DO UPDATE"
             " SET changed = 1"
@@ -377,12 +389,12 @@ class IngestStore:
         self._execute(query, name, study, now)
 
     def changed_exams(self, name: str) -> list[tuple[str, float, StoredExam]]:
-        """Return (study, time of its first change, what was saved) of exams with new files."""
+        """Return (study, time of first change, stored exam) for each exam with new files."""
         query = "SELECT study, arrived, body FROM exams WHERE name = ? AND changed = 1"
         return [(study, t, json.loads(body)) for study, t, body in self._execute(query, name)]
 
     def save_exam(self, name: str, study: str, t: float | None, body: StoredExam) -> None:
-        """Store what the log says of an exam; one without `t` is never among `newest_exams`."""
+        """Store an exam and mark it unchanged. `newest_exams` skips it if `t` is None."""
         query = "UPDATE exams SET changed = 0, t = ?, body = ? WHERE name = ? AND study = ?"
         self._execute(query, t, json.dumps(body), name, study)
 
@@ -391,7 +403,7 @@ class IngestStore:
         return (json.loads(body) for (body,) in rows)
 
     def newest_exams(self, name: str) -> list[StoredExam]:
-        """Return the newest exam, or several of the same time."""
+        """Return the exams that have the latest timestamp, usually just one."""
         t = self._select_value("SELECT max(t) FROM exams WHERE name = ?", name)
         rows = self._execute("SELECT body FROM exams WHERE name = ? AND t = ?", name, t)
         return [json.loads(body) for (body,) in rows]
@@ -405,12 +417,12 @@ class IngestStore:
         self._execute(query, name, study, arrived, json.dumps(body))
 
     def pending_readings(self) -> list[PendingReading]:
-        """Return the phantom images that are not judged yet, in order of arrival."""
+        """Return the phantom measurements that await a QA check, in order of arrival."""
         rows = self._execute("SELECT id, name, study, arrived, body FROM readings ORDER BY id")
         return [PendingReading(row[0], row[1], row[2], row[3], json.loads(row[4])) for row in rows]
 
     def remove_readings(self, readings: Iterable[PendingReading]) -> None:
-        """Remove phantom images that were judged."""
+        """Remove phantom measurements from the queue after they have been checked."""
         ids = [(reading.id,) for reading in readings]
         self._db.executemany("DELETE FROM readings WHERE id = ?", ids)
 
@@ -419,13 +431,14 @@ class IngestStore:
     def queue_fact(
         self, device: DeviceRecord, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
-        """Store a fact that is to be written to the log of `device`."""
+        """Queue an entry for the log of `device`."""
         query = "INSERT INTO outbox (name, entry, kind, t, source, data) VALUES (?, ?, ?, ?, ?, ?)"
         self._execute(query, device.name, device.entry_count, kind, t, source, json.dumps(data))
         device.entry_count += 1
         self.mark_changed(device)
 
     def pending_facts(self) -> list[PendingFact]:
+        """Return the queued log entries in the order in which they were queued."""
         rows = self._execute(
             "SELECT id, name, entry, kind, t, source, data FROM outbox ORDER BY id"
         )
@@ -435,7 +448,7 @@ class IngestStore:
         ]
 
     def remove_written_facts(self, pending: list[PendingFact], heads: Mapping[str, str]) -> None:
-        """Remove facts that are now in the logs; `heads`: twin -> hash of its last entry."""
+        """Dequeue written log entries. `heads` maps each twin to the hash of its last entry."""
         self._db.executemany("DELETE FROM outbox WHERE id = ?", [(fact.id,) for fact in pending])
         for name, head in heads.items():
             self.device_records[name].head_hash = head

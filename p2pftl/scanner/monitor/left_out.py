@@ -1,4 +1,4 @@
-"""Format the files and values that an ingest skipped, with a fix for each."""
+"""Describe the files and values that were skipped during ingestion, with suggested fixes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from p2pftl.core import codes
 
 ODD_VALUE = "odd value: "  # prefix of an outcome in the store; the name of the attribute follows
 
-# outcome -> files that are rightly not read
+# Outcome -> description of the files that are skipped on purpose.
 SET_ASIDE = {
     "scout": "scouts (localizers); their exposures count through the dose report",
     "screenshot": "screenshots, such as dose screens; have the scanner send its dose report (RDSR)",
@@ -32,20 +32,19 @@ _REFUSALS = {
 def format_left_out(
     refused: Mapping[str, int], set_aside: Mapping[str, int], odd_values: Mapping[str, int]
 ) -> list[str]:
-    """Return one line for each reason.
+    """Return one line of text for each reason why files or values were skipped.
 
     Args:
-        refused: error code -> files
-        set_aside: key of `SET_ASIDE` -> files
-        odd_values: name of an attribute -> files in which its value was left out
+        refused: error code -> number of files
+        set_aside: key of `SET_ASIDE` -> number of files
+        odd_values: attribute name -> number of files in which its value was invalid
     """
     lines = [
         f"refused {count} ({code}): {_REFUSALS.get(code, 'see docs/reference/errors.md')}"
         for code, count in refused.items()
     ]
     lines += [f"set aside {count}: {SET_ASIDE[kind]}" for kind, count in set_aside.items()]
-    lines += [
-        f"value left out in {count} file{'s' * (count != 1)}, the rest is kept: {name}"
-        for name, count in odd_values.items()
-    ]
+    for name, count in odd_values.items():
+        files = "file" if count == 1 else "files"
+        lines.append(f"value left out in {count} {files}, the rest is kept: {name}")
     return lines

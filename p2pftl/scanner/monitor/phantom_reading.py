@@ -1,4 +1,4 @@
-"""Measure phantom images, and combine those of a study into scans."""
+"""Measure phantom images, and combine the images of a study into phantom scans."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 UNJUDGED_PHANTOM = "unjudged"
 UNIFORM = "uniform"
 OTHER = "other"
-SOLID_HU = 60.0  # a piece without a wall that is this far from water is a plastic
+SOLID_HU = 60.0  # an object without a wall that is further than this from water is plastic
 UNIFORM_MODULE_HU = 30.0  # the other modules of CatPhan and ACR phantom are further from water
 MIN_CLEAR_MM = 45.0  # radius in which five regions fit side by side
 MeasuredSlice = Mapping[str, Any]
@@ -31,10 +31,10 @@ MeasuredSlice = Mapping[str, Any]
 def measure_received_phantom(
     file: BinaryIO, frames: Sequence[AcquisitionParameters], now: float, where: str
 ) -> list[dict[str, Any]]:
-    """Measure the slices of a received file that show a phantom, as `measure_phantom_slice` does.
+    """Apply `measure_phantom_slice` to each slice of a received file that shows a phantom.
 
     Args:
-        now: time for an image that has none, POSIX seconds
+        now: fallback time for images without an acquisition time, POSIX seconds
     """
     from p2pftl.scanner.readers.hounsfield_image import measure_frames
 
@@ -75,7 +75,7 @@ def measure_phantom_slice(
 
 
 def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
-    """Find the phantom in an image [n, m], HU, say what it is, and measure it.
+    """Locate, classify and measure the phantom in an [n, m] image in HU.
 
     Returns:
         JSON values: the `kind` (a module with inserts, `UNIFORM`, or `OTHER` with the `reason`),
@@ -98,19 +98,22 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
         "diameter_mm": 2 * view.position.radius_mm,
         "whole": bool(view.free_rim.any()),
     }
+    # Try the modules with known inserts first.
     if inserts := phantom_modules.measure_acr_module(view):
         return found | {"kind": ACR_MODULE_1, "make": ACR, "values": inserts}
     if inserts := phantom_modules.measure_ctp404(view):
         return found | {"kind": CTP404, "make": CATPHAN, "values": inserts}
     if interior.has_inserts:
         return found | {"reason": "inserts of a module that is not measured"}
+    # Otherwise the phantom is uniform. Measure the part that is free of wall and housing.
     clear = interior.clear_mm
     if interior.has_housing:
         clear = min(clear, phantom_modules.CATPHAN_MODULE_MM)
     if clear < MIN_CLEAR_MM:
         return found | {"reason": "too little of the phantom is in the field of view"}
     reading = water_phantom.measure_phantom_view(view, clear)
-    # a wrong offset moves the air as well; and what stands in a vessel is taken for water
+    # Distinguish plastic from miscalibrated water. A calibration offset shifts the air too, and
+    # anything inside a wall is assumed to be water.
     contrast = interior.core_hu - (0 if math.isnan(reading.air) else reading.air + 1000)
     is_solid = not interior.has_wall and min(abs(interior.core_hu), abs(contrast)) > SOLID_HU
     if is_solid or not reading.sd > 0:
@@ -119,10 +122,10 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
 
 
 def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[PhantomScan], list[str]]:
-    """Combine a study's results of `measure_phantom_slice`, one scan per phantom and protocol.
+    """Combine the measured slices of a study into one scan per phantom and protocol.
 
     Returns:
-        The scans, and for each image that is in none of them the reason.
+        The scans, and the reason for each slice that was left out.
     """
     groups: dict[str, list[tuple[QaProtocol, MeasuredSlice]]] = {}
     left_out = []
@@ -134,6 +137,7 @@ def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[Phanto
         kvp, kernel, group, slice_mm = image["protocol"]
         protocol = QaProtocol(kvp, kernel, group, slice_mm, phantom)
         if phantom == WATER:
+            # A diameter such as 21.5 cm can round either way. Keep those slices in one group.
             size = round(image["diameter_mm"] / 10)
             smaller = replace(protocol, diameter_cm=size - 1)
             protocol = smaller if smaller.label in groups else replace(protocol, diameter_cm=size)
@@ -146,9 +150,9 @@ def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[Phanto
 
 
 def _name_phantom(image: MeasuredSlice, study: Sequence[MeasuredSlice]) -> str | None:
-    """Return water or the name of a module, None for what is not measured.
+    """Return `WATER` or the name of the phantom module in an image, or None if unsupported.
 
-    A uniform image may show a module of the CatPhan or ACR phantom that others of the study show.
+    A uniform image counts as a CatPhan or ACR module if the study shows that make of phantom.
     """
     if image["kind"] != UNIFORM:
         return None if image["kind"] == OTHER else str(image["kind"])
@@ -188,7 +192,7 @@ def _compute_median(values: Sequence[float]) -> float:
 def _read_phantom_protocol(
     image: AcquisitionParameters, diameter_mm: float
 ) -> PhantomProtocol | None:
-    """Return the protocol of a phantom, None if the header is incomplete or out of range."""
+    """Return a phantom's scan settings, or None if the header is incomplete or out of range."""
     kvp, mas, slice_mm, kernel = (
         image.get(f"config.{name}") for name in ("kvp", "mas", "slice_mm", "kernel_group")
     )

@@ -1,8 +1,8 @@
 """Evaluate the QA phantoms among received images, study by study.
 
-Each image is measured on arrival. A study is judged when it is complete, by the median of each
-value over its images of one phantom and protocol. Images that cannot be judged are counted as
-"unjudged", and the log says why.
+Each image is measured on arrival. Once a study is complete, its images are grouped by phantom and
+protocol, and the median of each measurement is checked against the limits. Images that cannot be
+checked are counted as "unjudged", and the reason is recorded in the device log.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 def judge_pending_phantoms(
     ingest: DicomIngest, now: float, *, series_timeout: float = 0.0, policy: QaPolicy | None = None
 ) -> None:
-    """Judge the phantoms of complete studies, and record when a phantom is overdue.
+    """Check the phantom scans of completed studies, and record overdue scans.
 
-    To be called between two commits of `ingest`.
+    Call `ingest.commit` before and after this function.
 
     Args:
         now: present time, POSIX seconds
@@ -56,7 +56,8 @@ def judge_pending_phantoms(
         scanner_policy = apply_rules(policy, find_rules(policy, names))
         last = log.state.get("sync.last_qa")
         if not own and not is_phantom_overdue(last, now, SECONDS_PER_DAY, scanner_policy.limits):
-            continue  # an idle pass must not copy a log of years
+            continue  # avoid copying years of log entries when there is nothing to do
+        # Work on a copy of the log, then queue the new entries in the store.
         updated = log.fork()
         if unjudged := _judge_studies(updated, own, policy, names):
             ingest.store.count_outcome(UNJUDGED_PHANTOM, unjudged)
@@ -76,7 +77,7 @@ def _judge_studies(
     policy: QaPolicy,
     names: Sequence[str | None],
 ) -> int:
-    """Judge the studies of one scanner in order of time; return the number of images left out."""
+    """Check a scanner's phantom studies in time order. Return the number of skipped images."""
     scans = []
     late = []
     left_out = Counter[tuple[float, str]]()
@@ -84,7 +85,7 @@ def _judge_studies(
         found, reasons = combine_phantom_slices([reading.body for reading in readings])
         scans += found
         left_out.update((_find_first_time(readings), reason) for reason in reasons)
-    # by values too, so that the order of files does not choose among scans of the same time
+    # Break ties by the values, so that the result does not depend on the order of the files.
     for scan in sorted(scans, key=lambda scan: (scan.t, scan.protocol.label, repr(scan.values))):
         if record_phantom_scan(log, scan, policy, names) is None:
             reason = "not newer than the last of its protocol"
@@ -97,14 +98,16 @@ def _judge_studies(
     for (t, reason), count in sorted(left_out.items()):
         text = f"phantom images not judged: {count}, {reason}"
         log.record("happened", t, "qa", {"kind": "unjudged_phantom", "text": text})
-    for t, params in late:  # last, or a phantom that came with it would end its alarm unheard
+    # Record late failures last. Otherwise a passing scan in the same batch would clear the alarm
+    # before it is delivered.
+    for t, params in late:
         text = f"a phantom that came late fails: {params['reason']} ({params['protocol']})"
         log.record("happened", t, "qa", {"kind": LATE_FAILURE, "text": text, "params": params})
     return left_out.total()
 
 
 def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> dict[str, object]:
-    """Return the health values, with the tube output estimated from the noise of the last days."""
+    """Return a scanner's health values, and its tube output estimated from recent noise."""
     state = log.state
     main = log.state.get("qa.protocol")
     noise: list[float] = []  # of the main protocol since the last service that needs a new baseline
@@ -120,12 +123,13 @@ def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> di
     values = health.summarize_health(state, now, SECONDS_PER_DAY, policy, per_day=per_day)
     if main is None:
         return values
-    # calibration, noise and uniformity are those of a protocol that fails, by its own limits
+    # If a protocol fails, score calibration, noise and uniformity from its scan and its limits.
     failing = (name for name in judged if state.protocols[name].get("qa.status") == "fail")
     shown = next(failing, main)
     limits = replace(QaLimits(**judged[shown]["limits"]), stale_days=policy.limits.stale_days)
     view = replace(state, records={**state.records, **state.protocols[shown].records})
     values |= health.compute_health(view, now, SECONDS_PER_DAY, QaPolicy(limits))
+    # Estimating the tube output requires a complete noise baseline.
     if state.get("qa.baseline.n", 0) < judged[main]["charts"]["days"]:
         return values
     expected = [state.get("qa.baseline.sd")] * len(noise)

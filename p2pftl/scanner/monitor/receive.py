@@ -1,8 +1,9 @@
 """DICOM receiver (storage SCP) for CT images and dose reports: C-STORE and C-ECHO.
 
-It hands these to a `Recipient`. Objects of any other class are acknowledged and dropped, since a
-PACS ends its whole job at the first refusal. It listens on the loopback address by default; on
-another it needs a list of the senders (AE titles) to accept. Needs the extra `pacs` (pynetdicom).
+Received images and reports are passed to a `Recipient`. Objects of any other class are acknowledged
+and dropped, because a PACS aborts its whole job at the first refusal. The receiver listens on the
+loopback address by default. Any other address requires a list of accepted senders (AE titles).
+Requires the `pacs` extra (pynetdicom).
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ MAX_PDU_BYTES = 2**17  # few large fragments cost less than many of the default 
 IDLE_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 10.0  # for the association request to begin, and again for it to end
 ABORT_TIMEOUT_S = 5.0
-TURN_TIMEOUT_S = 0.8 * IDLE_TIMEOUT_S  # for which a large object waits for another one
+TURN_TIMEOUT_S = 0.8 * IDLE_TIMEOUT_S  # maximum wait for the large-object slot
 
 # SOP classes
 VERIFICATION = "1.2.840.10008.1.1"
@@ -62,7 +63,7 @@ CANNOT_UNDERSTAND = 0xC000
 Refusal = Literal[
     "caller", "tls", "busy", "unsupported", "unneeded", "too_large", "mismatch", "broken"
 ]
-# for CT images only; no other object is worth the end of the sender's job
+# Failure statuses are sent for CT images only, because they may abort the sender's whole job.
 _STATUSES: dict[Refusal, int] = {
     "too_large": OUT_OF_RESOURCES,
     "mismatch": MISMATCH,
@@ -72,16 +73,16 @@ _STATUSES: dict[Refusal, int] = {
 
 @dataclass(eq=False)
 class Association:
-    """One connection of a sender.
+    """The state of one DICOM connection from a sender.
 
     Attributes:
         address: IP address of the sender
         caller: its AE title, "" before it has asked for the association
         requests: number of its C-STORE and C-ECHO requests
         pending: bytes received since the last request
-        heard: when its last bytes came, monotonic seconds
+        heard: time at which data was last received, monotonic seconds
         is_discarding: whether bytes of the object that is arriving were thrown away
-        is_interrupted: whether the receiver has stopped while it was open
+        is_interrupted: whether the receiver stopped while the association was open
     """
 
     address: str
@@ -95,33 +96,33 @@ class Association:
 
 
 class Recipient(Protocol):
-    """Keeper of what a receiver gets; it is called from one thread for each association.
+    """A handler for received DICOM objects, called from one thread per association.
 
     Attributes:
-        classes: SOP classes to hand on besides those of CT images and dose reports
+        classes: SOP classes to accept in addition to CT images and dose reports
     """
 
     classes: tuple[str, ...]
 
     def store(self, data: bytes, association: Association) -> int:
-        """Keep the bytes of a DICOM file, and return the status of its C-STORE."""
+        """Store the bytes of a DICOM file, and return the C-STORE status code."""
 
     def note_refusal(self, reason: Refusal, association: Association) -> None:
-        """Take note of an association or object that the receiver has refused or dropped."""
+        """Record that the receiver refused or dropped an association or object."""
 
     def end_association(self, association: Association, is_cut: bool) -> None:
-        """Take note of the end of an association; `is_cut` if it broke off while in use."""
+        """Handle the end of an association. `is_cut` means that it broke off while in use."""
 
 
 class DicomReceiver:
-    """DICOM storage SCP that hands received objects to `recipient` until `close`.
+    """A DICOM storage server (SCP) that passes received objects to `recipient`.
 
     Args:
         port: port to listen on, 0 for a free one
         title: AE title of the receiver
         callers: AE titles of the accepted senders; empty accepts all on this machine
         limit: largest accepted object, bytes
-        tls: context of a server, None for plain connections
+        tls: server-side TLS context, or None for unencrypted connections
 
     Raises:
         UsageError: E603 if the port is in use, E614 if pynetdicom is missing, E615 if `host` is
@@ -140,13 +141,13 @@ class DicomReceiver:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         if not callers and not is_loopback(host):
-            problem = "this address would accept images from everybody on the network"
-            fix = "name the senders: pacs.callers"
+            problem = "the DICOM receiver would accept images from everybody on the network"
+            fix = "list the allowed senders in pacs.callers"
             raise UsageError(codes.OPEN_RECEIVER, problem, where=f"{host}:{port}", fix=fix)
         self.limit = limit
         self._lock = threading.Lock()
         self._turn = threading.Condition()
-        self._large: Association | None = None  # the one that may hold a large object
+        self._large: Association | None = None  # holder of the large-object slot
         self._recipient = recipient
         self.classes = (*IMAGE_CLASSES, *DOSE_REPORT_CLASSES, *recipient.classes)
         self._peers: WeakKeyDictionary[association.Association, Association] = WeakKeyDictionary()
@@ -173,7 +174,7 @@ class DicomReceiver:
         self.close()
 
     def close(self) -> None:
-        """Stop listening and abort transfers in progress, which leave no file."""
+        """Stop listening, and abort and discard the transfers in progress."""
         server = self._server
         self._server = None
         if server is None:
@@ -194,7 +195,7 @@ class DicomReceiver:
     # ------------------------------------ called by pynetdicom, in one thread for each sender
 
     def on_store(self, event: Event) -> int:
-        """Hand on one object and return the status of the C-STORE."""
+        """Pass one received object to the recipient and return the C-STORE status code."""
         peer = self._get_peer(event)
         self.on_echo(event)  # counts the request, and resets the count of bytes
         try:
@@ -205,37 +206,40 @@ class DicomReceiver:
             return self._recipient.store(event.encoded_dataset(), peer)
         finally:
             peer.is_discarding = False
-            self._end_turn(peer)
+            self._release_large_object_slot(peer)
 
     def on_echo(self, event: Event) -> int:
+        """Count a request, reset the sender's byte count and report success."""
         peer = self._get_peer(event)
         peer.requests = peer.requests + 1
         peer.pending = 0
         return SUCCESS
 
     def on_data(self, event: Any) -> None:
-        """Keep large objects from filling the memory: they take turns, or are thrown away."""
+        """Limit memory use by buffering one large object at a time and discarding the excess."""
         peer = self._get_peer(event)
         message = event.assoc.dimse.message
         held = message.data_set.tell() if message else 0
-        peer.pending, peer.heard = peer.pending + len(event.data), time.monotonic()
-        if peer.pending - held > LARGE_OBJECT_BYTES:  # so many bytes that are no object
+        peer.pending += len(event.data)
+        peer.heard = time.monotonic()
+        if peer.pending - held > LARGE_OBJECT_BYTES:  # too many bytes outside any data set
             peer.pending = 0
             self._note_refusal("too_large", event)
             event.assoc.abort()
         elif held > min(self.limit, LARGE_OBJECT_BYTES):
             is_wanted = message.command_set.get("AffectedSOPClassUID") in self.classes
             fits = held <= self.limit and not peer.is_discarding
-            if is_wanted and fits and self._await_turn(peer):
+            if is_wanted and fits and self._acquire_large_object_slot(peer):
                 return
+            # Empty the buffer but keep reading, so that `on_store` can still reply.
             peer.pending = peer.pending - held
             peer.is_discarding = True
             message.data_set.seek(0)
             message.data_set.truncate()
-            self._end_turn(peer)
+            self._release_large_object_slot(peer)
 
     def on_open(self, event: Any) -> None:
-        """Keep the socket, to close it in `on_close`, and limit the unfinished requests.
+        """Track a new connection's socket for `on_close`, and limit unfinished requests.
 
         pynetdicom leaves it open if the peer closes first (AssociationSocket._shutdown_socket).
         """
@@ -243,9 +247,9 @@ class DicomReceiver:
         self._requesting.add(connection, event.assoc.requestor.address)
 
     def on_request(self, event: Any) -> None:
-        """Offer all storage classes that are proposed, or reject beyond MAX_ASSOCIATIONS.
+        """Accept the proposed storage classes, or reject the association if too many are open.
 
-        The limit of pynetdicom would count connections that never ask for one as well.
+        pynetdicom's own limit would also count connections that never request an association.
         """
         self._get_peer(event).caller = event.assoc.requestor.primitive.calling_ae_title.strip()
         self._requesting.release(event.assoc.dul.socket.socket)
@@ -260,10 +264,11 @@ class DicomReceiver:
         event.assoc.kill()  # waits until that is sent
 
     def on_reject(self, event: Event) -> None:
+        """Record an association that pynetdicom rejected."""
         self._note_refusal("caller", event)
 
     def on_end(self, event: Event) -> None:
-        """Tell the recipient how an association has ended."""
+        """Notify the recipient that an association was released or aborted."""
         peer = self._get_peer(event)
         # many senders propose every service they know, so a rejected one alone means nothing
         if event.assoc.rejected_contexts and not peer.requests:
@@ -275,7 +280,8 @@ class DicomReceiver:
         self._recipient.end_association(peer, is_cut)
 
     def on_close(self, event: Any) -> None:
-        self._end_turn(self._get_peer(event))
+        """Release the large-object slot, thread and socket of a closed connection."""
+        self._release_large_object_slot(self._get_peer(event))
         if event.assoc.requestor.primitive is None:
             # Its thread would wait for the request until the timeout, and count as an association.
             event.assoc.dul.to_user_queue.put(None)
@@ -288,8 +294,8 @@ class DicomReceiver:
                 self._peers[event.assoc] = Association(event.assoc.requestor.address)
             return self._peers[event.assoc]
 
-    def _await_turn(self, peer: Association) -> bool:
-        """Stop reading from a sender until no other holds a large object; say if none does."""
+    def _acquire_large_object_slot(self, peer: Association) -> bool:
+        """Wait for the single slot for large objects, and return whether `peer` acquired it."""
         with self._turn:
             self._turn.wait_for(
                 lambda: self._large in (None, peer) or self._server is None, TURN_TIMEOUT_S
@@ -297,7 +303,7 @@ class DicomReceiver:
             self._large = self._large or peer
             return self._large is peer
 
-    def _end_turn(self, peer: Association) -> None:
+    def _release_large_object_slot(self, peer: Association) -> None:
         with self._turn:
             if self._large is peer:
                 self._large = None
@@ -311,6 +317,7 @@ class DicomReceiver:
             self._recipient.note_refusal("tls", Association(address))
 
     def _check_request(self, event: Any) -> Refusal | None:
+        """Return the reason to refuse a C-STORE request, or None if it is acceptable."""
         request = event.request
         if str(request.AffectedSOPClassUID) not in self.classes:
             return "unneeded"
@@ -376,7 +383,7 @@ def _make_server(entity: AE, host: str, port: int, **options: Any) -> GuardedSer
     except OverflowError:
         problem = UsageError(
             codes.PORT_UNAVAILABLE,
-            "this is not a port number",
+            "the port number is out of range",
             where=f"{host}:{port}",
             fix="allowed: 0..65535",
         )
@@ -385,7 +392,7 @@ def _make_server(entity: AE, host: str, port: int, **options: Any) -> GuardedSer
 
 @contextmanager
 def _mute_pynetdicom() -> Iterator[None]:
-    """Keep pynetdicom's log lines from other loggers, since they quote received data."""
+    """Stop pynetdicom's log records from propagating, because they quote received data."""
     logger = logging.getLogger("pynetdicom")
     propagate = logger.propagate
     logger.propagate = False

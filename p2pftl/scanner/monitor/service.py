@@ -1,4 +1,4 @@
-"""Record maintenance of a watched scanner, so that its twin waits for new phantoms."""
+"""Record maintenance of a monitored scanner and update its lifecycle state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUEUED_SERVICE_SUFFIX = ".service.json"
 
 
 class ServiceRequest(TypedDict):
-    """A service to record, as it is queued for a running watch; see `record_service`."""
+    """The details of one maintenance visit. See `record_service` for the fields."""
 
     t: float
     kind: str
@@ -42,15 +42,18 @@ def record_service(
     note: str = "",
     downtime_h: float = 0.0,
 ) -> DeviceState | None:
-    """Record a service and return the new device state; None if a running watch will record it.
+    """Record a maintenance visit and return the new device state.
 
-    A scanner that was in quarantine or offline must pass phantoms before it is trusted again. A
-    trusted one gets a new baseline after a service that changes its images.
+    If a running `twin watch` has locked the folder, the visit is queued for that process and None
+    is returned.
+
+    A scanner that was quarantined or offline must pass phantom scans before it is trusted again. A
+    trusted scanner starts a new baseline after a service that changes its images.
 
     Args:
         kind: one of `lifecycle.SERVICE_KINDS`
         t: time of the service, POSIX seconds
-        by: who did it, as a role
+        by: role of the person who performed the service
         part: part that was replaced or changed
         downtime_h: hours for which the scanner was out of use
 
@@ -67,7 +70,9 @@ def record_service(
         )
     if not by.strip():
         raise UsageError(
-            codes.INVALID_OPTIONS, "the service has no author", fix="say who did it with --by"
+            codes.INVALID_OPTIONS,
+            "the service record must state who performed the service",
+            fix="give their role with --by",
         )
     service: ServiceRequest = {
         "t": t,
@@ -84,7 +89,8 @@ def record_service(
     except UsageError as problem:
         if problem.code != codes.FOLDER_LOCKED:
             raise
-    # on a copy, so that what the watch would refuse is refused here
+    # Another process has locked the folder. Validate the service on a copy of the log, then queue
+    # it in a file.
     _update_serviced_log(load_twin_log(out, name), **service)
     try:
         request = out / f"{t:.6f}-{name}{QUEUED_SERVICE_SUFFIX}"
@@ -92,18 +98,18 @@ def record_service(
     except OSError:
         raise UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            "the folder cannot be written",
+            "the folder of the twins cannot be written",
             where=out.name,
-            fix="is it yours, and not full?",
+            fix="check its permissions and the free disk space",
         ) from None
     return None
 
 
 def record_queued_services(ingest: DicomIngest) -> None:
-    """Record the services that were reported while this or an earlier watch had the folder.
+    """Record the maintenance visits that were queued while the folder was locked.
 
     Raises:
-        CheckpointError: E502 if such a report is damaged or cannot be removed
+        CheckpointError: E502 if a queued file is damaged or cannot be removed
     """
     for request in sorted(ingest.out.glob(f"*{QUEUED_SERVICE_SUFFIX}")):
         try:
@@ -115,7 +121,7 @@ def record_queued_services(ingest: DicomIngest) -> None:
         except (OSError, ValueError, TypeError, KeyError):
             raise CheckpointError(
                 codes.DAMAGED_STATE,
-                "this report of a service cannot be read or removed",
+                "the queued service record cannot be read or removed",
                 where=request.name,
                 fix="delete it, and report the service again as the user who runs the watch",
             ) from None
@@ -124,7 +130,9 @@ def record_queued_services(ingest: DicomIngest) -> None:
 def _add_service(ingest: DicomIngest, name: str, service: ServiceRequest) -> DeviceState:
     if name not in ingest.logs:
         raise UsageError(
-            codes.INVALID_OPTIONS, f"no twin {name} here", fix=suggest_name(name, ingest.logs)
+            codes.INVALID_OPTIONS,
+            f"there is no twin {name} in this folder",
+            fix=suggest_name(name, ingest.logs),
         )
     log = ingest.logs[name].fork()
     known = len(log)
@@ -138,6 +146,7 @@ def _add_service(ingest: DicomIngest, name: str, service: ServiceRequest) -> Dev
 def _update_serviced_log(
     log: DeviceLog, t: float, kind: str, by: str, part: str, note: str, downtime_h: float
 ) -> None:
+    """Append a maintenance visit and the resulting lifecycle transitions to a device log."""
     out_of_use = log.state.lifecycle in ("quarantined", "offline", "maintenance")
     if log.state.lifecycle in ("quarantined", "offline"):
         lifecycle.record_transition(

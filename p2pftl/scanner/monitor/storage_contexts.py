@@ -21,7 +21,7 @@ _PREFERRED = (
 
 
 def offer_contexts(link: Any) -> None:
-    """Let a requested association accept its storage classes, each in its best transfer syntax."""
+    """Accept each storage class that a sender proposes, in the best proposed transfer syntax."""
     from pynetdicom import build_context
 
     link.acceptor.supported_contexts = [
@@ -34,7 +34,7 @@ def offer_contexts(link: Any) -> None:
 
 
 def assign_to_storage(event: Any) -> dict[str, Any]:
-    """Name the service of the proposed classes; pynetdicom aborts at one that it does not know."""
+    """Map proposed SOP classes to the storage service, so pynetdicom accepts unknown ones."""
     from pynetdicom.pdu_primitives import SOPClassCommonExtendedNegotiation
 
     items = {}
@@ -46,7 +46,7 @@ def assign_to_storage(event: Any) -> dict[str, Any]:
 
 
 def _list_storage_classes(link: Any) -> dict[str, list[str]]:
-    """Return the proposed transfer syntaxes of each class for storage, or of no known service."""
+    """Return the proposed transfer syntaxes for each storage or unknown SOP class."""
     from pynetdicom.service_class import ServiceClass, StorageServiceClass
     from pynetdicom.sop_class import uid_to_service_class
 

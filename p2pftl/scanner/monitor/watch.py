@@ -60,7 +60,7 @@ class SyncTotals:
     Attributes:
         again: files whose content was already known
         refused: error code -> files that could not be read
-        twins: name of the twin -> its images
+        twins: twin name -> number of images
         other: files that are not DICOM
         no_load: exposures without kV, mA or time
         late: estimated exams that a dose report replaced
@@ -83,7 +83,7 @@ class SyncTotals:
     odd_values: Mapping[str, int] = field(default_factory=dict)
 
     def format_lines(self) -> list[str]:
-        """Return the totals as lines of text, which contain nothing from a file."""
+        """Format the totals as lines of text that contain no file names or file contents."""
         lines = [
             f"{_count(self.images, 'image')} ({self.phantoms} of phantoms),"
             f" {_count(self.reports, 'dose report')}, {self.again} came again"
@@ -108,11 +108,12 @@ class SyncTotals:
 
 
 def _count(number: int, singular: str) -> str:
-    return f"{number} {singular}{'s' * (number != 1)}"
+    noun = singular if number == 1 else f"{singular}s"
+    return f"{number} {noun}"
 
 
 def collect_sync_totals(ingest: DicomIngest) -> SyncTotals:
-    """Return the totals since the store of these twins was created."""
+    """Return the ingestion totals since the store was created."""
     counts = ingest.store.outcome_counts()
     phantoms = counts.pop("phantom", 0)
     devices = sorted(ingest.store.device_records.items())
@@ -138,7 +139,7 @@ def collect_sync_totals(ingest: DicomIngest) -> SyncTotals:
 
 @dataclass
 class _Folder:
-    """Result of listing a folder.
+    """The cached result of listing a folder.
 
     Attributes:
         mtime: its time stamp, ns
@@ -156,13 +157,13 @@ class _Folder:
 
 @dataclass(frozen=True)
 class _File:
-    """A file that must be read.
+    """A new or changed file that is waiting to be ingested.
 
     Attributes:
         place: keyed hash of the path
         marks: size in bytes, mtime and ctime in ns
         row: its id in the store, None for a new file
-        previous_outcome: what became of it when it was read last, "" for a new file
+        previous_outcome: outcome of the previous read, or "" for a new file
     """
 
     path: str
@@ -174,7 +175,7 @@ class _File:
 
 
 class FolderWatcher:
-    """Watch one folder and ingest its files.
+    """Polls a folder and ingests its new DICOM files.
 
     Raises:
         DataError: E301, E307 if the folder cannot be read
@@ -195,7 +196,7 @@ class FolderWatcher:
         return len(self._pending)
 
     def poll(self, now: float, tick: float, stop: Callable[[], bool] = lambda: False) -> int:
-        """Ingest every file that has not changed since the last call; return their number.
+        """Ingest the new files that were unchanged since the last poll, and return the count.
 
         Args:
             now: present time, POSIX seconds
@@ -218,7 +219,7 @@ class FolderWatcher:
         return count
 
     def _ingest_file(self, file: _File, now: float) -> int:
-        """Ingest a file; return 1, or 0 if it was deleted."""
+        """Ingest a file and return 1, or return 0 if the file has been deleted."""
         result = self.ingest.ingest_file(Path(file.path), "a file", now, file.previous_outcome)
         outcome = result.outcome
         if outcome == FILE_GONE:
@@ -258,7 +259,7 @@ class FolderWatcher:
     def _list_folder(
         self, path: str, tick: float, list_all: bool
     ) -> tuple[_Folder, list[os.DirEntry[str]]] | None:
-        """Return a folder and its files, or no files if it has not changed.
+        """Return a folder's record and its files. An unchanged folder yields no files.
 
         Return None if the folder cannot be read.
         """
@@ -278,20 +279,20 @@ class FolderWatcher:
             return None
         self._unreadable_folders.discard(path)
         ignored = len(entries) - len(subfolders) - len(files)
-        if known and known.mtime != mtime:  # a file that is being written is no news
+        if known and known.mtime != mtime:  # do not count files that are still being written
             ignored = known.ignored
         folder = self._folders[path] = _Folder(mtime, since, False, subfolders, ignored)
         return folder, files
 
     def _count_unreadable(self, path: str, failure: OSError) -> None:
-        """Count an unreadable folder once; a folder that was deleted does not count."""
+        """Count an unreadable folder as an error once, unless the folder was deleted."""
         deleted = isinstance(failure, FileNotFoundError | NotADirectoryError)
         if path not in self._unreadable_folders and not deleted:
             self._unreadable_folders.add(path)
             self.ingest.store.count_outcome(translate_os_error(failure, "").code)
 
     def _compare_with_store(self, entry: os.DirEntry[str]) -> tuple[_File | None, bool]:
-        """Return the file if it must be read, and whether nothing is left to do about it."""
+        """Return (the file if it needs reading, else None; whether it is fully processed)."""
         try:
             status = entry.stat(follow_symlinks=False)
         except OSError:
@@ -299,7 +300,7 @@ class FolderWatcher:
         store = self.ingest.store
         inode = f"{status.st_dev}:{status.st_ino}"
         place = store.salt.hash_text("place", entry.path)
-        # SQLite has 64 bits; a share may give times in the year 1601
+        # SQLite integers have 64 bits, and a network share may report times in the year 1601.
         marks = (status.st_size, status.st_mtime_ns % 2**63, status.st_ctime_ns % 2**63)
         known = store.find_file(inode)
         if known is None:
@@ -312,6 +313,7 @@ class FolderWatcher:
                 return _File(entry.path, inode, place, marks), False
             store.save_file(row, inode, place, marks, outcome)  # renamed, or a hard link
             return None, readable
+        # Retry an unreadable file if its ctime changed, as it does with new permissions.
         if same_content and (readable or ctime == marks[2]):
             return None, readable
         return _File(entry.path, inode, place, marks, row, outcome), False
@@ -331,14 +333,15 @@ def watch_folder(
     say: Callable[[str], None] = notices.info,
     on_update: UpdateHandler | None = None,
 ) -> SyncTotals:
-    """Ingest the files of `folder` into the twins of `out`, until `stop`, Ctrl-C or SIGTERM.
+    """Ingest new files from `folder` into the logs in `out` until `stop`, Ctrl-C or SIGTERM.
 
     Args:
         every: seconds between two polls
         series_timeout: seconds without a new image after which a series is complete
         report_timeout: seconds to wait for a dose report
-        once: stop as soon as all files that are there are ingested
-        on_update: called with the logs of all twins after each poll; with `once` after the last
+        once: stop as soon as all existing files have been ingested
+        on_update: called with the logs of all twins after each poll. With `once`, it is called only
+            after the last poll.
 
     Raises:
         DataError: E301, E307 if `folder` cannot be read
@@ -358,6 +361,7 @@ def watch_folder(
             count = watcher.poll(time.time(), time.monotonic(), stopped.is_set)
             final = once and not count and not watcher.waiting
             if final:
+                # No more files will be read, so finish all open series now.
                 series_timeout = report_timeout = 0.0
             update_twins(ingest, time.time(), series_timeout, report_timeout, policy)
             if on_update and (final or stopped.is_set() or not once):
@@ -365,6 +369,7 @@ def watch_folder(
             totals = collect_sync_totals(ingest)
             if final or stopped.is_set():
                 break
+            # Report progress only when the totals have changed, and at a limited rate.
             text = "; ".join(totals.format_lines())
             changed = totals != SyncTotals(0, 0, 0, 0, {}, {}) and text != last_text
             if not once and changed and time.monotonic() - last_time >= PROGRESS_INTERVAL_S:
@@ -386,7 +391,7 @@ def update_twins(
     report_timeout: float,
     policy: QaPolicy | None,
 ) -> None:
-    """Write reported services, finished series and the verdicts on phantoms to the device logs.
+    """Write queued services, completed series and phantom QA results to the device logs.
 
     `now` is in POSIX seconds; the other arguments and the errors are those of `watch_folder`.
     """
@@ -400,9 +405,9 @@ def update_twins(
 
 @contextmanager
 def _stop_on_signals(event: threading.Event) -> Iterator[threading.Event]:
-    """Have Ctrl-C and SIGTERM set `event`, so that the present file is still finished.
+    """Make Ctrl-C and SIGTERM set `event`, so that the current file can be finished.
 
-    Only the main thread can do so; in others `event` is all there is.
+    Only the main thread can install signal handlers. In other threads this does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         yield event
@@ -433,7 +438,7 @@ def _check_folder_readable(folder: Path) -> None:
                 return
         problem = DataError(
             codes.DATA_NOT_FOUND,
-            "is not a folder",
+            "the path to watch is not a folder",
             where=folder.name,
             fix="give the folder that files arrive in",
         )

@@ -1,8 +1,20 @@
-"""Control charts over daily phantoms: CUSUM of the water mean, EWMA of the logarithm of the noise.
+"""Control charts that detect slow drift in the daily water phantom scans.
 
-The limits for a single day (5 HU, 20 % noise) detect a drift only after weeks, and a 20 % loss of
-tube output never; control charts detect both. Definitions: Montgomery, Introduction to Statistical
-Quality Control (tabular CUSUM; EWMA with its steady-state limits).
+The single-day limits (5 HU for water, 20 % for noise) detect a drift only after weeks, and never
+detect a 20 % loss of tube output. Control charts detect both, because they accumulate small
+deviations from the *baseline*, the average of the first 20 scans.
+
+- The cumulative sum (CUSUM) tracks the water mean. Each day it adds the deviation in standard
+  deviations and subtracts a slack. There is one sum per direction, and neither falls below 0.
+- The exponentially weighted moving average (EWMA) tracks ln(noise / baseline noise).
+
+Example with the defaults: water shifts by 1.8 HU, which is 3 standard deviations. With a slack of
+0.5 the upper CUSUM is 2.5, 5.0 and 7.5, so it exceeds the threshold of 6 on the third day. A 20 %
+loss of output raises the noise by 12 %. The EWMA is then 0.022 and 0.040, so it exceeds its limit
+of 0.0385 on the second day.
+
+Reference: Montgomery, Introduction to Statistical Quality Control (tabular CUSUM, and EWMA with
+steady-state limits).
 """
 
 from __future__ import annotations
@@ -21,13 +33,15 @@ class ChartPolicy:
     """Parameters of the CUSUM and EWMA control charts.
 
     Attributes:
-        slack: slack k of the CUSUM, in units of `mean_sd`
+        slack: daily deviation of the water mean that the cumulative sum (CUSUM) chart tolerates
+            (k), in units of `mean_sd`
         threshold: alarm threshold h of the CUSUM, in units of `mean_sd`
         mean_sd: day-to-day standard deviation of the water mean, HU
-        weight: weight lambda of the newest day in the EWMA
+        weight: weight (lambda) of the newest day in the exponentially weighted moving average
+            (EWMA) of the log noise
         width: alarm limit L of the EWMA, in standard deviations
         ln_sd: day-to-day standard deviation of the logarithm of the noise
-        days: phantoms needed for a baseline, one per day
+        days: number of daily phantom scans that make up the baseline
     """
 
     slack: Annotated[float, Ge(0)] = 0.5
@@ -46,14 +60,14 @@ class ChartPolicy:
 
 @dataclass(frozen=True)
 class PhantomBaseline:
-    """Average phantom of a new or serviced scanner: mean of water, geometric mean of noise, HU."""
+    """Reference values from `n` phantom scans: water mean and geometric mean noise, in HU."""
 
     mean: float = 0.0
     sd: float = 0.0
     n: int = 0
 
     def add_reading(self, reading: PhantomReading) -> PhantomBaseline:
-        """Return the baseline with one more phantom."""
+        """Return a new baseline that includes one more phantom reading."""
         n = self.n + 1
         log_sd = (math.log(self.sd) * self.n if self.n else 0.0) + math.log(reading.sd)
         return PhantomBaseline((self.mean * self.n + reading.mean) / n, math.exp(log_sd / n), n)
@@ -61,7 +75,7 @@ class PhantomBaseline:
 
 @dataclass(frozen=True)
 class ControlCharts:
-    """The charts after a day: both CUSUMs of the water mean, the EWMA of ln(sd / baseline)."""
+    """The control chart state: two CUSUMs of the water mean and an EWMA of the log noise."""
 
     cusum_up: float = 0.0
     cusum_down: float = 0.0
@@ -73,7 +87,7 @@ class ControlCharts:
         baseline: PhantomBaseline,
         policy: ChartPolicy = ChartPolicy(),
     ) -> ControlCharts:
-        """Return the charts after the phantom of one more day."""
+        """Return the control charts updated with one day's phantom reading."""
         z = (reading.mean - baseline.mean) / policy.mean_sd
         noise = math.log(reading.sd / baseline.sd)
         return ControlCharts(
@@ -83,7 +97,7 @@ class ControlCharts:
         )
 
     def alarms(self, policy: ChartPolicy = ChartPolicy()) -> tuple[str, ...]:
-        """Return the names of the alarms."""
+        """Return the alarm name for each control limit that is exceeded."""
         exceeded = {
             "HU above baseline": self.cusum_up > policy.threshold,
             "HU below baseline": self.cusum_down > policy.threshold,
@@ -93,7 +107,7 @@ class ControlCharts:
         return tuple(name for name, alarm in exceeded.items() if alarm)
 
     def reset_alarms(self, alarms: tuple[str, ...]) -> ControlCharts:
-        """Return the charts with those of `alarms` reset, after a repeat did not confirm them."""
+        """Return a copy in which the charts that raised `alarms` are reset to zero."""
         mean = any(name.startswith("HU") for name in alarms)
         noise = any(name.endswith("noise") for name in alarms)
         return replace(

@@ -18,7 +18,7 @@ DAILY_NOISE_SCATTER = 0.035  # standard deviation of ln(noise)
 
 @dataclass(frozen=True)
 class TubeOutput:
-    """Estimated output of the tube.
+    """The estimated output of the X-ray tube, relative to the expected output.
 
     Attributes:
         sd: standard error of `value`
@@ -30,7 +30,10 @@ class TubeOutput:
 
 
 def estimate_tube_output(measured: Sequence[float], expected: Sequence[float]) -> TubeOutput | None:
-    """Estimate the output from the last 7 days' noise in HU, oldest first; None with fewer."""
+    """Estimate the relative X-ray tube output from the image noise of the last 7 days.
+
+    Both sequences hold daily noise in HU, oldest first. Returns None with fewer than 7 valid days.
+    """
     log_ratios = [
         math.log(wanted / seen)
         for seen, wanted in zip(measured, expected, strict=True)

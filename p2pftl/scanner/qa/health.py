@@ -17,7 +17,7 @@ WORN_TUBE_DAYS = 90.0  # the tube's health falls when the 10th percentile of its
 def summarize_health(
     state: DeviceState, now: float, day_s: float, policy: QaPolicy, per_day: float = 0.0
 ) -> dict[str, object]:
-    """Return state path -> value for health, tube life, quality and fingerprint.
+    """Return health scores, tube life, quality and fingerprint, keyed by state path.
 
     Args:
         now: present time, s
@@ -42,7 +42,7 @@ def summarize_health(
 
 
 class SharedStatus(TypedDict):
-    """What peers learn about a scanner; `q` is its quality, 0 to 1."""
+    """The scanner status that is sent to peers. `q` is the quality score, from 0 to 1."""
 
     fingerprint: list[float] | None
     q: float
@@ -51,7 +51,7 @@ class SharedStatus(TypedDict):
 
 
 def build_shared_status(state: DeviceState) -> SharedStatus:
-    """Return what is sent to peers: fingerprint, quality, lifecycle state and kernel group."""
+    """Build the status sent to peers: fingerprint, quality, lifecycle state and kernel group."""
     return {
         "fingerprint": compute_device_fingerprint(state),
         # learning.q is recorded once a day; a later fault counts at once
@@ -62,9 +62,9 @@ def build_shared_status(state: DeviceState) -> SharedStatus:
 
 
 def estimate_aged_tube(state: DeviceState, now: float) -> Tube:
-    """Return the tube with at least the damage of its age at time `now`, s.
+    """Return the tube state, with its damage raised to at least the ageing by `now` (s).
 
-    The log of a real scanner counts exposures only; that of a simulated one includes the age.
+    The log of a real scanner counts only exposures. A simulated scanner already includes ageing.
     """
     tube = state.tube
     since = state.get("tube.installed")
@@ -88,7 +88,7 @@ def compute_daily_tube_damage(state: DeviceState, now: float, day_s: float) -> f
 def compute_health(
     state: DeviceState, now: float, day_s: float, policy: QaPolicy
 ) -> dict[str, object]:
-    """Return the values of health.*: 1 is as new, 0 at a limit or beyond, None is unknown."""
+    """Compute the `health.*` scores: 1 is ideal, 0 is at or past a limit, None is unknown."""
     limits = policy.limits
     mean, sd, unif = (state.get(f"qa.last.{name}") for name in ("mean", "sd", "unif"))
     baseline_sd = state.get("qa.baseline.sd")
@@ -108,7 +108,7 @@ def compute_health(
 
 
 def compute_device_fingerprint(state: DeviceState) -> list[float] | None:
-    """Return six numbers that describe the images of a device, None if one is missing.
+    """Return six features of a scanner's image quality, or None if any is missing.
 
     They are [ln sd, nps_f, mtf50, ln slice thickness, kV / 20, unif], from the last phantom and the
     protocol.

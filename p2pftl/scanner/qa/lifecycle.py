@@ -4,7 +4,12 @@
     active | warn | baseline -> quarantined -> maintenance -> verifying -> baseline or active
     any -> offline -> verifying;  any -> retired
 
-The twin only records services; humans decide on them.
+A device is trusted in the states baseline, active and warn. A failed phantom scan quarantines it,
+together with the images acquired since its last passing scan. For example, if the scan passes on
+Monday and fails on Tuesday, the quarantine window starts with Monday's scan. The window closes only
+when the device has passed `QaPolicy.repeats` consecutive scans in the state verifying.
+
+The twin only records maintenance. People decide when to perform it.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ SERVICE_KINDS = (
 )
 # services after which a new baseline is needed
 REBASELINING_SERVICES = frozenset({"tube_replace", "detector", "software", "baseline"})
-# How far a quarantine reaches back if no phantom has ever passed: nothing dates the fault then.
+# How far a quarantine reaches back if no passing scan bounds the start of the fault.
 UNCHECKED_REACH_S = 7 * 86_400.0
 
 
@@ -58,7 +63,7 @@ class LifecycleTransition:
 def decide_transition(
     state: DeviceState, status: QaStatus, reasons: tuple[str, ...], policy: QaPolicy
 ) -> LifecycleTransition | None:
-    """Return the transition that follows from the verdict on a phantom, None for no change.
+    """Return the lifecycle transition caused by a phantom QA result, or None for no change.
 
     Args:
         state: device state that already includes this phantom
@@ -85,7 +90,7 @@ def decide_transition(
 
 
 def count_passed_phantoms(state: DeviceState) -> int:
-    """Return how many phantoms in a row passed since the last transition."""
+    """Return the number of consecutive passing phantom scans since the last transition."""
     return int(state.get("lifecycle.passes", 0))
 
 
@@ -97,11 +102,11 @@ def record_transition(
     source: str = "log",
     last_pass: float | None = None,
 ) -> None:
-    """Record `transition` at time `t`, and the quarantine window that it opens or closes.
+    """Record a lifecycle transition at time `t`, and open or close a quarantine window.
 
-    A quarantine window begins at the last phantom that passed, because the fault may have begun at
-    any time after it: at `last_pass` (s) of the protocol that failed, else at that of the device.
-    If none has passed, it reaches back by at most `UNCHECKED_REACH_S`.
+    A quarantine window starts at the last passing phantom scan, because the fault may have begun at
+    any time since. That is `last_pass` (s) for the protocol that failed, or by default the last
+    pass of the device. If no scan has passed, the window reaches back at most `UNCHECKED_REACH_S`.
 
     Raises:
         UsageError: E613 for a transition that is not in `LIFECYCLE_TRANSITIONS`
@@ -136,7 +141,7 @@ def record_maintenance(
     downtime_h: float = 0.0,
     source: str = "manual",
 ) -> None:
-    """Record a service.
+    """Append a maintenance entry to a device log.
 
     Args:
         t: time of the service, s
@@ -147,17 +152,17 @@ def record_maintenance(
         UsageError: E613 for an unknown kind
     """
     if kind not in SERVICE_KINDS:
-        problem = f"no such service: {kind}"
+        problem = f"unknown kind of service: {kind}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: " + ", ".join(SERVICE_KINDS))
     service = {"kind": kind, "part": part, "by": by, "note": note, "downtime_h": downtime_h}
     log.record("maintained", t, source, service)
 
 
 def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
-    """Return the weight of this device's updates among its peers.
+    """Return a scanner's quality score (0, 0.5 or 1), which peers can use to weight updates.
 
-    1 if the device is trusted, 0 if its updates must not be merged. 0.5 after a warning, with a
-    `stale` phantom, and after a quarantine until the first phantom passed.
+    The score is 1 if the device is trusted and 0 if its updates must not be merged. It is 0.5 after
+    a warning, with a `stale` phantom scan, and after a quarantine until the first scan passes.
     """
     lifecycle = state.lifecycle
     status = state.get("qa.status")

@@ -14,7 +14,7 @@ HuRanges = Mapping[str, tuple[float, float]]
 
 @dataclass(frozen=True)
 class QaProtocol:
-    """Scan settings that comparable phantom scans share; None if the header lacks one.
+    """The settings that make phantom scans comparable. Unknown settings are None.
 
     Attributes:
         kernel: reconstruction kernel, the vendor's name
@@ -44,7 +44,9 @@ class QaProtocol:
 
 @dataclass(frozen=True)
 class LimitRule:
-    """Limits that replace the defaults for some scanners and protocols; None matches all.
+    """QA limits that override the defaults for matching scanners and protocols.
+
+    A selector that is None matches every scanner or protocol.
 
     Attributes:
         scanner: name of a twin, a model or a vendor
@@ -65,7 +67,7 @@ class LimitRule:
     inserts: HuRanges = field(default_factory=dict)
 
     def matches(self, names: Collection[str | None], protocol: QaProtocol | None) -> bool:
-        """Return whether the rule holds for a scanner with these names, and this protocol."""
+        """Return whether the rule applies to `protocol` on a scanner known by `names`."""
         protocol = protocol or QaProtocol(None, None, None, None)
         return (
             _is_among(self.scanner, names)
@@ -80,7 +82,7 @@ class SitePolicy(QaPolicy):
     """QA policy with site-specific limits.
 
     Attributes:
-        rules: the exceptions; of those that match, a later one wins, value by value
+        rules: overrides of the defaults. If several matching rules set a value, the last one wins.
     """
 
     rules: tuple[LimitRule, ...] = ()
@@ -89,7 +91,7 @@ class SitePolicy(QaPolicy):
 def find_rules(
     policy: QaPolicy, names: Collection[str | None], protocol: QaProtocol | None = None
 ) -> list[LimitRule]:
-    """Return the rules for a scanner's `names` (twin, model, vendor), and `protocol` if given."""
+    """Return the limit rules that match a scanner's twin, model or vendor name and protocol."""
     rules = policy.rules if isinstance(policy, SitePolicy) else ()
     return [rule for rule in rules if rule.matches(names, protocol)]
 

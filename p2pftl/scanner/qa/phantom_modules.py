@@ -1,8 +1,9 @@
 """Classify a phantom image as water, CatPhan or ACR, and measure its inserts.
 
 Geometry: CatPhan modules are discs of 150 mm in a housing of 200 mm; CTP404 has inserts of 12 mm at
-58.5 mm from the centre. ACR module 1 has rods of 25 mm at 63 mm. Inserts are named by the order of
-their values, which a wrong calibration does not change; so the phantom may be turned or mirrored.
+58.5 mm from the centre. ACR module 1 has rods of 25 mm at 63 mm. Inserts are identified by the rank
+of their HU values, which a wrong calibration does not change. Their positions are not used for
+this, so the phantom may be rotated or mirrored.
 """
 
 from __future__ import annotations
@@ -16,20 +17,21 @@ from scipy import ndimage
 from p2pftl.scanner.qa.phantom_position import Mask, PhantomView, Pixels, fit_circle
 
 CATPHAN_MODULE_MM = 75.0
-INSERT_HU, INSERT_MM2 = 40.0, 20.0  # smallest contrast and area of what counts as an insert
+INSERT_HU = 40.0  # minimum contrast of an insert
+INSERT_MM2 = 20.0  # minimum area of an insert
 WALL_HU = 30.0  # smallest contrast between a wall and the water
 
 
 @dataclass(frozen=True)
 class PhantomInterior:
-    """Contents of a phantom image.
+    """The structures found inside a phantom in one image.
 
     Attributes:
-        core_hu: median within half of its radius, HU
+        core_hu: median within half of the phantom's radius, HU
         clear_mm: radius that is free of wall, air bubble and padding, mm
-        has_wall: whether it is a vessel, not one solid piece
-        has_inserts: whether it holds other materials
-        has_housing: whether it is a disc of 150 mm in another material, as a CatPhan module is
+        has_wall: whether the phantom is a vessel rather than a solid piece
+        has_inserts: whether the phantom contains other materials
+        has_housing: whether the phantom is a 150 mm disc in another material, like a CatPhan module
     """
 
     core_hu: float
@@ -40,9 +42,10 @@ class PhantomInterior:
 
 
 def inspect_interior(view: PhantomView) -> PhantomInterior:
-    """Describe the inside of a phantom.
+    """Detect the wall, inserts and housing of a phantom.
 
-    Rings, cupping and streaks must not count as inserts: a faulty scanner would escape its verdict.
+    Rings, cupping and streaks must not count as inserts. Otherwise the images of a faulty scanner
+    would be skipped instead of failing the check.
     """
     radius = view.position.radius_mm
     distance = view.distance
@@ -56,6 +59,8 @@ def inspect_interior(view: PhantomView) -> PhantomInterior:
     bubble = ndimage.binary_propagation(air & (distance > inner - 3 - view.pixel_mm), mask=air)
     border = np.concatenate([distance[0], distance[-1], distance[:, 0], distance[:, -1]])
     clear = min(distance[bubble | np.isnan(view.hu)].min(initial=inner), border.min())
+    # Inserts stand out from the radial profile, whereas rings and cupping are part of it. 1.48
+    # converts the median absolute deviation into a standard deviation.
     inside = distance < clear - 3 - view.pixel_mm
     residual = np.abs(smooth - np.interp(distance, at, profile)) * inside
     noise = 1.48 * float(np.median(residual[inside])) if inside.any() else 0.0
@@ -72,7 +77,10 @@ def inspect_interior(view: PhantomView) -> PhantomInterior:
 
 
 def measure_ctp404(view: PhantomView) -> dict[str, float] | None:
-    """Return material -> HU of a CatPhan 503, 504, 600 or 604, None if this is not its CTP404."""
+    """Return the HU of each insert of a CatPhan CTP404 module, or None for another phantom.
+
+    CatPhan 503, 504, 600 and 604 are supported.
+    """
     values = _measure_ring(view, ring_mm=58.5, insert_mm=6.1, roi_mm=4.0, step=15)
     if values is None:
         return None
@@ -94,7 +102,7 @@ def measure_ctp404(view: PhantomView) -> dict[str, float] | None:
 
 
 def measure_acr_module(view: PhantomView) -> dict[str, float] | None:
-    """Return material -> HU, None if this is not module 1 of the ACR phantom."""
+    """Return the HU of each insert of ACR module 1, or None for another phantom."""
     values = _measure_ring(view, ring_mm=63.0, insert_mm=12.5, roi_mm=8.0, step=45)  # 200 mm2
     if values is None:
         return None
@@ -115,7 +123,7 @@ def measure_acr_module(view: PhantomView) -> dict[str, float] | None:
 def _measure_ring(
     view: PhantomView, ring_mm: float, insert_mm: float, roi_mm: float, step: int
 ) -> Pixels | None:
-    """Return the means, HU, of regions on a ring of inserts, beginning with its insert of air.
+    """Return the mean HU of regions around a ring of inserts, starting at the air insert.
 
     The ring is fitted to the inserts, because the outline of the phantom may be out of view.
 
@@ -144,7 +152,7 @@ def _measure_ring(
 
 
 def _find_inserts(view: PhantomView, ring_mm: float, insert_mm: float) -> Pixels:
-    """Return (row, column) of the distinct round inserts near a ring [n, 2], lowest HU first."""
+    """Return the [n, 2] centres (row, column) of round inserts near a ring, lowest HU first."""
     band = np.abs(view.distance - ring_mm) < insert_mm + 20
     background = np.nanmedian(view.hu[view.distance < ring_mm + insert_mm])
     contrast = np.nan_to_num(view.hu - background)
@@ -192,7 +200,7 @@ def _has_housing(at: Pixels, profile: Pixels, radius: float) -> bool:
 
 
 def _has_compact_part(mask: Mask, pixel_mm: float) -> bool:
-    """Return whether `mask` has a part of an insert's size that is not a streak or an arc."""
+    """Return whether `mask` has a component as large and as compact as an insert."""
     labels, _ = ndimage.label(mask)
     for number, box in enumerate(ndimage.find_objects(labels), 1):
         part = labels[box] == number

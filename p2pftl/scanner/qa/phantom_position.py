@@ -1,7 +1,15 @@
-"""Find a round phantom in a real image: off centre, on the couch, in a holder, or cut by the field.
+"""Locate a round phantom in a real CT image.
 
-A circle is fitted to the part of the outline that agrees on one, so that what touches the phantom
-does not count.
+The phantom may be off centre, lie on the couch, sit in a holder or extend beyond the field of view.
+Its outline is therefore fitted robustly:
+
+1. Cast 360 rays from the innermost point of the object to find points on its outline.
+2. Fit circles to 100 random triples of points, and keep the circle with the most inliers (RANSAC).
+   Points on the couch or holder are outliers. The seed is fixed, so the result is repeatable.
+3. Refine the circle to sub-pixel accuracy, using only the rays where the rim borders on air.
+
+Reference: Fischler and Bolles, "Random Sample Consensus", 1981,
+https://doi.org/10.1145/358669.358692
 """
 
 from __future__ import annotations
@@ -37,7 +45,7 @@ class PhantomPosition:
 
 @dataclass(frozen=True)
 class PhantomView:
-    """An image with the phantom found in it.
+    """An image together with the location of the phantom in it.
 
     Attributes:
         hu: image [n, m], HU; NaN for padding
@@ -66,7 +74,7 @@ def find_phantom(hu: npt.ArrayLike, pixel_mm: float) -> PhantomView:
     body = ndimage.binary_fill_holes(smooth > EDGE_HU)
     circle = _fit_outline(body, padding, pixel_mm)
     if circle is None or circle[2] * pixel_mm < MIN_RADIUS_MM:
-        raise make_phantom_error("no round object of at least 120 mm")
+        raise make_phantom_error("the image shows no round object of at least 120 mm")
     image[padding] = smooth[padding] = np.nan
     circle, free = _refine_rim(smooth, circle, pixel_mm)
     y, x = np.ogrid[: image.shape[0], : image.shape[1]]
@@ -85,31 +93,36 @@ def make_phantom_error(reason: str) -> DataError:
 
 
 def _fit_outline(body: Mask, padding: Mask, pixel_mm: float) -> Pixels | None:
-    """Return (row, column, radius) in pixels of the round part of `body`, None if it has none."""
+    """Fit a circle (row, column, radius in pixels) to `body`. Return None if it is not round."""
+    # Find the outline along rays from the innermost point.
     depth = ndimage.distance_transform_edt(np.pad(body, 1))[1:-1, 1:-1]
     start = np.array(np.unravel_index(depth.argmax(), depth.shape), dtype=np.float64)
     steps = np.arange(0, math.hypot(*body.shape), 0.5)
     inside = _sample_rays(body.astype(np.float64), start, steps, 0.0) > 0.5
     ends = steps[inside.argmin(axis=1)]
     points = start + ends[:, None] * _DIRECTIONS
+    # Ignore the points where the field of view ends rather than the object.
     beyond = (points + 2 * _DIRECTIONS).T
     seen = ndimage.map_coordinates(padding, beyond, order=0, cval=1) == 0
     if seen.mean() < 0.15:  # the phantom fills the field of view
         return np.array([*start, depth.max()])
     points = points[seen]
     tolerance = 0.5 + 0.5 / pixel_mm
+    # RANSAC: keep the circle with the most inliers, and refit it to them.
     triples = np.random.default_rng(0).integers(len(points), size=(100, 3))
     circles = [fit_circle(points[triple]) for triple in triples]
-    agreeing = max((_find_misfit(points, circle) < tolerance for circle in circles), key=np.sum)
+    agreeing = max(
+        (_measure_distance_to_circle(points, circle) < tolerance for circle in circles), key=np.sum
+    )
     circle = fit_circle(points[agreeing])
-    # a holder adds to the outline; an outline inside the circle is that of another shape
+    # A holder can only add to the outline. Many points inside the circle mean another shape.
     dented = np.hypot(*(points - circle[:2]).T) < circle[2] - 3 * tolerance
     is_round = agreeing.mean() >= 0.4 and dented.mean() < 0.2
     return circle if is_round and circle[2] < 1.5 * depth.max() + 20 / pixel_mm else None
 
 
 def _refine_rim(smooth: Pixels, circle: Pixels, pixel_mm: float) -> tuple[Pixels, Mask]:
-    """Return the circle to a fraction of a pixel, and the rays on which the rim borders on air."""
+    """Refine the circle to sub-pixel accuracy, and flag the rays where the rim borders air."""
     reach = max(4 / pixel_mm, 3)
     steps = circle[2] + np.arange(-reach, reach, 0.25)
     rays = _sample_rays(smooth, circle[:2], steps, np.nan)
@@ -119,7 +132,7 @@ def _refine_rim(smooth: Pixels, circle: Pixels, pixel_mm: float) -> tuple[Pixels
     radii = steps[0] + 0.25 * (share.sum(axis=1) - 0.5)
     points = circle[:2] + radii[:, None] * _DIRECTIONS
     for tolerance in (1.0, 0.5):
-        free &= _find_misfit(points, circle) < tolerance * max(1, 1 / pixel_mm)
+        free &= _measure_distance_to_circle(points, circle) < tolerance * max(1, 1 / pixel_mm)
         if free.mean() < 0.25:
             return circle, np.zeros(RAYS, dtype=bool)
         circle = fit_circle(points[free])
@@ -127,7 +140,7 @@ def _refine_rim(smooth: Pixels, circle: Pixels, pixel_mm: float) -> tuple[Pixels
 
 
 def _sample_rays(image: Pixels, start: Pixels, steps: Pixels, outside: float) -> Pixels:
-    """Return the values [RAYS, steps] at `steps` pixels from `start` (row, column)."""
+    """Sample an image along rays from `start` (row, column), giving shape [RAYS, steps]."""
     places = start[:, None, None] + _DIRECTIONS.T[:, :, None] * steps
     return np.asarray(ndimage.map_coordinates(image, places, order=1, cval=outside))
 
@@ -139,5 +152,5 @@ def fit_circle(points: Pixels) -> Pixels:
     return np.array([row, column, math.sqrt(max(rest + row**2 + column**2, 0))])
 
 
-def _find_misfit(points: Pixels, circle: Pixels) -> Pixels:
+def _measure_distance_to_circle(points: Pixels, circle: Pixels) -> Pixels:
     return np.asarray(np.abs(np.hypot(*(points - circle[:2]).T) - circle[2]))

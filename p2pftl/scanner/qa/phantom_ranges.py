@@ -1,4 +1,4 @@
-"""Names of the phantom modules that are measured, and the published ranges of their values, HU.
+"""Names of the supported phantom modules and the published HU ranges of their materials.
 
 CatPhan: The Phantom Laboratory, Catphan 503 manual (2017), "Sensitometry" and "CTP486"; the bone
 inserts of the CatPhan 604 as in pylinac 3.49. ACR: CT accreditation program, phantom criteria.
@@ -39,7 +39,10 @@ PUBLISHED_RANGES: dict[str, dict[str, tuple[float, float]]] = {
 
 
 def find_published_ranges(module: str, kvp: float | None) -> dict[str, tuple[float, float]]:
-    """Return value -> (lowest, highest) HU; plastics and bone have one at 120 to 130 kV only."""
+    """Return the published (lowest, highest) HU of each measurement of a phantom module.
+
+    Outside 120 to 130 kV, only the ranges for air and edge uniformity apply.
+    """
     usual = kvp is not None and 119.5 <= kvp <= 130.5
     ranges = PUBLISHED_RANGES[module]
     return {name: ranges[name] for name in ranges if usual or name in ("air", "edge")}

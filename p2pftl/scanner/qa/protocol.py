@@ -1,4 +1,4 @@
-"""Protocol of the daily phantom, and the values measured in one of its images."""
+"""Scan settings of the daily water phantom, and the values measured in its image."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class PhantomProtocol:
 
     Attributes:
         kvp: tube voltage, kV
-        mas: tube load per rotation divided by the pitch, mA s
+        mas: tube current times rotation time, divided by the pitch, mA s
         slice_mm: slice thickness, mm
         kernel: reconstruction kernel
         size: pixels per side of the image
@@ -27,7 +27,7 @@ class PhantomProtocol:
         diameter_mm: diameter of the water phantom, mm
         roi_mm2: area of each measured region, mm2
         edge_mm: distance of the four outer regions from the centre, mm
-        mtf: curve of an added kernel, whose group is `kernel`
+        mtf: modulation transfer function of a custom kernel, in which case `kernel` is its group
     """
 
     kvp: float = 120.0
@@ -42,10 +42,10 @@ class PhantomProtocol:
     mtf: Mtf = ()
 
     def __post_init__(self) -> None:
-        """Check the values.
+        """Validate the scan settings.
 
         Raises:
-            ScenarioError: E118 for a protocol that the model does not cover
+            ScenarioError: E118 if a setting is outside the range of the scanner simulation
         """
         valid = (
             70 <= self.kvp <= 140
@@ -55,7 +55,7 @@ class PhantomProtocol:
         )
         if not valid:
             fix = f"allowed: 70..140 kV, up to {MAX_MAS:g} mA s, 0.5..10 mm slices, a known kernel"
-            problem = "the model does not cover this phantom protocol"
+            problem = "the phantom protocol is outside the range of the scanner simulation"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
 
     @classmethod

@@ -1,6 +1,7 @@
 """Evaluate a real scanner's phantoms with a control chart, baseline and limits per protocol.
 
-Each judged scan is one `qa` fact with these fields:
+Noise and HU values depend on the scan settings, so only scans with the same protocol are compared.
+Each evaluated scan adds one `qa` entry to the device log, with these fields:
 
     protocol  name of its chart, "80 kV, STANDARD, 5 mm, water 22 cm"
     settings  the same as the fields of `QaProtocol`
@@ -33,12 +34,12 @@ from p2pftl.scanner.state.log import DeviceLog, extract_facts
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 MAIN_PROTOCOL_DAYS = 14  # another protocol becomes the main one after this long without it
-RING_PER_NOISE = 0.15  # noise alone gives a ring index of up to this share of itself
+RING_PER_NOISE = 0.15  # pure noise gives a ring index of up to this fraction of the noise
 
 
 @dataclass(frozen=True)
 class PhantomScan:
-    """The images of one phantom or module with one protocol in one study.
+    """The combined measurements of one phantom or module, for one protocol in one study.
 
     Attributes:
         t: time of the first image, POSIX seconds, None if the headers have none
@@ -56,14 +57,14 @@ class PhantomScan:
 def record_phantom_scan(
     log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Collection[str | None]
 ) -> dict[str, Any] | None:
-    """Judge a scan, and record it with the lifecycle transition that follows.
+    """Check a phantom scan, and log the result and any resulting lifecycle transition.
 
     Args:
         names: twin name, model and vendor of the scanner, which select its limits
 
     Returns:
-        The data of the `qa` fact; None if the scan has no time or its chart has a newer one. Of two
-        scans of the same time the second counts only if it alone fails.
+        The data of the `qa` entry, or None if the scan has no time or its chart has a newer scan.
+        A second scan with the same time is recorded only if it fails and the first did not.
     """
     protocol = _match_known_diameter(scan.protocol, log.state.protocols)
     chart = log.state.protocols.get(protocol.label, DeviceState())
@@ -75,6 +76,7 @@ def record_phantom_scan(
         chart.get("qa.status") == "fail" or not find_failure(log, scan, policy, names)
     ):
         return None
+    # Evaluate the scan. Only water phantoms have a diameter and count as the daily QA scan.
     rules = find_rules(policy, names, protocol)
     observed: dict[str, Any] = {}
     if protocol.diameter_cm is None:
@@ -101,7 +103,7 @@ def record_phantom_scan(
 def find_failure(
     log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Collection[str | None]
 ) -> str:
-    """Return why a scan fails by its limits alone, "" if it does not; nothing is recorded.
+    """Return why a phantom scan fails its limits, or "" if it does not. Nothing is logged.
 
     The arguments are those of `record_phantom_scan`.
     """
@@ -116,12 +118,12 @@ def find_failure(
 
 
 def find_chart_label(log: DeviceLog, scan: PhantomScan) -> str:
-    """Return the name of the chart that a scan belongs to."""
+    """Return the name of the control chart that a phantom scan belongs to."""
     return _match_known_diameter(scan.protocol, log.state.protocols).label
 
 
 def _match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
-    """Return the protocol with the diameter of its chart, since 21.5 cm rounds either way."""
+    """Snap the phantom diameter to that of an existing chart within 1 cm, to absorb rounding."""
     if protocol.diameter_cm is None:
         return protocol
     near = (replace(protocol, diameter_cm=protocol.diameter_cm + step) for step in (0, -1, 1))
@@ -131,7 +133,7 @@ def _match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaPro
 def _judge_water(
     log: DeviceLog, scan: PhantomScan, t: float, policy: QaPolicy, rules: Sequence[LimitRule]
 ) -> dict[str, Any]:
-    """Judge water; after an alarm, the next scan of the same day and protocol is its repeat."""
+    """Check a water phantom scan. A same-day scan after an alarm confirms or clears it."""
     label = scan.protocol.label
     reading = PhantomReading(**scan.values)
     chart = log.state.protocols.get(label, DeviceState())
@@ -143,7 +145,9 @@ def _judge_water(
     else:
         verdict = qa.judge_phantom(reading, *qa.restore_qa_charts(chart), policy)
     place = _name_protocol_briefly(label, log.state.protocols)
-    reasons = tuple(_insert_place(reason, place) for reason in verdict.reasons)
+    reasons = tuple(_insert_protocol_name(reason, place) for reason in verdict.reasons)
+    # This protocol becomes the main one if it has a longer baseline, or if the main protocol has
+    # not been scanned for MAIN_PROTOCOL_DAYS.
     main = log.state.protocols.get(log.state.get("qa.protocol"), DeviceState())
     return {
         "values": qa.build_qa_values(reading, replace(verdict, reasons=reasons), t, scan.expected),
@@ -158,7 +162,7 @@ def _judge_water(
 def _judge_repeat(
     log: DeviceLog, label: str, repeat: PhantomReading, policy: QaPolicy
 ) -> QaVerdict:
-    """Judge the last scan of a protocol again with its repeat, from the charts before it."""
+    """Re-evaluate a protocol's last scan with a repeat scan, from the earlier chart state."""
     scans = (entry for entry in reversed(log.entries) if entry.fact.kind == "qa")
     entry = next(entry for entry in scans if entry.fact.data.get("protocol") == label)
     values = {f.name: entry.fact.data["values"][f"last.{f.name}"] for f in fields(PhantomReading)}
@@ -168,10 +172,10 @@ def _judge_repeat(
 
 
 def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, Any]:
-    """Judge the inserts of a module.
+    """Check the HU values of a phantom module against their allowed ranges.
 
-    A published range only warns, because the HU of plastics differ between sound scanners. A range
-    that the site has set fails.
+    A value outside a published range gives only a warning, because the HU of plastics differ
+    between healthy scanners. A value outside a range set by the site fails.
     """
     protocol = scan.protocol
     own = {name: limits for rule in rules for name, limits in rule.inserts.items()}
@@ -183,7 +187,12 @@ def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, An
         f" {protocol.label.split(', ')[0]}, allowed {ranges[name][0]:g}..{ranges[name][1]:g}"
         for name in outside
     ]
-    status = "fail" if own.keys() & outside else "warn" if outside else "pass"
+    if own.keys() & outside:
+        status = "fail"
+    elif outside:
+        status = "warn"
+    else:
+        status = "pass"
     values = {"status": status, "reason": "; ".join(reasons), "last.t": scan.t}
     if status == "pass":
         values["last_pass"] = scan.t
@@ -191,22 +200,22 @@ def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, An
 
 
 def _name_protocol_briefly(label: str, known: Collection[str]) -> str:
-    """Return "80 kV", with the rest of the label if another chart has the same voltage."""
+    """Shorten a protocol label to its voltage, unless another protocol has the same voltage."""
     voltage, rest = label.split(", ", 1)
     shared = any(other != label and other.startswith(f"{voltage},") for other in known)
     return f"{voltage} ({rest})" if shared else voltage
 
 
-def _insert_place(reason: str, place: str) -> str:
+def _insert_protocol_name(reason: str, place: str) -> str:
     finding, comma, rest = reason.partition(", ")
     return f"{finding} at {place}{comma}{rest}"
 
 
 def _summarize_protocols(state: DeviceState, stale_days: float) -> dict[str, Any]:
-    """Return the status of the scanner from those of its protocols.
+    """Combine the QA status of all protocols into the status of the scanner.
 
-    A failure counts until its protocol passes. A warning lapses after `stale_days`, or one scan
-    with an unusual protocol would warn for ever.
+    A failure counts until its protocol passes. A warning expires after `stale_days`, because a
+    single scan with an unusual protocol would otherwise warn for ever.
     """
     charts = state.protocols.values()
     newest = max(chart.get("qa.last.t") for chart in charts)
@@ -226,16 +235,17 @@ def _summarize_protocols(state: DeviceState, stale_days: float) -> dict[str, Any
 def _record_next_state(
     log: DeviceLog, t: float, data: dict[str, Any], policy: QaPolicy, last_pass: float | None
 ) -> None:
+    """Record the lifecycle transition, if any, that follows from the latest phantom scan."""
     state = log.state
     status: QaStatus = state.get("qa.status")
     reason = state.get("qa.reason")
     if data["values"]["status"] == "fail":
         reason = data["values"]["reason"]
     elif status == "fail":
-        return  # of another protocol, whose next scan decides
+        return  # another protocol is failing, and only its next scan can change that
     elif "inserts" in data and status == "pass" and data["protocol"] not in state.failed_protocols:
         return  # a module does not stand in for the daily water phantom
     elif state.lifecycle in ("commissioning", "verifying"):
-        status = data["values"]["status"]  # the warning of another protocol holds nothing up
+        status = data["values"]["status"]  # another protocol's warning must not block progress
     if transition := lifecycle.decide_transition(state, status, (reason,), policy):
         lifecycle.record_transition(log, t, transition, last_pass=last_pass)

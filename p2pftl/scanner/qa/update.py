@@ -1,4 +1,4 @@
-"""Record phantoms and patient slices in the log of a device, with their verdict and transitions.
+"""Record phantom QA results and the resulting lifecycle transitions in a device log.
 
 The phantoms of a real device have a chart for each protocol: see `protocol_charts`.
 """
@@ -27,7 +27,7 @@ def record_phantom(
     scan_repeat: RepeatScan | None = None,
     source: str = "qa",
 ) -> QaVerdict:
-    """Judge a phantom, and record it with the lifecycle transition that follows.
+    """Check a phantom reading, and log the result and any resulting lifecycle transition.
 
     Args:
         t: time of the scan, s
@@ -54,7 +54,7 @@ def record_phantom(
 def record_overdue_phantom(
     log: DeviceLog, t: float, day_s: float, policy: QaPolicy, *, source: str = "log"
 ) -> bool:
-    """Record that the phantom of a trusted device is overdue; return whether it is.
+    """Return whether a trusted scanner's phantom scan is overdue, and log it if so.
 
     Args:
         t: present time, s

@@ -1,4 +1,4 @@
-"""Quality assurance: judge a phantom by the limits of one day and by control charts over many days.
+"""Check a phantom reading against single-day limits and multi-day control charts.
 
 The status is one of:
 
@@ -28,12 +28,12 @@ class QaLimits:
     """Limits for the values measured in one phantom image.
 
     Attributes:
-        mean_hu: largest deviation of water from 0 HU, HU
-        sd_share: largest relative change of the noise against the baseline, 0.2 is 20 %
-        unif_hu: largest difference between centre and edge, HU
-        air_hu: largest deviation of air from -1000 HU, HU; more gives a warning
-        ring_hu: largest ring artefact, HU; more gives a warning
-        stale_days: largest age of the last phantom, device days
+        mean_hu: maximum deviation of water from 0 HU
+        sd_share: maximum relative change of the noise from the baseline (0.2 is 20 %)
+        unif_hu: maximum difference between the centre and the edge of the phantom, HU
+        air_hu: deviation of air from -1000 HU above which a warning is given, HU
+        ring_hu: ring artefact strength above which a warning is given, HU
+        stale_days: age at which the last phantom scan counts as overdue, device days
     """
 
     mean_hu: Annotated[float, Gt(0)] = 5.0
@@ -46,12 +46,13 @@ class QaLimits:
 
 @dataclass(frozen=True)
 class QaPolicy:
-    """Rules by which phantoms are judged.
+    """The rules that decide whether a phantom scan passes quality assurance (QA).
 
     Attributes:
-        limits: limits for the values of one phantom
+        limits: limits for the values measured in a single phantom scan
         charts: control charts, which detect slow drifts
-        repeats: phantoms that must pass before a serviced device is trusted again
+        repeats: number of consecutive phantom scans that must pass before a serviced scanner is
+            trusted again
     """
 
     limits: QaLimits = field(default_factory=QaLimits)
@@ -61,7 +62,7 @@ class QaPolicy:
 
 @dataclass(frozen=True)
 class QaVerdict:
-    """Result of judging one phantom.
+    """The QA result of one phantom scan, with the updated charts and baseline.
 
     Attributes:
         charts: control charts for the next day
@@ -83,7 +84,7 @@ def judge_phantom(
     policy: QaPolicy,
     repeat: PhantomReading | None = None,
 ) -> QaVerdict:
-    """Judge the phantom of one device day.
+    """Check one day's phantom reading against the limits and the control charts.
 
     While the baseline has fewer than `policy.charts.days` phantoms, each phantom within the limits
     is added to it, and the control charts are not used.
@@ -103,12 +104,14 @@ def judge_phantom(
     updated = charts.update(reading, baseline, policy.charts)
     alarms = updated.alarms(policy.charts)
     if alarms and repeat is not None:
+        # Add the repeat's violations once per quantity, which is the first word of each text.
         reported = {text.split()[0] for text in violations}
         violations += tuple(
             text
             for text in find_limit_violations(repeat, baseline, policy.limits)
             if text.split()[0] not in reported
         )
+        # An alarm is confirmed if the repeat, used instead of the first reading, raises it too.
         repeat_alarms = charts.update(repeat, baseline, policy.charts).alarms(policy.charts)
         confirmed = tuple(f"{name}, confirmed" for name in alarms if name in repeat_alarms)
         if confirmed:
@@ -124,7 +127,7 @@ def judge_phantom(
 def find_limit_violations(
     reading: PhantomReading, baseline: PhantomBaseline, limits: QaLimits
 ) -> tuple[str, ...]:
-    """Return a text for each limit that `reading` exceeds; noise is checked if there is a baseline.
+    """Describe each limit that `reading` exceeds. Noise is checked only against a baseline.
 
     A value of NaN counts as exceeding its limit.
     """
@@ -140,7 +143,7 @@ def find_limit_violations(
 
 
 def compute_qa_freshness(last: float | None, now: float, day_s: float, limits: QaLimits) -> float:
-    """Return how recent the last phantom is: 1 for today, falling linearly to 0 when it is stale.
+    """Score the age of the last phantom scan: 1 up to a day, falling linearly to 0 at stale.
 
     Args:
         last: time of the last phantom, s; None if there is none
@@ -154,14 +157,17 @@ def compute_qa_freshness(last: float | None, now: float, day_s: float, limits: Q
 
 
 def is_phantom_overdue(last: float | None, now: float, day_s: float, limits: QaLimits) -> bool:
-    """Return whether the last phantom is too old or there is none; times in seconds."""
+    """Return whether the last phantom scan is too old or missing. Times are in seconds."""
     return last is None or now - last > limits.stale_days * day_s
 
 
 def build_qa_values(
     reading: PhantomReading, verdict: QaVerdict, t: float, sd_expected: float | None
 ) -> dict[str, Any]:
-    """Build the values of a `qa` fact, None for NaN; `t` in s, the model's `sd_expected` in HU."""
+    """Build the values of a `qa` log entry, replacing NaN by None.
+
+    `t` is the scan time in seconds, and `sd_expected` is the predicted noise in HU.
+    """
     values = {
         **{f"last.{name}": value for name, value in asdict(reading).items()},
         "last.t": t,

@@ -83,7 +83,7 @@ def scan_water_phantom(
 
 
 def predict_phantom_noise(protocol: PhantomProtocol, *, output: float = 1.0) -> float:
-    """Predict the noise at the centre in HU, with the tube's `output` relative to a new one."""
+    """Predict the noise at the phantom's centre in HU. `output` is 1 for a new X-ray tube."""
     scanner = replace(protocol.scanner, dose=output)
     photons = photons_in_air(scanner) * math.exp(-water_mu(protocol.kvp) * protocol.diameter_mm)
     variance = ray_variance(torch.tensor(photons, dtype=torch.float64), protocol.kvp)
@@ -93,7 +93,9 @@ def predict_phantom_noise(protocol: PhantomProtocol, *, output: float = 1.0) -> 
 def measure_water_phantom(
     hu: npt.ArrayLike, pixel_mm: float, *, roi_mm2: float = 400.0, edge_mm: float = 70.0
 ) -> PhantomReading:
-    """Measure a simulated image, in which the phantom is alone; see `measure_phantom_view`.
+    """Measure a simulated image that contains nothing but the water phantom.
+
+    For real images, use `measure_phantom_view`.
 
     Args:
         hu: image [n, n], HU
@@ -136,7 +138,7 @@ def _measure_water(
     roi_mm2: float = 400.0,
     edge_mm: float = 70.0,
 ) -> PhantomReading:
-    """Measure the water within `position`, and return it with the given `air` and `mtf50`."""
+    """Measure the water inside `position` and build a reading with `air` and `mtf50`."""
     far = min(edge_mm, 0.7 * position.radius_mm)
     radius = math.sqrt(roi_mm2 / math.pi)
     centre = _extract_region(image, position, pixel_mm, 0, 0, radius)
@@ -157,16 +159,17 @@ def _measure_water(
 
 
 def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
-    """Locate a phantom that is alone in an image [n, n], HU.
+    """Locate the water phantom in an [n, n] HU image that contains no other object.
 
     Raises:
         DataError: E338 if the image shows no round water phantom
     """
     if image.ndim != 2 or not np.isfinite(image).all():
-        raise make_phantom_error("one finite image is needed")
+        raise make_phantom_error("the image must be two-dimensional with finite values")
     labels, count = ndimage.label(ndimage.uniform_filter(image, 5) > -500)
     if not count:
-        raise make_phantom_error("nothing denser than air")
+        raise make_phantom_error("the image shows nothing denser than air")
+    # Take the largest connected component as the phantom.
     sizes = np.bincount(labels.ravel())[1:]
     rows, columns = np.nonzero(labels == sizes.argmax() + 1)
     area = len(rows)
@@ -179,10 +182,12 @@ def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
         abs(height / width - 1) < 0.05 and abs(area / (math.pi / 4 * height * width) - 1) < 0.05
     )
     if not is_round or position.radius_mm < 60:
-        raise make_phantom_error("no round object of at least 120 mm")
+        raise make_phantom_error("the image shows no round object of at least 120 mm")
     core = _extract_region(image, position, pixel_mm, 0, 0, 0.5 * position.radius_mm)
     if not WATER_HU[0] < core.mean() < WATER_HU[1]:
-        raise make_phantom_error(f"its inside is not within {WATER_HU[0]:g}..{WATER_HU[1]:g} HU")
+        raise make_phantom_error(
+            f"the inside of the object is not within {WATER_HU[0]:g}..{WATER_HU[1]:g} HU"
+        )
     return position
 
 
@@ -219,7 +224,7 @@ def _measure_phantom_air(image: Pixels, position: PhantomPosition, pixel_mm: flo
 
 
 def _measure_ring_index(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
-    """Return the ring index, HU.
+    """Measure the strength of ring artefacts (the ring index), in HU.
 
     It is the root mean square of the radial profile minus its 9-bin running mean, each bin scaled
     by sqrt(r / 50 mm).
@@ -244,12 +249,14 @@ def _measure_edge_mtf50(image: Pixels, position: PhantomPosition, pixel_mm: floa
     near = (np.abs(r - position.radius_mm) < EDGE_MM) & np.isfinite(image)
     if not near.any():
         return math.nan
+    # Edge spread function: the mean by distance from the centre, with empty bins interpolated.
     bins = ((r[near] - position.radius_mm + EDGE_MM) / step).astype(np.int64)
     count = np.bincount(bins)
     spread = np.bincount(bins, image[near]) / np.maximum(count, 1)
     if (count == 0).any():
         known = np.flatnonzero(count)
         spread = np.interp(np.arange(len(spread)), known, spread[known])
+    # Its derivative is the line spread function, whose spectrum is the modulation transfer.
     line = np.diff(spread)
     wave = np.abs(np.fft.rfft(line * np.hanning(len(line)), 4096))
     f = np.fft.rfftfreq(4096, step)
@@ -284,6 +291,7 @@ def _measure_noise_frequency(image: Pixels, position: PhantomPosition, pixel_mm:
                 continue
             y_trend, x_trend = (axis * (patch * axis).sum() / (axis**2).sum() for axis in (y, x))
             power += np.abs(np.fft.fft2(patch - patch.mean() - y_trend - x_trend)) ** 2
+    # Average the spectrum over rings of equal frequency, up to the Nyquist frequency.
     line = np.fft.fftfreq(side)
     ring = np.rint(np.hypot(line[:, None], line[None]) * side).astype(np.int64).ravel()
     total = np.bincount(ring, power.ravel())

@@ -1,4 +1,4 @@
 """Read configuration and dose of a scanner from DICOM headers and dose reports.
 
-They interpret what `data.dicom` has read. May import `data` and `core`.
+The readers interpret the elements parsed by `data.dicom`. May import `data` and `core`.
 """

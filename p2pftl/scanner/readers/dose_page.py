@@ -1,4 +1,4 @@
-"""Read the dose page of a Philips scanner; older models (Brilliance) write no dose report.
+"""Read Philips dose screenshots (dose pages), which older models send instead of a report.
 
 The page is a screenshot whose header repeats the numbers in ExposureDoseSequence (0040,030E), with
 the DLP in the private element (00E1,1021). OpenREM reads the same elements (ct_philips.py).
@@ -34,12 +34,12 @@ _MODES: dict[str, ScanMode] = {
 
 
 def is_dose_page(data: Elements) -> bool:
-    """Return whether a screenshot is a dose page."""
+    """Return whether a DICOM screenshot is a Philips dose summary page."""
     return data.text(0x00E10010) == "ELSCINT1" and "ExposureDoseSequence" in data
 
 
 def parse_dose_page(data: Elements, salt: Salt, site: SitePhantomRule) -> DoseReport:
-    """Parse the header of a dose page."""
+    """Build a dose report from the header of a Philips dose summary page."""
     header = HeaderValues(data)
     study = header.hash_study(salt, "SOPInstanceUID")
     rows = [HeaderValues(item) for item in data.items("ExposureDoseSequence")]

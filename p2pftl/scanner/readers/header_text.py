@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 
 from p2pftl.data.dicom.kernels import Vendor
 
-HASH_PREFIX = "unknown-"  # of a text that is kept as a hash only
+HASH_PREFIX = "unknown-"  # marks a text that was replaced by its hash
 
 
 @dataclass(frozen=True)
 class Salt:
-    """Secret key of the hashes; without one, serial numbers and UIDs could be found by guessing."""
+    """A secret hashing key that prevents serial numbers and UIDs from being guessed."""
 
     key: bytes = field(repr=False)
 
@@ -146,7 +146,7 @@ def clean_model_name(vendor: Vendor, text: str, salt: Salt) -> str | None:
 
 
 def describe_model(vendor: str | None, model: str | None) -> str:
-    """Return vendor and model for people, who can do nothing with a hash."""
+    """Format vendor and model for display, replacing a hashed model name by a placeholder."""
     if vendor == "OTHER":
         return "other vendor"
     if model and model.startswith(HASH_PREFIX):
@@ -168,17 +168,17 @@ def clean_software_version(vendor: Vendor, text: str, salt: Salt) -> str | None:
 
 
 def clean_beam_filter(text: str) -> str | None:
-    """Return a known name of a beam filter, "other" for an unknown one, None without a text."""
+    """Return the beam filter name if it is known, "other" if not, or None if empty."""
     return _match_known_name(text, _FILTERS)
 
 
 def clean_modulation(text: str) -> str | None:
-    """Return a known kind of tube current modulation, "other" or None likewise."""
+    """Return the tube current modulation type if known, "other" if not, or None if empty."""
     return _match_known_name(text, _MODULATION)
 
 
 def classify_reconstruction(method: str, kernel: str, vendor: Vendor) -> str | None:
-    """Return the kind of reconstruction from two texts of the header, None if they do not say."""
+    """Infer the reconstruction type from the method and kernel names, or return None."""
     method = method.upper().replace("-", " ")
     if any(word in method for word in _DEEP):
         return "deep learning"

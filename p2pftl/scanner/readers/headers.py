@@ -1,7 +1,7 @@
 """Read the configuration, dose and geometry of a scanner from the header of a CT image.
 
-A missing value is None, never zero; so is a value that no scanner can have, and its attribute is
-named in `odd_values`. Texts are only kept if `header_text` or `protocol_names` knows them.
+A missing value is None, never zero. An implausible value is also None, and its attribute is listed
+in `odd_values`. Free text is kept only if `header_text` or `protocol_names` recognises it.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ _EFFECTIVE_VENDORS = frozenset({"SIEMENS", "PHILIPS"})
 
 @dataclass(frozen=True)
 class SitePhantomRule:
-    """Rule that identifies images of phantoms which the scanner does not mark as such.
+    """A site's patterns for recognising phantom images that the scanner does not flag.
 
     Scanners can mark them in the attribute QualityControlImage. Patterns are shell patterns that
     ignore case.
@@ -117,7 +117,7 @@ class SitePhantomRule:
     kernels: Mapping[str, KernelGroup] = field(default_factory=dict)
 
     def matches(self, patient: str, protocol: str) -> bool:
-        """Return whether one of the patterns matches."""
+        """Return whether the patient ID or the protocol name matches its phantom pattern."""
         pairs = (self.patient, patient), (self.protocol, protocol)
         return any(
             pattern and fnmatchcase(text.lower(), pattern.lower()) for pattern, text in pairs
@@ -159,15 +159,15 @@ class AcquisitionParameters:
         event: keyed hash of the irradiation event UID, None if missing
         t: time of acquisition by the scanner's clock, POSIX seconds, None if missing
         z: position along the slice normal, mm
-        phantom: whether it shows a phantom, by its header or the rule of the site
-        original: whether it is not reformatted from other images
-        helical: whether it is from a spiral scan, None if unknown
+        phantom: whether the image shows a phantom, according to its header or the site's rule
+        original: whether the image is an original rather than a reformat of other images
+        helical: whether the image is from a spiral scan, None if unknown
         values: state path -> value in the header, None if missing
         derived: state path -> value computed from others, None if that is not possible
         kernel_key: keyed hash of the kernel's text, which tells unknown kernels apart
         protocol: name of the protocol, see `protocol_names.clean_protocol_name`
         region: body part, "" if unknown
-        odd_values: attributes whose values were left out, in words
+        odd_values: descriptions of the attributes whose values were dropped as implausible
     """
 
     device: DeviceIdentity
@@ -188,7 +188,7 @@ class AcquisitionParameters:
     odd_values: tuple[str, ...] = ()
 
     def get(self, path: str) -> Any:
-        """Return the value at `path`, else the derived one, else None."""
+        """Return the header value at `path`, falling back to the derived value or None."""
         value = self.values.get(path)
         return self.derived.get(path) if value is None else value
 
@@ -209,10 +209,10 @@ def read_frames(
 def parse_frames(
     header: DicomHeader, where: str, salt: Salt, site: SitePhantomRule
 ) -> list[AcquisitionParameters]:
-    """Parse each frame of an image; the other arguments are as in `read_frames`.
+    """Extract the acquisition parameters of each frame from a parsed DICOM header.
 
-    The pixels are not read, so images are taken that training must refuse: compressed without a
-    decoder, not in HU, with burnt-in text.
+    The pixels are not decoded. This function therefore accepts images that training rejects, such
+    as images with no available decoder, with values not in HU, or with burnt-in text.
 
     Raises:
         DataError: E311 if the image has no UIDs; E312, E314 if the file is not complete
@@ -220,7 +220,9 @@ def parse_frames(
     elements = header.elements
     pixels = header.bulk
     if pixels is None:
-        raise DataError(codes.NO_PIXEL_DATA, "no pixels", where=where, fix=_FIX)
+        raise DataError(
+            codes.NO_PIXEL_DATA, "the DICOM image has no pixel data", where=where, fix=_FIX
+        )
     if pixels.remaining < pixels.length != UNDEFINED_LENGTH:
         raise DataError(codes.DAMAGED_PIXEL_DATA, "PixelData is cut short", where=where, fix=_FIX)
     if not (elements.text("SOPInstanceUID") and elements.text("SeriesInstanceUID")):
@@ -309,7 +311,7 @@ def identify_device(
 
 
 def _derive_parameters(maker: Vendor, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Compute values by the conventions of the vendor, else None."""
+    """Derive mAs, rotation time and table speed by the vendor's conventions, where possible."""
     rotation = values["config.rotation_s"]
     exposure_ms = values["config.exposure_ms"]
     if rotation is None and exposure_ms and maker in _ROTATION_VENDORS and exposure_ms <= 3000:
@@ -331,7 +333,7 @@ def _derive_parameters(maker: Vendor, values: Mapping[str, Any]) -> dict[str, An
 def _convert_generator_power(maker: Vendor, value: float | None) -> float | None:
     """Return the generator power in kW.
 
-    GE writes W. TOSHIBA writes the power of this scan, which is no property of the device.
+    GE writes watts. TOSHIBA writes the power of the scan rather than the device, so it is ignored.
     """
     if value is None or maker == "TOSHIBA":
         return None
@@ -348,17 +350,18 @@ def _detect_helical_scan(text: HeaderValues, values: Mapping[str, Any]) -> bool 
 
 
 class HeaderValues:
-    """Interpret a header as quantities, times and names; `odd_values` names those left out."""
+    """Reads numbers, times and names from a header, listing invalid values in `odd_values`."""
 
     def __init__(self, elements: Elements) -> None:
-        self.elements, self.text = elements, elements.text
+        self.elements = elements
+        self.text = elements.text
         self.odd_values: list[str] = []
 
     def number(self, attribute: NumericAttribute) -> float | None:
         """Return the value of a numeric attribute.
 
-        None if it is missing, empty, or 0, which scanners write for "unknown"; also for a value
-        that no scanner can have.
+        Returns None if the value is missing, empty, outside the valid range, or 0, which scanners
+        write for "unknown".
         """
         tag = attribute.tag
         if not attribute.private_tag and dictionary_VR(tag) == "FD":
@@ -378,7 +381,7 @@ class HeaderValues:
         return None
 
     def hash_study(self, salt: Salt, fallback: str) -> str:
-        """Return the keyed hash of the study UID, or of the attribute `fallback` without one."""
+        """Return the keyed hash of the study UID, or of `fallback` if the UID is missing."""
         return salt.hash_text("study", self.text("StudyInstanceUID") or self.text(fallback))
 
     def protocol_name(self, site: SitePhantomRule) -> str:
@@ -410,7 +413,7 @@ class HeaderValues:
         return t
 
     def latest_date(self, date: str, time: str = "") -> float | None:
-        """Return the latest of several dates, POSIX seconds, None if missing.
+        """Return the latest date of a multi-valued attribute in POSIX seconds, or None.
 
         Args:
             time: keyword of the attribute with their times, "" for none; midnight without a time
@@ -437,14 +440,17 @@ class HeaderValues:
 
 
 def parse_dicom_datetime(stamp: str, zone: timedelta = timedelta()) -> float | None:
-    """Convert a DT value to POSIX seconds, None if invalid; `zone` holds if it names none."""
+    """Convert a DICOM date-time to POSIX seconds, or None if invalid.
+
+    `zone` is the UTC offset to use if the value does not include one.
+    """
     if offset := re.search(r"[+-]\d{4}$", stamp):
         zone = _parse_utc_offset(offset[0])
     return _combine_date_and_time(stamp[:8], stamp[8:].split("+")[0].split("-")[0], zone)
 
 
 def _combine_date_and_time(date: str, time: str, offset: timedelta) -> float | None:
-    """Convert DA and TM values to POSIX seconds, None if one is invalid."""
+    """Convert a DICOM date and time to POSIX seconds, or None if either is invalid."""
     day = re.fullmatch(r"(\d{4})\.?(\d\d)\.?(\d\d)", date.strip(), re.ASCII)
     hour = re.fullmatch(r"(\d\d):?(\d\d)?:?(\d\d)?(?:\.(\d{1,6}))?", time.strip(), re.ASCII)
     if not day or not hour:

@@ -25,7 +25,7 @@ def measure_frames(
     frames: Sequence[AcquisitionParameters],
     measure: Callable[[npt.NDArray[np.float32], float, AcquisitionParameters], Result],
 ) -> list[Result]:
-    """Measure each slice of a file; of enhanced CT those are left out that show nothing to measure.
+    """Apply `measure` to each frame of a file, skipping frames that cannot be measured.
 
     Args:
         measure: called with an image [n, m] in HU (NaN for marked padding), its pixel size in mm

@@ -13,8 +13,8 @@ from typing import Literal
 
 from p2pftl.scanner.readers.headers import AcquisitionParameters
 
-MAX_BEAM_ON_S = 300.0  # a longer estimate is wrong
-MAX_BEAM_ON_GAP_S = 0.5  # series closer in time come from the same exposure
+MAX_BEAM_ON_S = 300.0  # a longer estimate is discarded as implausible
+MAX_BEAM_ON_GAP_S = 0.5  # series closer in time than this come from the same exposure
 
 ScanMode = Literal["spiral", "sequenced", "constant angle", "stationary", "free"]
 
@@ -30,12 +30,12 @@ class TubeLoad:
 
 @dataclass(frozen=True)
 class IrradiationEvent:
-    """One irradiation event (exposure). None: unknown.
+    """One irradiation event (X-ray exposure). Unknown values are None.
 
     Attributes:
-        key: keyed hash that identifies it
+        key: keyed hash that identifies the event
         study: keyed hash of the study UID
-        t: begin, POSIX seconds
+        t: start time, POSIX seconds
         source: rdsr (from a dose report) or header (estimated)
         loads: one for each X-ray source
         ctdi: CTDIvol, mGy
@@ -65,12 +65,15 @@ class IrradiationEvent:
 
     @property
     def content_key(self) -> str:
-        """A sort key of the values alone; an order by hashes would change with their key."""
+        """A sort key that excludes hashed UIDs, so the order is independent of the secret."""
         return repr(replace(self, key="", study=""))
 
     @property
     def first_load(self) -> tuple[float, float, float] | None:
-        """(kV, mA, s) of the first source, which runs in every mode; None if a value is missing."""
+        """The (kV, mA, seconds) of the first X-ray source, or None if a value is missing.
+
+        The first source runs in every scan mode.
+        """
         first = self.loads[0] if self.loads else TubeLoad(None, None)
         if first.kvp is None or first.ma is None or self.seconds is None:
             return None
@@ -79,7 +82,7 @@ class IrradiationEvent:
 
 @dataclass(frozen=True)
 class SeriesSummary:
-    """Summary of the image headers of one series. None: unknown.
+    """A summary of the image headers of one series. Unknown values are None.
 
     Attributes:
         series: keyed hash of the series UID
@@ -96,7 +99,7 @@ class SeriesSummary:
         ctdi_phantom: phantom that CTDIvol refers to, head or body
         protocol: name of the protocol without patient data, "" if unknown
         region: scanned body region, "" if unknown
-        phantom: whether it shows a test object
+        phantom: whether the series shows a phantom
     """
 
     series: str
@@ -125,7 +128,7 @@ class SeriesSummary:
 
     @classmethod
     def from_image(cls, image: AcquisitionParameters) -> SeriesSummary:
-        """Return the summary of one image."""
+        """Create a series summary from a single image."""
         sums = {
             name: value
             for name, path in AVERAGED_PARAMETERS.items()
@@ -158,10 +161,10 @@ class SeriesSummary:
         )
 
     def add_image(self, image: AcquisitionParameters) -> SeriesSummary:
-        """Return the summary with one more image."""
+        """Return a new summary that also includes `image`."""
         new = SeriesSummary.from_image(image)
         names = {*self.sums, *new.sums}
-        # where images disagree the largest value is taken, not that of the first file
+        # If the images disagree, take the maximum, so that the order of arrival does not matter.
         common = {
             name: max(known)
             for name in _COMMON_FIELDS
@@ -187,12 +190,12 @@ class SeriesSummary:
         return round(self.sums[name] / self.counts[name], 6) if self.counts.get(name) else None
 
     def averages(self) -> dict[str, float | None]:
-        """Return state path -> mean over the images, for all `AVERAGED_PARAMETERS`."""
+        """Return the mean of each of `AVERAGED_PARAMETERS`, keyed by its state path."""
         return {path: self.mean(name) for name, path in AVERAGED_PARAMETERS.items()}
 
     @property
     def content_key(self) -> str:
-        """A sort key of the values alone; an order by hashes would change with their key."""
+        """A sort key that excludes hashed UIDs, so the order is independent of the secret."""
         common = [getattr(self, name) for name in _COMMON_FIELDS]
         return repr([common, self.images, self.t1, self.z0, self.z1, self.averages()])
 
@@ -258,8 +261,8 @@ def estimate_irradiations(series_summaries: Iterable[SeriesSummary]) -> list[Irr
 def is_same_irradiation(a: SeriesSummary, b: SeriesSummary) -> bool:
     """Return whether two series of one scanner come from the same exposure.
 
-    They do if their event UID is the same; without UIDs, if their times overlap; without times, if
-    they belong to one study and cover the same length.
+    The irradiation event UIDs decide if both series have them. Otherwise the acquisition times must
+    overlap. Without times, the series must belong to one study and cover the same range.
     """
     if a.events and b.events:
         return not set(a.events).isdisjoint(b.events)
@@ -275,6 +278,9 @@ def _merge_series(group: Sequence[SeriesSummary]) -> IrradiationEvent:
     longest = max(group, key=lambda s: (s.length_mm or 0.0, s.seconds or 0.0, s.images))
     ctdi = longest.mean("ctdi")
     length = longest.length_mm
+    mode: ScanMode | None = None
+    if longest.helical is not None:
+        mode = "spiral" if longest.helical else "sequenced"
     return IrradiationEvent(
         key=longest.series,
         study=longest.study,
@@ -282,7 +288,7 @@ def _merge_series(group: Sequence[SeriesSummary]) -> IrradiationEvent:
         source="header",
         seconds=next((s.seconds for s in (longest, *group) if s.seconds is not None), None),
         loads=(TubeLoad(longest.kvp, longest.mean("ma"), longest.rotation_s),),
-        mode="spiral" if longest.helical else "sequenced" if longest.helical is False else None,
+        mode=mode,
         length_mm=length,
         collimation_mm=longest.collimation_mm,
         pitch=longest.pitch,

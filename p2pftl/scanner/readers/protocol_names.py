@@ -1,8 +1,9 @@
 """De-identify scan protocol names with an allow list of words.
 
-A protocol's name is free text, and operators do type names and numbers of patients into it. So a
-word is kept only if it is in the list below, a number only with a unit (lists of what is forbidden
-always leak). A site can allow its own names by patterns.
+A protocol name is free text, and operators sometimes type patient names and numbers into it. A deny
+list cannot catch these. A word is therefore kept only if it is in the lists below, and a number
+only if it has a unit. For example, "Chest Smith 5mm" becomes "Chest * 5mm". A site can allow its
+own protocol names with patterns.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _GE_NUMBER = re.compile(r"\d{1,2}\.\d{1,2} (?=[A-Za-z])")  # as in "5.1 Routine 
 
 
 def clean_protocol_name(text: str, allowed: Sequence[str] = ()) -> str:
-    """Return a protocol's name with * in the place of unknown words, "" if no word is known.
+    """Replace unknown words in a protocol name by *. Return "" if no word is known.
 
     Args:
         text: the name in a header or dose report
@@ -61,6 +62,7 @@ def clean_protocol_name(text: str, allowed: Sequence[str] = ()) -> str:
     text = "".join(filter(str.isprintable, text[:MAX_NAME_LENGTH])).strip()
     if any(fnmatchcase(text.lower(), pattern.lower()) for pattern in allowed):
         return text.lstrip("=+-@ ")  # a spreadsheet would take these for a formula
+    # Set GE's leading protocol number aside, mask the unknown tokens, and merge adjacent masks.
     text = " ".join(re.sub(r"[_^]", " ", text).split())
     number = match[0] if (match := _GE_NUMBER.match(text)) else ""
     name = _TOKEN.sub(_clean_token, text.removeprefix(number))
@@ -78,7 +80,7 @@ def clean_body_region(text: str) -> str:
 
 
 def label_protocol(names: Sequence[str], region: str, mode: str | None) -> str:
-    """Return the label of an exam: its protocol's name, else what was scanned and how.
+    """Label an exam by protocol name, adding region and mode if the name is masked or empty.
 
     Args:
         names: results of `clean_protocol_name`, the most fitting first

@@ -1,8 +1,8 @@
 """Read the irradiation events of a CT dose report (X-Ray Radiation Dose SR, PS3.16 TID 10011).
 
-Vendors nest the items differently and leave some out, so a value is searched anywhere below the
-container that it belongs to. A value that no scanner can have is left out and named. Of free
-text only the names of protocols and regions are kept, as far as `protocol_names` allows.
+Vendors nest the items differently and omit some, so each value is searched for anywhere below its
+container. Implausible values are dropped and listed in `odd_values`. The only free text that is
+kept is the names of protocols and body regions, after filtering by `protocol_names`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class DoseQuantity:
     """A numeric item of a dose report.
 
     Attributes:
-        units: unit without separators -> factor to the first of them, which is used here
+        units: unit name without separators -> conversion factor to the first unit listed
     """
 
     code: str
@@ -110,9 +110,10 @@ class DoseReport:
         total_dlp: dose length product in the totals of the report, mGy cm, None if missing
         written: time when the report was made, POSIX seconds, None if missing
         protocol: name of the exam's protocol without patient data, "" if unknown
-        phantom: whether the exam is one of a test object
-        odd_values: items whose values were left out, in words
-        dose_page: whether it is a dose page, which gives way to a structured report
+        phantom: whether the exam is a phantom scan
+        odd_values: descriptions of the items whose values were dropped as invalid
+        dose_page: whether the values come from a dose screenshot. A structured report takes
+            precedence.
     """
 
     device: DeviceIdentity
@@ -140,12 +141,12 @@ class DoseReport:
 
     @property
     def missing_events(self) -> int:
-        """Number of events that are in the totals but not in the report."""
+        """Number of events that the report's totals count but the report does not list."""
         return max(0, (self.expected_events or 0) - len(self.events))
 
 
 def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomRule) -> DoseReport:
-    """Parse a structured report.
+    """Parse a CT radiation dose structured report (RDSR).
 
     Raises:
         DataError: E319 if it is not a CT dose report, E324 if it is too large
@@ -155,7 +156,7 @@ def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomR
     root = ContentItem(data, context)
     items = list(root.iterate_descendants()) if root.code == _ROOT else []
     if not any(item.code in (_EVENT, _ACCUMULATED) for item in items):
-        problem = "is not a dose report of CT"
+        problem = "the structured report is not a CT dose report"
         raise DataError(codes.NOT_A_CT_SLICE, problem, where=where, fix="leave it out")
     study = header.hash_study(salt, "SOPInstanceUID")
     start = root.find_datetime(_FIRST)
@@ -185,14 +186,14 @@ def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomR
 
 
 def _name_events(items: Sequence[ContentItem], report: str) -> list[str]:
-    """Return the UID of each event; `report` and its number if it has no UID of its own."""
+    """Return each event's UID, or `report` plus its index if the UID is missing or repeated."""
     uids = [item.find_text(_EVENT_UID, "UID") for item in items]
     counts = Counter(uids)
     return [uid if uid and counts[uid] == 1 else f"{report} {n}" for n, uid in enumerate(uids)]
 
 
 def _identify_scanner(header: HeaderValues, root: ContentItem, salt: Salt) -> DeviceIdentity:
-    """Identify the scanner by the header, or by the device observer if other software wrote it."""
+    """Identify the scanner from the header, or from the content of a third-party report."""
     texts = [header.text(name) for name in DEVICE_KEYWORDS]
     observer = [root.find_text(code) for code in _OBSERVER]
     if parse_vendor(texts[0]) == "OTHER" and parse_vendor(observer[0]) != "OTHER":
@@ -204,7 +205,7 @@ def _identify_scanner(header: HeaderValues, root: ContentItem, salt: Salt) -> De
 def _parse_irradiation_event(
     item: ContentItem, key: str, study: str, start: float | None
 ) -> IrradiationEvent:
-    """Parse one CT Acquisition container; `start`, POSIX seconds, holds if it has no time."""
+    """Parse one CT Acquisition container. `start` is the fallback time in POSIX seconds."""
     t = item.find_datetime(_STARTED)
     mode = _MODES.get(item.find_code(_TYPE))
     sources = [child for child in item.descendants if child.code == _SOURCE] or [item]
@@ -238,7 +239,7 @@ def _parse_irradiation_event(
 
 @dataclass(frozen=True)
 class _ReportContext:
-    """What all items of one report share; `odd_values` collects what they leave out."""
+    """Parsing context shared by the items of a report. `odd_values` collects invalid values."""
 
     where: str
     zone: timedelta
@@ -257,11 +258,11 @@ class ContentItem:
 
     @cached_property
     def descendants(self) -> list[ContentItem]:
-        """All items below this one, outermost first, without those inside events."""
+        """All nested items in breadth-first order, excluding the contents of events."""
         return list(self.iterate_descendants(skip=(_EVENT,)))
 
     def iterate_descendants(self, skip: tuple[str, ...] = ()) -> Iterator[ContentItem]:
-        """Yield all items below this one, outermost first, without those inside `skip` items."""
+        """Yield nested items breadth-first, not descending into items with a code in `skip`."""
         level = [self]
         count = 0
         for _ in range(MAX_TREE_DEPTH):
@@ -275,12 +276,12 @@ class ContentItem:
             level = [item for item in children if item.code not in skip]
             if not level:
                 return
-        problem = "has more content items or levels than a dose report can have"
+        problem = "the dose report has too many content items or nesting levels"
         fix = "export the report again"
         raise DataError(codes.SEQUENCES_TOO_DEEP, problem, where=self._context.where, fix=fix)
 
     def find_text(self, code: str, keyword: str = "TextValue") -> str:
-        """Return an element of the outermost item with a concept name, "" if there is none."""
+        """Return the text of the outermost item with concept `code`, or "" if there is none."""
         return next((data.text(keyword) for data in self._find(code)), "")
 
     def find_code(self, code: str, keyword: str = "CodeValue") -> str:
@@ -299,7 +300,7 @@ class ContentItem:
         return parse_dicom_datetime(self.find_text(code, "DateTime"), self._context.zone)
 
     def find_number(self, quantity: DoseQuantity) -> float | None:
-        """Return the value of a NUM item; None if it is missing or 0, or if it is left out."""
+        """Return the value of a numeric item, or None if it is missing, zero or invalid."""
         found = (data.items("MeasuredValueSequence") for data in self._find(quantity.code))
         values = next((items for items in found if items), [])
         text = values[0].text("NumericValue").split("\\")[0] if values else ""
@@ -327,5 +328,5 @@ class ContentItem:
 
 
 def _read_code(data: Elements, sequence: str, keyword: str = "CodeValue") -> str:
-    """Return an element of the code in a code sequence, "" if it is missing."""
+    """Return element `keyword` of the first item of a code sequence, or "" if missing."""
     return next((code.text(keyword) for code in data.items(sequence)), "")

@@ -17,7 +17,7 @@ Range = tuple[float, float]
 
 @dataclass(frozen=True)
 class PatientWorkload:
-    """Exposures of a day, drawn at random.
+    """The distribution from which a simulated scanner's daily patient exposures are drawn.
 
     Attributes:
         exams: mean number of examinations per day (Poisson distribution)
@@ -32,7 +32,7 @@ class PatientWorkload:
     kvp: tuple[float, ...] = (100.0, 120.0, 120.0, 140.0)
 
     def mean_daily_damage(self, wear: TubeConstants) -> float:
-        """Return the mean tube damage of a day with a cool anode, equivalent seconds."""
+        """Return the expected daily tube damage with a cool anode, in equivalent seconds."""
         watts = [kv * self.ma[0] for kv in self.kvp]
         # effect of the varying current, to second order
         spread = 1 + 0.5 * wear.exponent * (wear.exponent - 1) * (self.ma[1] / self.ma[0]) ** 2
@@ -47,7 +47,7 @@ class PatientWorkload:
 
 @dataclass(frozen=True)
 class Ageing:
-    """Slow changes of the hardware without an incident, and the times of service.
+    """Rates of gradual hardware drift, and the timing of calibrations and repairs.
 
     Attributes:
         day_hu: day-to-day standard deviation of the water mean, HU

@@ -1,12 +1,13 @@
 """Simulation of a scanner, day by day: phantom, patients, wear, drift, faults and service.
 
-    scanner = SimulatedScanner.new("ct-03", seed=7, scanner=Scanner())
+    scanner = SimulatedScanner.new("ct-03", seed=7, scanner=AcquisitionSettings())
     while scanner.day < 730:
         scanner.simulate_day()
 
-The twin sees what a real scanner would show: phantoms, exposures, services. Only the simulation
-knows `truth`. Every random draw is keyed by seed, name and day, so that a run can be repeated.
-Device day d begins at virtual time (d - history) * day_s.
+The device log holds the observations that a real scanner would provide: phantom readings, exposures
+and services. The true condition of the hardware, `truth`, is known only to the simulation. Every
+random draw is keyed by seed, name and day, so runs are reproducible. Device day d begins at virtual
+time (d - history) * day_s.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ class SimulatedScanner:
         truth: true condition of the hardware
         day: next device day to simulate
         original_scanner: clinical protocol before all changes
-        ongoing_faults: indices in `scheduled_faults` of those that have begun and not ended
-        started_faults: indices in `scheduled_faults` of those that have begun
+        ongoing_faults: indices in `scheduled_faults` of the faults that have started but not ended
+        started_faults: indices in `scheduled_faults` of the faults that have started
         unrepaired_kinds: kinds of faults that no service has repaired
         policy: quality assurance policy, adapted to `protocol`
         state_since: device day on which the lifecycle state was entered
@@ -90,7 +91,9 @@ class SimulatedScanner:
         self.name = name
         self.seed = seed
         self.config = config
-        self.truth, self.log, self.original_scanner = truth, log, truth.scanner
+        self.truth = truth
+        self.log = log
+        self.original_scanner = truth.scanner
         self.day = 0
         self.scheduled_faults = tuple(scheduled_faults)
         self.ongoing_faults: frozenset[int] = frozenset()
@@ -116,7 +119,7 @@ class SimulatedScanner:
         config: SimulationConfig | None = None,
         scheduled_faults: Sequence[ScheduledFault] = (),
     ) -> SimulatedScanner:
-        """Install a scanner on device day 0."""
+        """Create a simulated scanner that is newly installed on device day 0."""
         config = config or SimulationConfig()
         scanner = scanner or AcquisitionSettings()
         defaults = asdict(TubeConstants())
@@ -164,7 +167,7 @@ class SimulatedScanner:
         known = len(self.log)
         while (self.day - self.config.history) * self.config.day_s <= t:
             self.simulate_day()
-        # rounded as a plan rounds the days of incidents
+        # Round in the same way as the days of incidents are rounded when they are scheduled.
         self._apply_due_faults(round(t / self.config.day_s, 9) + self.config.history)
         return self.log.entries[known:]
 
@@ -198,7 +201,7 @@ class SimulatedScanner:
             self._update_lifecycle_state(day)
 
     def _find_next_change(self) -> tuple[float, int, bool] | None:
-        """Return the next begin or end of a fault: device day, index, whether it ends."""
+        """Return the next fault start or end as (device day, fault index, is an end)."""
         begins = [
             (fault.day, index, False)
             for index, fault in enumerate(self.scheduled_faults)
@@ -214,6 +217,7 @@ class SimulatedScanner:
         self.truth = apply_fault(self.truth, fault)
         if fault.kind in LASTING_FAULTS or math.isfinite(fault.until):
             self.ongoing_faults |= {index}
+            # `_age_hardware` advances a drift from the next full day. Cover the time until then.
             rest_of_day = min(math.ceil(day), fault.until) - day
             self.truth = advance_fault(self.truth, fault, rest_of_day)
         self._record_event(day, fault.kind, describe_fault(fault), dict(fault.params))
@@ -236,7 +240,7 @@ class SimulatedScanner:
             self.state_since = day
 
     def _apply_operational_effects(self, day: float, fault: ScheduledFault) -> None:
-        """Apply what a fault means for the use of the scanner, not for its hardware."""
+        """Apply a fault's effects on operation: downtime, services and protocol changes."""
         match fault.kind:
             case "tube_failure":
                 self._fail_tube(day, fault["downtime_h"])
@@ -267,7 +271,7 @@ class SimulatedScanner:
     # ------------------------------------------------------------------ the steps of a day
 
     def _service_scanner(self, day: int) -> None:
-        """Call service for a scanner in quarantine; return a repaired one to use."""
+        """Start maintenance on a quarantined scanner, or finish a repair that is due."""
         state = self.log.state.lifecycle
         ageing = self.config.ageing
         if state == "quarantined" and day >= self.state_since + ageing.service_days:
@@ -287,7 +291,7 @@ class SimulatedScanner:
         self._record_transition(day, "verifying", "phantoms must pass first")
 
     def _calibrate(self, day: int) -> None:
-        """Do the routine air calibration, which removes the rings of ageing but not of a fault."""
+        """Run the routine air calibration if due. It removes only the rings due to ageing."""
         due = day and day % self.config.ageing.air_days == 0
         if not due or self.log.state.lifecycle not in TRUSTED_STATES:
             return
@@ -300,7 +304,7 @@ class SimulatedScanner:
         self._record_values(day, values)
 
     def _scan_phantom(self, day: int) -> None:
-        """Scan and judge a phantom, with a repeat if a control chart alarms."""
+        """Scan and check the daily phantom, repeating the scan after a control chart alarm."""
         reading = self._measure_phantom(day, 0)
         verdict = qa_update.record_phantom(
             self.log,
@@ -336,6 +340,7 @@ class SimulatedScanner:
             self._fail_tube(day, 0.0)
 
     def _age_hardware(self, day: int) -> None:
+        """Advance ongoing drifts and normal hardware ageing by one day."""
         for index in sorted(self.ongoing_faults):
             fault = self.scheduled_faults[index]
             self.truth = advance_fault(self.truth, fault, min(1.0, fault.until - day))
@@ -404,7 +409,7 @@ class SimulatedScanner:
     def _change_phantom_protocol(
         self, day: float, fault: ScheduledFault, *, ends: bool = False
     ) -> None:
-        """Scan the phantom with the changed clinical protocol, which needs a new baseline."""
+        """Switch phantom scans to the changed clinical protocol and start a new baseline."""
         original = self.config.protocol if ends else None
         kernels = self.truth.scanner.kernels
         self._set_phantom_protocol(update_phantom_protocol(self.protocol, fault, kernels, original))
@@ -420,7 +425,7 @@ class SimulatedScanner:
     # ------------------------------------------------------------------ service
 
     def _fail_tube(self, day: float, downtime_h: float) -> None:
-        """Stop the scanner for a new tube; a `downtime_h` of 0 draws the hours."""
+        """Take the scanner offline for a new tube. A `downtime_h` of 0 is drawn at random."""
         hours = downtime_h or float(
             self._make_generator("failure", int(day)).uniform(*self.config.ageing.tube_h)
         )

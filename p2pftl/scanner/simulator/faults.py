@@ -35,9 +35,9 @@ FAULT_KINDS: Mapping[str, Mapping[str, Any]] = {
 INSTANT_FAULTS = frozenset(
     kind for kind, incident in _INCIDENTS.items() if not issubclass(incident, LastingDeviceIncident)
 )
-# act every day until they end or are repaired
+# Faults that act every day until they end or are repaired.
 LASTING_FAULTS = frozenset({"hu_drift", "gain_drift", "missed_qa", "outage"})
-# change the images acquired afterwards
+# Faults that change the images acquired afterwards.
 IMAGE_FAULTS = frozenset(
     {
         "hu_drift",
@@ -75,7 +75,7 @@ class ScheduledFault:
     params: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        """Check kind, days and parameters.
+        """Validate the kind, days and parameters of the fault.
 
         Raises:
             ScenarioError: E126 for an unknown kind, E118 for invalid days or parameter values, E109
@@ -91,12 +91,14 @@ class ScheduledFault:
         if not self.day >= 0 or not self.until > self.day:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                f"{self.kind} from day {self.day:g} until {self.until:g}",
+                f"{self.kind} has an invalid period: from day {self.day:g} until {self.until:g}",
                 fix="allowed: 0 <= day < until",
             )
         if self.kind in INSTANT_FAULTS and math.isfinite(self.until):
             raise ScenarioError(
-                codes.OUT_OF_RANGE, f"{self.kind} has no end", fix="leave `until` out"
+                codes.OUT_OF_RANGE,
+                f"{self.kind} is instantaneous and has no end time",
+                fix="leave `until` out",
             )
         for name in self.params:
             if name not in allowed:
@@ -107,7 +109,7 @@ class ScheduledFault:
                 )
         for name, default in allowed.items():
             if default is None and self.params.get(name) is None:
-                raise ScenarioError(codes.WRONG_TYPE, f"{self.kind} needs {name}")
+                raise ScenarioError(codes.WRONG_TYPE, f"{self.kind} needs the parameter {name}")
             value = self[name]
             if isinstance(value, int | float):
                 _check_fault_parameter(self.kind, name, value)
@@ -117,12 +119,12 @@ class ScheduledFault:
 
 
 def affects_images(kind: str, params: Mapping[str, object]) -> bool:
-    """Return whether such a fault changes the images that are acquired afterwards."""
+    """Return whether a fault of this kind changes the images acquired afterwards."""
     return kind in IMAGE_FAULTS or (kind == "software_upgrade" and bool(params.get("kernel")))
 
 
 def find_rescan_reason(kind: str, params: Mapping[str, Any]) -> str:
-    """Return why images that are already acquired cannot show such a change, "" if they can."""
+    """Name the effect of a fault that cannot be simulated on existing images, or return ""."""
     if kind == "dose_change":
         return "a higher dose" if params["factor"] > 1 else ""
     if kind == "software_upgrade":
@@ -135,7 +137,7 @@ def find_rescan_reason(kind: str, params: Mapping[str, Any]) -> str:
 
 @dataclass(frozen=True)
 class ScannerGroundTruth:
-    """The true condition of a simulated scanner, which its twin only sees in phantoms and headers.
+    """The true condition of a simulated scanner, which its twin observes only indirectly.
 
     Attributes:
         fails_at: damage at which this tube fails, equivalent seconds
@@ -177,9 +179,10 @@ class ScannerGroundTruth:
 
 
 def apply_fault(truth: ScannerGroundTruth, fault: ScheduledFault) -> ScannerGroundTruth:
-    """Return `truth` after `fault` began.
+    """Return the scanner's true condition after `fault` has started.
 
-    Drifts act in `advance_fault`; services and faults of the quality assurance in the simulator.
+    Drifts are applied by `advance_fault`. Services and missed QA scans are handled by the
+    simulator.
     """
     scanner = truth.scanner
     tube = truth.tube
@@ -210,7 +213,7 @@ def apply_fault(truth: ScannerGroundTruth, fault: ScheduledFault) -> ScannerGrou
 def end_fault(
     truth: ScannerGroundTruth, fault: ScheduledFault, original_scanner: AcquisitionSettings
 ) -> ScannerGroundTruth:
-    """Return `truth` after `fault` ended by itself; the error left by a drift remains.
+    """Return the scanner's true condition after `fault` has ended. Accumulated drift remains.
 
     Args:
         original_scanner: clinical protocol before all changes
@@ -234,7 +237,7 @@ def end_fault(
 def advance_fault(
     truth: ScannerGroundTruth, fault: ScheduledFault, days: float
 ) -> ScannerGroundTruth:
-    """Return `truth` after a drift went on for `days`; other faults change nothing."""
+    """Return the scanner's true condition after `days` of drift. Other faults have no effect."""
     if fault.kind == "hu_drift":
         return replace(truth, offset=truth.offset + fault["rate"] * days)
     if fault.kind == "gain_drift":
@@ -243,7 +246,7 @@ def advance_fault(
 
 
 def apply_service(truth: ScannerGroundTruth, service: str, fails_at: float) -> ScannerGroundTruth:
-    """Return `truth` after a service.
+    """Return the scanner's true condition after a calibration or tube replacement.
 
     Args:
         service: air_cal, water_cal or tube_replace; others change nothing
@@ -271,7 +274,7 @@ def update_phantom_protocol(
         original_protocol: the protocol to return to when the change ends, None when it begins
 
     Raises:
-        ScenarioError: E118 for a protocol that the model does not cover
+        ScenarioError: E118 for a protocol outside the range of the simulation
     """
     if fault.kind == "dose_change":
         factor = fault["factor"]
@@ -292,7 +295,7 @@ def validate_faults(
     protocol: PhantomProtocol,
     scheduled_faults: Sequence[ScheduledFault],
 ) -> None:
-    """Check before a simulation that no fault leads to a protocol the model does not cover.
+    """Check that no scheduled fault takes the scan settings outside the simulated range.
 
     Raises:
         ScenarioError: E118 for such a fault
@@ -318,19 +321,23 @@ def _check_fault_parameter(kind: str, name: str, value: float) -> None:
     """Raise ScenarioError E118 if `value` is outside the range that the incident declares."""
     if not math.isfinite(value):
         fix = "allowed: a finite number"
-        raise ScenarioError(codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g}", fix=fix)
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g} is not finite", fix=fix
+        )
     for limits in get_args(get_type_hints(_INCIDENTS[kind], include_extras=True)[name])[1:]:
         for bound, holds, sign in (("gt", gt, ">"), ("ge", ge, ">="), ("le", le, "<=")):
             if (limit := getattr(limits, bound, None)) is not None and not holds(value, limit):
                 fix = f"must be {sign} {limit:g}"
-                raise ScenarioError(codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g}", fix=fix)
+                raise ScenarioError(
+                    codes.OUT_OF_RANGE, f"{kind}: {name} = {value:g} is out of range", fix=fix
+                )
 
 
 def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroundTruth:
-    """Return `truth` with other settings of the clinical protocol.
+    """Return a copy of `truth` with changed clinical scan settings.
 
     Raises:
-        ScenarioError: E118 for settings that the model does not cover
+        ScenarioError: E118 for settings outside the range of the simulation
     """
     scanner = replace(truth.scanner, **settings)
     valid = (
@@ -341,7 +348,7 @@ def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroun
     if not valid:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            "a device incident leads to a protocol that the model does not cover",
+            "a device incident leads to scan settings outside the range of the simulation",
             fix="allowed: 70..140 kV, a known kernel",
         )
     return replace(truth, scanner=scanner)
@@ -351,6 +358,7 @@ MIN_TUBE_OUTPUT = 0.85  # service replaces a tube whose measured output is below
 
 
 def build_config_values(truth: ScannerGroundTruth) -> dict[str, object]:
+    """Return the scanner's current settings as `config.*` values of the device state."""
     scanner = truth.scanner
     optional: dict[str, object] = {} if scanner.pitch == 1 else {"config.pitch": scanner.pitch}
     if scanner.modulation:
@@ -370,15 +378,16 @@ def build_config_values(truth: ScannerGroundTruth) -> dict[str, object]:
 
 
 def describe_fault(fault: ScheduledFault) -> str:
+    """Format the kind and parameters of a fault for the device log."""
     params = ", ".join(f"{name} {value}" for name, value in fault.params.items())
     return fault.kind.replace("_", " ") + (f": {params}" if params else "")
 
 
 def choose_repairs(state: DeviceState, policy: QaPolicy) -> tuple[str, ...]:
-    """Choose services as an engineer would from the log.
+    """Choose the repairs for a quarantined scanner from its recorded phantom results.
 
-    Always calibrate; replace a tube with low output; accept a new baseline if noise is the only
-    alarm.
+    The scanner is always calibrated. A tube with low output is replaced, and a new baseline is
+    accepted if noise is the only alarm.
     """
     measured = state.get("qa.last.sd")
     expected = state.get("qa.baseline.sd")

@@ -38,7 +38,7 @@ _EXAMPLE = 'as in "hu_drift twin=ct-02 at=60 rate=0.5"'
 
 @dataclass(frozen=True)
 class FleetIncident:
-    """A fault of one scanner."""
+    """A scheduled fault and the name of the scanner that it affects."""
 
     twin: str
     scheduled_fault: ScheduledFault
@@ -54,7 +54,7 @@ def simulate_fleet(
     phantom_days: int = 0,
     say: Callable[[str], None],
 ) -> None:
-    """Simulate scanners and write their logs; the same arguments give the same bytes.
+    """Simulate scanners and write their device logs. The output is deterministic.
 
     Args:
         out: folder for the logs ct-01.device.jsonl and so on
@@ -119,7 +119,10 @@ def parse_incident(text: str) -> FleetIncident:
     for name in ("twin", "at"):
         if name not in params:
             raise ScenarioError(
-                codes.WRONG_TYPE, f"{kind} needs {name}", where="--incident", fix=_EXAMPLE
+                codes.WRONG_TYPE,
+                f"{kind} needs the parameter {name}",
+                where="--incident",
+                fix=_EXAMPLE,
             )
     twin = params.pop("twin")
     at = _parse_number_in_range("at", params.pop("at"))
@@ -127,7 +130,7 @@ def parse_incident(text: str) -> FleetIncident:
     if at < 0 or until <= at:
         raise ScenarioError(
             codes.INVALID_INCIDENT_TIME,
-            f"{kind} from day {at:g} until day {until:g}",
+            f"{kind} has an invalid period: from day {at:g} until day {until:g}",
             where="--incident",
             fix="allowed: 0 <= at < until",
         )
@@ -143,7 +146,7 @@ def parse_incident(text: str) -> FleetIncident:
 
 
 def _write_phantom_image(device: SimulatedScanner, folder: Path) -> None:
-    """Scan a water phantom with the present faults, and write it with a header of the vendor."""
+    """Simulate a water phantom scan with the current faults, and write it as a DICOM file."""
     protocol = device.protocol
     generator = make_generator(device.seed, "fleet", device.name, "phantom", device.day)
     image = water_phantom.scan_water_phantom(protocol, generator, device.condition)[0]
@@ -160,7 +163,10 @@ def _write_phantom_image(device: SimulatedScanner, folder: Path) -> None:
         setattr(data, f"{prefix}Date", f"{FIRST_DATE + timedelta(days=device.day):%Y%m%d}")
         setattr(data, f"{prefix}Time", "070000")
     problem = CheckpointError(
-        codes.DISK_FULL, "a phantom cannot be written", where=folder.name, fix="free some space"
+        codes.DISK_FULL,
+        "a phantom image cannot be written",
+        where=folder.name,
+        fix="free some space",
     )
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -178,7 +184,10 @@ def _split_incident_text(text: str) -> tuple[str, dict[str, str]]:
     pairs = [word.partition("=") for word in rest]
     if not kind or "=" in kind or not all(name and value for name, _, value in pairs):
         raise ScenarioError(
-            codes.SYNTAX_ERROR, "must be KIND KEY=VALUE ...", where="--incident", fix=_EXAMPLE
+            codes.SYNTAX_ERROR,
+            "an incident must have the form KIND KEY=VALUE ...",
+            where="--incident",
+            fix=_EXAMPLE,
         )
     return kind, {name: value for name, _, value in pairs}
 
@@ -190,7 +199,7 @@ def _parse_parameter(name: str, value: str, default: object) -> object:
         if value not in ("true", "false"):
             raise ScenarioError(
                 codes.AMBIGUOUS_TEXT,
-                f"{name} = {value}",
+                f"the incident parameter {name} = {value} is not a boolean",
                 where="--incident",
                 fix="allowed: true, false",
             )
@@ -209,7 +218,7 @@ def _parse_number_in_range(
     if not low <= number <= high:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            f"{name} = {value}",
+            f"the incident parameter {name} = {value} is not a number in the allowed range",
             where="--incident",
             fix=f"allowed: a number from {low:g} to {MAX_PARAMETER:g}",
         )
@@ -217,7 +226,7 @@ def _parse_number_in_range(
 
 
 def _prepare_log_folder(out: Path, paths: Sequence[Path]) -> None:
-    """Create the folder, and refuse one that already has such logs, since logs are append-only."""
+    """Create the output folder, and check that none of the append-only logs exists yet."""
     problem: UsageError
     try:
         out.mkdir(parents=True, exist_ok=True)
@@ -234,7 +243,7 @@ def _prepare_log_folder(out: Path, paths: Sequence[Path]) -> None:
             return
         problem = UsageError(
             codes.OUTPUT_EXISTS,
-            f"already contains {existing[0]}",
+            f"the output folder already contains {existing[0]}",
             where=out.name,
             fix="choose another --out, or delete it",
         )

@@ -1,8 +1,8 @@
-"""Draw the values measured in a phantom from their distribution, without simulating its image.
+"""Sample phantom measurements directly from their distribution, without simulating an image.
 
-Twenty scanners over two years have 15,000 phantoms. Simulating an image takes 20 ms, this 0.1 ms.
-The spread of each value was measured on 100 simulated images with the reference protocol (200 mm of
-water, 512 pixels over 250 mm); a test compares both.
+Twenty scanners over two years need 15,000 phantom scans. Simulating an image takes 20 ms, whereas
+sampling takes 0.1 ms. The spread of each value was measured on 100 simulated images with the
+reference protocol (200 mm of water, 512 pixels over 250 mm). A test compares the two methods.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ RING_FLOOR_SCATTER = 0.08
 AIR_SCATTER = 0.005
 MTF_SCATTER = 0.0006
 NPS_SCATTER = 0.002
-RING_FILTER_GAIN = 0.76  # share of a ring's amplitude that remains after the 9-bin running mean
+RING_FILTER_GAIN = 0.76  # fraction of a ring's amplitude left after subtracting the running mean
 # MTF50 measured at the edge, relative to that of the model
 EDGE_MTF = {"soft": 1.055, "standard": 1.014, "lung": 0.973, "bone": 0.973}
 # error at the centre and at 70 mm, HU: a soft kernel blurs the air outside into the phantom
@@ -47,14 +47,16 @@ def sample_phantom_reading(
     generator: np.random.Generator,
     condition: HardwareCondition = NO_FAULTS,
 ) -> PhantomReading:
-    """Draw the values measured in one phantom."""
+    """Sample the measurements of one water phantom scan for a given hardware condition."""
     kernel = protocol.kernel
     sigma = predict_phantom_noise(protocol, output=condition.output)
-    unit_mean, unit_sd, unit_edges = (
-        _measure_unit_rings(protocol, condition.pattern, condition.channels)
-        if condition.ring
-        else (0.0, 0.0, (0.0,) * 4)
-    )
+    unit_mean = 0.0
+    unit_sd = 0.0
+    unit_edges: tuple[float, ...] = (0.0,) * 4
+    if condition.ring:
+        unit_mean, unit_sd, unit_edges = _measure_unit_rings(
+            protocol, condition.pattern, condition.channels
+        )
     gain = 1 + condition.gain
     # means of the regions: the centre, then the four outer ones
     rings = [condition.ring * unit_mean, *(condition.ring * edge for edge in unit_edges)]
@@ -82,7 +84,7 @@ def sample_phantom_reading(
 def _measure_unit_rings(
     protocol: PhantomProtocol, pattern: int, channels: int
 ) -> tuple[float, float, tuple[float, ...]]:
-    """Return mean and sd at the centre, and the means of the outer regions, for rings of 1 HU."""
+    """Measure a 1 HU ring artefact: mean and noise at the centre, and the four outer means."""
     rings = make_ring_artefact(
         protocol.size, protocol.pixel_mm, TYPICAL_GEOMETRY.sample_mm, pattern, channels
     ).numpy()

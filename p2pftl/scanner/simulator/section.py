@@ -1,4 +1,4 @@
-"""The section `device` of a scenario, and the checks of the scanners' faults."""
+"""The `device` section of a scenario, and validation of scanner incidents."""
 
 from __future__ import annotations
 
@@ -31,14 +31,15 @@ DAY_DIGITS = 9  # so that days converted to seconds and back are the same days
 
 @dataclass(frozen=True)
 class DeviceSection:
-    """A simulated scanner for every twin.
+    """Settings of the simulated CT scanner that each twin mirrors.
 
     Attributes:
-        day_s: length of a day of the device, virtual seconds
+        day_s: length of one simulated scanner day (a device day), virtual seconds
         history: number of device days simulated before the run starts
-        measure: how the daily phantom is measured, "sampled" (values drawn from their distribution)
-            or "image" (an image is simulated and analysed)
-        quarantine: leave out studies acquired in quarantine, and send no updates meanwhile
+        measure: how the daily phantom scan is measured. "sampled" draws the measurements from their
+            distribution. "image" simulates and analyses an image, which is slower.
+        quarantine: whether a twin excludes the studies acquired during a quarantine of its scanner,
+            and sends no model updates while the quarantine lasts
     """
 
     day_s: Annotated[float, Interval(ge=1e-3, le=1e9)] = 86_400.0
@@ -47,7 +48,7 @@ class DeviceSection:
     quarantine: bool = True
 
     def build_simulation_config(self, scanner: AcquisitionSettings) -> SimulationConfig:
-        """Return the settings for the simulation of a device with these clinical settings."""
+        """Build the simulation settings for a scanner with the given clinical scan settings."""
         return SimulationConfig(
             day_s=self.day_s,
             measure=self.measure,
@@ -57,7 +58,7 @@ class DeviceSection:
 
 
 def find_fault_conflicts(scenario: Any) -> Iterator[Conflict]:
-    """Yield the incidents of scanners without a device to act on, or studies that can show them."""
+    """Yield a conflict for each scanner incident that lacks a `device` section or HU images."""
     source = scenario.data.source
     for index, incident in enumerate(convert_to_seconds(scenario.incidents, scenario.day_s)):
         faults = [effect for effect in incident.effects() if isinstance(effect, DeviceFault)]
@@ -98,10 +99,10 @@ def check_devices(
     catalogue: Catalogue,
     scanners: Mapping[str, AcquisitionSettings],
 ) -> None:
-    """Check that scanners can have the faults of the incidents, and that studies can show them.
+    """Check that each scanner incident can be simulated and applied to the scenario's images.
 
     Args:
-        incidents: its incidents, with times in virtual seconds
+        incidents: the scenario's incidents, with times in virtual seconds
 
     Raises:
         DataError: E336 if a fault changes Hounsfield units, but the images have none
@@ -135,7 +136,7 @@ def _check_faults(
 def list_invisible_faults(
     scenario: Any, simulated_network: SimulatedNetwork, catalogue: Catalogue
 ) -> list[str]:
-    """Return a note for each fault of a scanner that no image will show."""
+    """Return warnings about scanner faults that will not affect any patient image."""
     if scenario.arrivals is None:
         return [
             f"no image shows the {fault.kind} of {fault.twin}: without `arrivals` no study is"
@@ -152,7 +153,7 @@ def list_invisible_faults(
 def describe_devices(
     device: DeviceSection, scanners: Mapping[str, AcquisitionSettings]
 ) -> dict[str, dict[str, object]]:
-    """Return the facts that a plan shows about the device of each twin. Imports torch."""
+    """Describe each twin's simulated scanner for the run plan. This imports torch."""
     return {name: _describe_device(device, scanner) for name, scanner in scanners.items()}
 
 
@@ -186,8 +187,9 @@ def _check_studies(scenario: Any, fault: DeviceFault, catalogue: Catalogue, wher
             codes.NEEDS_HU_AND_SPACING,
             problem,
             where=where,
-            fix="remove it, or use synthetic_ct or dicom data",
+            fix="remove the incident, or use synthetic_ct or dicom data",
         )
+    # A new scan must be simulated from the true anatomy, which only some data sources provide.
     if (
         scenario.arrivals is not None
         and (change := find_rescan_reason(fault.kind, fault.params))

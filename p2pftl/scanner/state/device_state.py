@@ -1,6 +1,7 @@
 """The state of a device: its known values, each with time and source.
 
-The state is computed from the device's log and never set directly:
+The state is never set directly. It is computed by applying the *facts*, the events recorded in the
+device log, in order:
 
     state = apply_fact(state, fact)
 """
@@ -21,7 +22,7 @@ TUBE_TOTALS = ("heat_J", "scan_s", "mAs", "energy_J", "exposures", "arcs", "dama
 
 @dataclass(frozen=True, slots=True)
 class DeviceFact:
-    """One event in the life of a device.
+    """One event recorded in a device log, such as an exposure, a QA result or a service.
 
     Attributes:
         kind: a key of `FACT_HANDLERS`
@@ -53,7 +54,7 @@ class ValueRecord:
 
 
 class QuarantineWindow(TypedDict):
-    """A time in which a scanner's studies are not trusted, s; `until` is None while it lasts."""
+    """A period (s) in which a scanner's images are not trusted. `until` is None while open."""
 
     since: float
     until: float | None
@@ -111,7 +112,7 @@ class DeviceState:
 
 
 def apply_fact(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Return the state after `fact`.
+    """Apply one logged event to a device state and return the new state.
 
     Raises:
         CheckpointError: E505 if the fact has an unknown kind or source, or invalid fields
@@ -119,45 +120,51 @@ def apply_fact(state: DeviceState, fact: DeviceFact) -> DeviceState:
     if fact.kind not in FACT_HANDLERS or fact.source not in SOURCES:
         raise CheckpointError(
             codes.INCOMPATIBLE_VERSION,
-            "a device fact has an unknown kind or source",
+            "a device log entry has an unknown kind or source",
             fix="upgrade p2pftl if a newer version wrote it",
         )
     try:
         return replace(FACT_HANDLERS[fact.kind](state, fact), revision=state.revision + 1)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise CheckpointError(
-            codes.INCOMPATIBLE_VERSION, f"a device fact {fact.kind} has invalid fields"
+            codes.INCOMPATIBLE_VERSION, f"a device log entry of kind {fact.kind} has invalid fields"
         ) from error
 
 
 def replay_facts(facts: Iterable[DeviceFact]) -> DeviceState:
-    """Return the state after all `facts`."""
+    """Rebuild a device state by applying logged events in order."""
     state = DeviceState()
     for fact in facts:
         state = apply_fact(state, fact)
     return state
 
 
-# ------------------------------------------------ one function per kind of fact; {...}: its `data`
+# One handler per kind of fact. Braces list the fields of its `data`, and ? marks optional fields.
 
 
 def _apply_created(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply the first fact of a log: {name, wear?}; `wear` holds non-default tube constants."""
+    """Initialise the device state from the first log entry.
+
+    Data: {name, wear?}. `wear` holds the tube constants that differ from the defaults.
+    """
     wear = TubeConstants(**fact.data.get("wear", {}))
     state = replace(state, name=str(fact.data["name"]), wear=wear)
     return _set_values(state, fact, {"lifecycle.state": "commissioning", "lifecycle.since": fact.t})
 
 
 def _apply_observed(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply values from a header, a dose report or a simulation: {values: {path: value}, quality?}.
+    """Store values observed in a header, a dose report or a simulation.
 
-    A value of None is missing at the source.
+    Data: {values: {path: value}, quality?}. A value of None was missing at the source.
     """
     return _set_values(state, fact, fact.data["values"], fact.data.get("quality", "measured"))
 
 
 def _apply_exposed(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply the effect of an exposure on the tube: {kvp, ma, s, quality?}."""
+    """Add the heat and wear of one exposure to the X-ray tube.
+
+    Data: {kvp, ma, s, quality?}.
+    """
     tube = state.tube
     if "tube.heat_J" not in state.records:
         tube = replace(tube, t=fact.t)  # the first exposure: the tube is cold
@@ -166,7 +173,10 @@ def _apply_exposed(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
 
 def _apply_recounted(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply the tube's totals after a correction: {tube: {t, each of TUBE_TOTALS}, quality}."""
+    """Replace the totals of the X-ray tube with corrected values.
+
+    Data: {tube: {t, each of TUBE_TOTALS}, quality}.
+    """
     return _set_tube(state, fact, Tube(wear=state.wear, **fact.data["tube"]))
 
 
@@ -184,18 +194,20 @@ def _set_tube(state: DeviceState, fact: DeviceFact, tube: Tube) -> DeviceState:
 
 
 def _apply_exam(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Accept the dose of an exam, which changes no value: {exam, dose, replaces?}.
+    """Validate an exam dose entry, which leaves the state unchanged.
 
-    `dose` has the fields of `exam_doses.ExamDose`, or is None if the exam is withdrawn.
+    Data: {exam, dose, replaces?}. `dose` has the fields of `exam_doses.ExamDose`, or is None if the
+    exam is withdrawn.
     """
     _ = fact.data["exam"], fact.data["dose"]  # both are required
     return state
 
 
 def _apply_qa(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply the result of a phantom, or its absence: {values: {path below qa: value}, quality?}.
+    """Store the result of a phantom scan, or mark the scan as overdue.
 
-    With {protocol} the values are those of this protocol, and with {main: true} of the device too.
+    Data: {values: {path below qa: value}, quality?, protocol?, main?}. With `protocol`, the values
+    are stored for that protocol. If `main` is true, they are stored for the device as well.
     """
     if (name := fact.data.get("protocol")) is None:
         return _set_qa_values(state, fact)
@@ -206,7 +218,7 @@ def _apply_qa(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
 
 def _set_qa_values(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Set the values of a `qa` fact, and count the phantoms that pass in a row."""
+    """Store the values of a QA entry and update the count of consecutive passes."""
     values = {f"qa.{name}": value for name, value in fact.data["values"].items()}
     if "qa.status" in values:
         values["lifecycle.passes"] = (
@@ -216,7 +228,10 @@ def _set_qa_values(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
 
 def _apply_lifecycle(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply a change of the lifecycle state: {to, reason}."""
+    """Move the device to a new lifecycle state.
+
+    Data: {to, reason}.
+    """
     values = {
         "lifecycle.state": str(fact.data["to"]),
         "lifecycle.since": fact.t,
@@ -229,11 +244,12 @@ def _apply_lifecycle(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
 
 def _apply_maintained(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply a service: {kind, part, by, note, downtime_h}.
+    """Record a maintenance visit and reset the values that it invalidates.
 
-    The control charts restart. The baseline restarts after a new tube, detector or software, and
-    when a physicist accepts the present image quality (kind "baseline"), which also
-    ends the wait for protocols that failed.
+    Data: {kind, part, by, note, downtime_h}. The control charts restart, except after an
+    inspection. The baseline restarts after a new tube, detector or software, and when a physicist
+    accepts the current image quality (kind "baseline"). The latter also clears the failed
+    protocols.
     """
     service = {name: fact.data[name] for name in ("kind", "part", "by", "note", "downtime_h")}
     kind = service["kind"]
@@ -272,9 +288,9 @@ def _apply_maintained(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
 
 def _apply_quarantine(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Apply a quarantine window: {since, until, reason}; `until` is None while it is open.
+    """Add a quarantine window, replacing any window with the same start.
 
-    A window with the same `since` is replaced.
+    Data: {since, until, reason}. `until` is None while the window is open.
     """
     since = float(fact.data["since"])
     until = fact.data["until"]
@@ -288,7 +304,10 @@ def _apply_quarantine(state: DeviceState, fact: DeviceFact) -> DeviceState:
 
 
 def _apply_happened(state: DeviceState, fact: DeviceFact) -> DeviceState:
-    """Accept a note that changes no value, e.g. a simulated incident: {kind, text, params?}."""
+    """Validate a note, such as a simulated incident, which leaves the state unchanged.
+
+    Data: {kind, text, params?}.
+    """
     _ = fact.data["kind"], fact.data["text"]  # both are required
     return state
 
@@ -321,7 +340,7 @@ def _set_values(
     quality: ValueQuality = "measured",
 ) -> DeviceState:
     if quality not in QUALITIES:
-        raise ValueError(quality)
+        raise ValueError(f"unknown value quality: {quality}")
     records = dict(state.records)
     for path, value in values.items():
         unit = STATE_SCHEMA[path].unit

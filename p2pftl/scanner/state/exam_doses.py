@@ -1,4 +1,4 @@
-"""Dose of each exam and of each protocol, from the log of a watched scanner.
+"""Radiation dose per exam and per protocol, read from the log of a monitored scanner.
 
     exams = read_exam_doses(load_device_log(path))
     protocols = summarize_protocol_doses(exams)
@@ -18,7 +18,7 @@ from p2pftl.scanner.state.log import DeviceLog
 
 @dataclass(frozen=True)
 class ExamDose:
-    """Dose of one exam (study) on one scanner. None: unknown.
+    """The radiation dose of one exam (study) on one scanner. Unknown values are None.
 
     Attributes:
         t: time of its first exposure by the scanner's clock, POSIX seconds
@@ -28,7 +28,7 @@ class ExamDose:
         ctdi_phantom: phantom that this CTDIvol refers to, "head" (16 cm) or "body" (32 cm)
         estimated: whether the DLP is a lower bound, from image headers or an incomplete report
         exposures: number of irradiation events
-        notes: what was left out or doubted, in words
+        notes: remarks on missing, invalid or inconsistent values
     """
 
     t: float
@@ -53,12 +53,12 @@ class Quartiles:
 
 @dataclass(frozen=True)
 class ProtocolDose:
-    """Dose of the exams of one protocol.
+    """Dose statistics over the exams of one protocol.
 
     Attributes:
         ctdi_phantom: "head", "body" or None, as in `ExamDose`
-        dlp: of their total DLP, mGy cm; None if no exam has one
-        ctdi: of their CTDIvol, mGy; None if no exam has one
+        dlp: quartiles of the total dose-length product, mGy cm, or None if unknown
+        ctdi: quartiles of CTDIvol, mGy, or None if unknown
     """
 
     protocol: str
@@ -70,7 +70,7 @@ class ProtocolDose:
 
 
 def read_exam_doses(log: DeviceLog) -> list[ExamDose]:
-    """Return the exams in a device log as they are known now, oldest first."""
+    """Return the latest recorded dose of each exam in a device log, oldest exam first."""
     facts = (entry.fact for entry in log.entries if entry.fact.kind == "exam")
     latest = {fact.data["exam"]: fact for fact in facts}
     exams = [
@@ -82,7 +82,7 @@ def read_exam_doses(log: DeviceLog) -> list[ExamDose]:
 
 
 def summarize_protocol_doses(exams: Iterable[ExamDose]) -> list[ProtocolDose]:
-    """Return the dose of each protocol, the most frequent first.
+    """Return dose quartiles for each protocol, with the most frequent protocol first.
 
     Estimated exams get rows of their own, since lower bounds would pull the median down. So do
     exams of another CTDI phantom: the same scan has about twice the dose in the head phantom.

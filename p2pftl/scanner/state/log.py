@@ -4,9 +4,9 @@
     log.record("observed", t, "header", {"values": {"config.kvp": 120.0}})
     log.state.get("config.kvp")
 
-Reading verifies every line byte for byte. The hashes reveal changed, missing or reordered entries.
-A missing end, or a log that was rewritten as a whole, is only detected with a hash of the last
-entry that was kept elsewhere (`expected`).
+Each entry contains the SHA-256 hash of the previous entry, and reading verifies every line byte for
+byte. This reveals changed, missing or reordered entries. A truncated or completely rewritten log
+can be detected only by comparing its last hash with a copy kept elsewhere (`expected`).
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class DeviceLogEntry:
 
 
 class DeviceLog:
-    """The log of one device, with the state that follows from it."""
+    """The append-only event log of one scanner, and the state computed from it."""
 
     def __init__(self) -> None:
         self.entries: list[DeviceLogEntry] = []
@@ -81,7 +81,7 @@ class DeviceLog:
     def record(
         self, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> DeviceLogEntry:
-        """Append a fact, and return its entry; the arguments are the fields of `DeviceFact`.
+        """Append an event and return its entry. The arguments are the fields of `DeviceFact`.
 
         Raises:
             CheckpointError: E505 for an unknown kind or path, and for data that is not finite JSON
@@ -91,10 +91,11 @@ class DeviceLog:
             body = _encode_canonical_json(_build_entry_body(len(self), fact, self.head_hash))
         except (TypeError, ValueError) as error:
             raise CheckpointError(
-                codes.INCOMPATIBLE_VERSION, f"a device fact {kind} is not finite JSON"
+                codes.INCOMPATIBLE_VERSION,
+                f"a device log entry of kind {kind} must be JSON with finite numbers",
             ) from error
         # parsed again, so that the state is the same as after reading the log from a file
-        fact = replace(fact, data=_share_texts(json.loads(body)["data"]))
+        fact = replace(fact, data=_intern_strings(json.loads(body)["data"]))
         self.state = apply_fact(self.state, fact)
         entry = DeviceLogEntry(len(self), fact, self.head_hash, _hash_entry_body(body))
         self.head_hash = entry.hash
@@ -104,11 +105,13 @@ class DeviceLog:
     def fork(self) -> DeviceLog:
         """Return an independent copy of the log."""
         copy = DeviceLog()
-        copy.entries, copy.state, copy.head_hash = list(self.entries), self.state, self.head_hash
+        copy.entries = list(self.entries)
+        copy.state = self.state
+        copy.head_hash = self.head_hash
         return copy
 
     def lines(self, since: int = 0) -> bytes:
-        """Return the entries from number `since` on as lines of the file."""
+        """Serialise the entries from index `since` onwards as JSON Lines."""
         return b"".join(entry.line() + b"\n" for entry in self.entries[since:])
 
     @classmethod
@@ -124,11 +127,11 @@ class DeviceLog:
         """
         log = cls()
         if log.extend(data, where=where) < len(data):
-            raise _make_log_error(len(log), where, "is cut short")
+            raise _make_log_error(len(log), where, "the line is cut short")
         if not log.entries:
-            raise _make_log_error(0, where, "is missing: the log is empty")
+            raise _make_log_error(0, where, "the log is empty")
         if expected and log.head_hash != expected:
-            raise _make_log_error(len(log) - 1, where, "has not the expected hash")
+            raise _make_log_error(len(log) - 1, where, "the last hash is not the expected hash")
         return log
 
     def extend(self, data: bytes, *, where: str = "") -> int:
@@ -144,7 +147,7 @@ class DeviceLog:
 
     def _append_line(self, number: int, line: bytes, where: str) -> None:
         if len(line) > MAX_LINE_BYTES:
-            raise _make_log_error(number, where, "is too long")
+            raise _make_log_error(number, where, "the line is too long")
         try:
             body = json.loads(line)
             entry_hash = body.pop("hash")
@@ -154,18 +157,20 @@ class DeviceLog:
                 and body["n"] == number
                 and body["previous"] == self.head_hash
             )
-            kind, source, data = _share_texts([body["kind"], body["source"], body["data"]])
+            kind, source, data = _intern_strings([body["kind"], body["source"], body["data"]])
             fact = DeviceFact(kind, float(body["t"]), source, data)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise _make_log_error(number, where, "cannot be read") from error
+            raise _make_log_error(
+                number, where, "the line cannot be read as a log entry"
+            ) from error
         if not valid:
-            raise _make_log_error(number, where, "is invalid: it was changed or moved")
+            raise _make_log_error(number, where, "the entry was changed or moved")
         is_first = number == 0
         is_created = fact.kind == "created"
         if is_first != is_created or (is_first and fact.data.get("format") != LOG_FORMAT):
             raise CheckpointError(
                 codes.INCOMPATIBLE_VERSION,
-                f"entry {number} of the device log has another format",
+                f"entry {number} of the device log has an unsupported format",
                 where=where,
                 fix="upgrade p2pftl",
             )
@@ -188,7 +193,7 @@ def load_device_log(path: Path, *, expected: str = "") -> DeviceLog:
     except OSError as error:
         raise CheckpointError(
             codes.RUN_NOT_FOUND,
-            "no device log here",
+            "the device log is missing or cannot be read",
             where=path.name,
             fix="give the folder of a run or a device",
         ) from error
@@ -196,9 +201,9 @@ def load_device_log(path: Path, *, expected: str = "") -> DeviceLog:
 
 
 def append_log_entries(path: Path, log: DeviceLog, since: int) -> int:
-    """Append the entries from number `since` on to file `path` and sync it to disk.
+    """Append the entries from index `since` onwards to file `path`, and sync it to disk.
 
-    Return the number of entries that the file has then.
+    Returns the new number of entries in the file.
 
     Raises:
         CheckpointError: E509 if the file cannot be written
@@ -221,7 +226,7 @@ def append_log_entries(path: Path, log: DeviceLog, since: int) -> int:
 
 
 def extract_facts(entries: Iterable[DeviceLogEntry]) -> list[DeviceFact]:
-    """Return the facts of `entries`."""
+    """Return the event stored in each log entry."""
     return [entry.fact for entry in entries]
 
 
@@ -236,33 +241,33 @@ def _build_entry_body(number: int, fact: DeviceFact, previous: str) -> dict[str,
     }
 
 
-def _share_texts(value: object) -> Any:
-    """Return a JSON value with interned strings; the same keys are half of a log's memory."""
+def _intern_strings(value: object) -> Any:
+    """Intern the strings in a JSON value, since repeated keys take half of a log's memory."""
     if isinstance(value, dict):
-        return {sys.intern(key): _share_texts(part) for key, part in value.items()}
+        return {sys.intern(key): _intern_strings(part) for key, part in value.items()}
     if isinstance(value, list):
-        return [*map(_share_texts, value)]
+        return [*map(_intern_strings, value)]
     return sys.intern(value) if isinstance(value, str) else value
 
 
 def _encode_canonical_json(body: Mapping[str, Any]) -> bytes:
     """Encode with sorted keys and without spaces, so that equal entries have equal bytes."""
     if not math.isfinite(body["t"]):
-        raise ValueError("t is not finite")
+        raise ValueError("the time of the log entry is not finite")
     return json.dumps(
         body, sort_keys=True, separators=(",", ":"), allow_nan=False, ensure_ascii=True
     ).encode()
 
 
 def _hash_entry_body(body: bytes) -> str:
-    """Hash an entry; `body` has the hash of the previous entry, so this covers all before it."""
+    """Return the SHA-256 of an encoded entry, which includes the previous entry's hash."""
     return hashlib.sha256(body).hexdigest()
 
 
 def _make_log_error(number: int, where: str, problem: str) -> CheckpointError:
     return CheckpointError(
         codes.DAMAGED_STATE,
-        f"entry {number} of the device log {problem}",
+        f"entry {number} of the device log is invalid: {problem}",
         where=where,
         fix="restore the file from a backup; the entries before this one are valid",
     )

@@ -28,7 +28,7 @@ def find_device_log(place: Path, name: str) -> Path:
 
     Raises:
         CheckpointError: E501 if the folder has no log
-        UsageError: E613 if it has none of this twin
+        UsageError: E613 if the folder has no log for this twin
     """
     if place.is_file():
         return place
@@ -46,7 +46,9 @@ def find_device_log(place: Path, name: str) -> Path:
         )
     if name not in logs:
         raise UsageError(
-            codes.INVALID_OPTIONS, f"no twin {name} here", fix=suggest_name(name, logs)
+            codes.INVALID_OPTIONS,
+            f"there is no twin {name} in this folder",
+            fix=suggest_name(name, logs),
         )
     return logs[name]
 
@@ -58,7 +60,7 @@ def load_twin_log(place: Path, name: str) -> DeviceLog:
 
 @dataclass(frozen=True)
 class LogCalendar:
-    """Calendar for the times of a log.
+    """Formats log timestamps as simulated days or, for a real scanner, as dates.
 
     Attributes:
         day_s: length of a device day, s
@@ -89,7 +91,7 @@ class LogCalendar:
 def format_device_state(
     state: DeviceState, *, calendar: LogCalendar = LogCalendar(), include_private: bool = False
 ) -> str:
-    """Format the known values of a device by feature; `PRIVATE_PATHS` if `include_private`."""
+    """Format a device state as text, omitting `PRIVATE_PATHS` unless `include_private`."""
     reason = state.get("lifecycle.reason")
     lines = [f"{state.name}: {state.lifecycle}" + (f", {reason}" if reason else "")]
     for feature in ("attributes", *FEATURES):
@@ -100,6 +102,7 @@ def format_device_state(
 def _format_feature(
     state: DeviceState, feature: str, calendar: LogCalendar, include_private: bool
 ) -> list[str]:
+    """Format one section of the device state, such as `tube` or `qa`."""
     records = {
         path.removeprefix(f"{feature}."): state.get_record(path)
         for path in STATE_SCHEMA
@@ -118,6 +121,7 @@ def _format_feature(
     missing = [name for name, record in records.items() if name not in known and record.source]
     if missing:
         lines.append(f"  missing at the source: {', '.join(missing)}")
+    # Some sections also show lists that are not stored under a state path.
     if feature == "maintenance":
         lines += [
             f"  {calendar.format_time(item['t'])}: {_describe_service(item)}"
@@ -146,7 +150,7 @@ def format_device_history(
     Args:
         calendar: calendar for the times, that of the log by default
         kinds: kinds of facts to include, all if empty
-        last: largest number of entries, 0 for all
+        last: number of most recent entries to show, 0 for all
     """
     selected = frozenset(kinds)
     calendar = calendar or LogCalendar.from_log(log)

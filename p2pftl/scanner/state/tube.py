@@ -1,9 +1,12 @@
 """Model of the X-ray tube: heat, damage, failures, arcs, output and remaining life.
 
-The anode cools by Newton's law; the failure rate is a Weibull hazard over the damage, which is
-counted in equivalent seconds of scanning. A day has a least damage: vacuum, bearing and oil age in
-a tube that is hardly used. All constants are assumptions and fields of `TubeConstants`; sources
-disagree on tube life by a factor of 2 to 4.
+Each exposure heats the anode, which then cools by Newton's law. Wear is called *damage* and is
+counted in *equivalent seconds*: seconds of scanning at the reference power of 24 kW. For example,
+10 s at 120 kV and 200 mA on a cool tube add 10 equivalent seconds, and 10 s at 400 mA add 28.
+
+The damage at which a tube fails follows a Weibull distribution. Each day adds a minimum amount of
+damage, because vacuum, bearing and oil age even in an idle tube. All constants are assumptions and
+are fields of `TubeConstants`. Published tube lifetimes differ by a factor of 2 to 4.
 Units: kV, mA, s, J; 1 heat unit (HU) = 0.71 J.
 """
 
@@ -21,7 +24,7 @@ SECONDS_PER_DAY = 86_400.0
 
 @dataclass(frozen=True)
 class TubeConstants:
-    """Constants of one tube type.
+    """Thermal and wear constants of one type of X-ray tube.
 
     Attributes:
         cap_MHU: heat capacity of the anode, MHU
@@ -32,8 +35,8 @@ class TubeConstants:
         beta: shape of the Weibull distribution of tube life
         arcs_per_s: arcs of a new tube per second of exposure
         arcs_growth: the arc rate grows as exp(arcs_growth * damage / eta_s)
-        loss: share of the output that is lost at damage `eta_s`
-        limit: share of the heat capacity above which the scanner waits for the tube to cool
+        loss: fraction of the output that is lost at damage `eta_s`
+        limit: fraction of the heat capacity above which the scanner waits for the tube to cool
         calendar_years: median life of a tube that is hardly used, years; the upper end of the 4 to
             7 years that suppliers name
     """
@@ -52,7 +55,7 @@ class TubeConstants:
 
     @property
     def ageing_per_day(self) -> float:
-        """Least damage of a day, however little is scanned, equivalent seconds."""
+        """Minimum damage per day, even for an idle tube, in equivalent seconds."""
         return float(self.eta_s * math.log(2) ** (1 / self.beta) / (365 * self.calendar_years))
 
     @property
@@ -68,7 +71,7 @@ class TubeConstants:
 
 @dataclass(frozen=True)
 class RemainingLife:
-    """Percentiles of the remaining life, device days: 10, 50 and 90 % of such tubes fail before."""
+    """The 10th, 50th and 90th percentiles of an X-ray tube's remaining life, in days."""
 
     p10: float
     p50: float
@@ -100,7 +103,7 @@ class Tube:
 
     @property
     def relative_damage(self) -> float:
-        """Damage relative to `eta_s`."""
+        """The damage as a fraction of the characteristic tube life `eta_s`."""
         return self.damage / self.wear.eta_s
 
     @property
@@ -128,7 +131,9 @@ class Tube:
             ValueError: if a value is negative or not finite
         """
         if not all(math.isfinite(value) and value >= 0 for value in (kvp, ma, seconds)):
-            raise ValueError("an exposure needs kV, mA and s, finite and not negative")
+            raise ValueError(
+                "the kV, mA and duration of an exposure must be finite and not negative"
+            )
         power = kvp * ma  # kV x mA = W
         heat = self._heat_after(power, seconds)
         return replace(
@@ -143,13 +148,13 @@ class Tube:
         )
 
     def arc_rate(self) -> float:
-        """Return the arcs per second of exposure."""
+        """Return the expected number of electrical arcs per second of exposure."""
         return self.wear.arcs_per_s * math.exp(
             self.wear.arcs_growth * min(self.relative_damage, 1.5)
         )
 
     def remaining_life(self, per_day: float) -> RemainingLife:
-        """Return the remaining life of this working tube.
+        """Estimate the remaining life of the tube, given that it has not failed yet.
 
         Args:
             per_day: mean damage per device day, equivalent seconds, above 0
@@ -160,6 +165,7 @@ class Tube:
         return RemainingLife(*(self._remaining_damage(share) / rate for share in (0.1, 0.5, 0.9)))
 
     def _remaining_damage(self, share: float) -> float:
+        """Return the further damage by which a fraction `share` of such tubes have failed."""
         eta = self.wear.eta_s
         beta = self.wear.beta
         return float(
@@ -214,8 +220,8 @@ def simulate_exposures(
 ) -> ExposureSummary:
     """Simulate exposures in order; each begins when the tube is free and cool enough.
 
-    Gives the same result as `cool_until`, `required_cooling` and `expose` for each exposure, but in
-    one loop over plain numbers, since a simulated life has 50,000 exposures.
+    This applies the formulas of `Tube.cool_until` and `Tube.expose` in one loop over plain numbers
+    for speed, since a simulated tube life has 50,000 exposures.
 
     Args:
         starts: planned start times, s, ascending
@@ -241,11 +247,14 @@ def simulate_exposures(
         power = kv * current
         fall = math.exp(-k * length)
         added = power / k * (1 - fall)
+        # If the exposure would overheat the anode, wait until it is cool enough. Skip an exposure
+        # that would overheat even a cold anode.
         if heat * fall + added > ceiling:
             allowed = (ceiling - added) / fall
             if allowed <= 0:
                 continue
-            heat, t = allowed, t + math.log(heat / allowed) / k
+            t = t + math.log(heat / allowed) / k
+            heat = allowed
         heat = heat * fall + added
         t = t + length
         peak = max(peak, heat)

@@ -1,5 +1,10 @@
 """Simulation of CT acquisition: blur, noise and calibration error on images of the true anatomy.
 
+No sinogram is reconstructed. The true image is blurred with the modulation transfer function (MTF)
+of the reconstruction kernel. White noise is shaped to the kernel's noise power spectrum (NPS) and
+scaled at each pixel according to the photons in the rays through it. Where quantum noise dominates,
+a quarter of the dose therefore doubles the noise. Artefacts and calibration error are added last.
+
 This is an image-domain model (constants from XCIST/gecatsim 1.6.6 spectra: tungsten 7 deg, 3 mm Al,
 3 mm Lumex). It is valid for 70..140 kVp and at least 30 detected photons per ray. It does not model
 scatter, bowtie filters, helical artefacts, metal or iterative reconstruction. The kernel `lung` has
@@ -51,7 +56,9 @@ ELECTRONIC_KEV = 3500 / 17  # electronic noise: 3500 e at 17 e per keV
 MIN_PHOTONS = 30.0  # detected photons per ray below which the model is not valid
 RAY_ANGLES = 32
 RAY_GRID = 48
-MIN_HU, MAX_HU = -1024, 3071  # range of 12 bits
+# The range of a 12-bit CT image.
+MIN_HU = -1024
+MAX_HU = 3071
 
 Spectrum = npt.NDArray[np.float64]
 ImageBatch = Tensor | npt.NDArray[np.number]
@@ -92,12 +99,12 @@ TYPICAL_GEOMETRY = Geometry()
 
 @dataclass(frozen=True)
 class AcquiredImages:
-    """Simulated images.
+    """A batch of simulated CT images.
 
     Attributes:
         hu: [B, n, n] int16
         out_of_model: [B] bool, True if a ray had too few photons for the model
-        current: [B] float64, factor on the tube current by its modulation
+        current: [B] float64, factor by which modulation scaled the tube current
     """
 
     hu: Tensor
@@ -201,6 +208,7 @@ def noise_sigma(
         images = images.float()
     batch = images.shape[0]
     side = images.shape[-1]
+    # Project a coarse attenuation map to get the number of photons in each ray.
     mu = water_mu(scanner.kvp)
     attenuation = mu * (images.clamp(min=-1000) / 1000 + 1)
     coarse = F.interpolate(attenuation[:, None], size=(RAY_GRID, RAY_GRID), mode="area")
@@ -210,6 +218,7 @@ def noise_sigma(
     photons = photons_in_air(scanner, geometry) * torch.exp(-paths)
     photons = photons * _modulate_current(images, scanner, pixel_mm).to(photons)[:, None]
     starved = (photons < MIN_PHOTONS).any(2).any(0)
+    # Backproject the variance of the rays, and resize it to the image.
     variance = ray_variance(photons.clamp(min=MIN_PHOTONS), scanner.kvp)[:, :, None]
     back = F.grid_sample(variance, across, align_corners=False, padding_mode="border")
     local = F.interpolate(back.mean(0)[:, None], size=(side, side), mode="bilinear")[:, 0]
@@ -253,7 +262,7 @@ def water_mu(kvp: float) -> float:
 
 
 def ray_variance(photons: Tensor, kvp: float) -> Tensor:
-    """Return the variance of each ray after the logarithm: quantum plus electronic noise."""
+    """Return the variance of each ray's log attenuation, from quantum and electronic noise."""
     electronic = ELECTRONIC_KEV / float(np.interp(kvp, TUBE_KV, MEAN_KEV))
     return SWANK_FACTOR / photons + (electronic / photons) ** 2
 
@@ -281,7 +290,9 @@ def kernel_integral(kernel: KernelCurve, geometry: Geometry = TYPICAL_GEOMETRY) 
 def interpolate_apodisation(
     kernel: KernelCurve, frequency: Spectrum, geometry: Geometry = TYPICAL_GEOMETRY
 ) -> Spectrum:
-    """Return the kernel's factor on the ramp filter at `frequency` (1/mm).
+    """Return a reconstruction kernel's gain relative to the ramp filter at `frequency`.
+
+    The frequency is in 1/mm.
 
     It is a quadratic spline through the five points of APODISATION, or an MTF divided by the
     aperture; and 0 beyond Nyquist.
@@ -326,28 +337,28 @@ def compute_mean_nps_frequency(kernel: KernelCurve, geometry: Geometry = TYPICAL
 
 
 def check_scanner_settings(scanner: AcquisitionSettings) -> None:
-    """Check that the settings are in the range to which the model was fitted.
+    """Check that the scan settings are within the range of the acquisition simulation.
 
     Raises:
         ScenarioError: E118
     """
     if not TUBE_KV[0] <= scanner.kvp <= TUBE_KV[-1]:
-        problem = f"kvp = {scanner.kvp:g} is outside the range of the spectra"
+        problem = f"kvp = {scanner.kvp:g} is outside the range of the simulated X-ray spectra"
         fix = f"allowed: {TUBE_KV[0]}..{TUBE_KV[-1]}"
         raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
     for name in ("mas", "dose", "slice_mm", "pitch"):
         value = getattr(scanner, name)
         if not (math.isfinite(value) and value > 0):
-            problem = f"{name} = {value:g}"
+            problem = f"the scan setting {name} = {value:g} is out of range"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: a finite number above 0")
     if not math.isfinite(scanner.hu_offset):
-        problem = f"hu_offset = {scanner.hu_offset:g}"
+        problem = f"the scan setting hu_offset = {scanner.hu_offset:g} is not finite"
         raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: a finite number")
     find_kernel(scanner.kernel, scanner.kernels)
 
 
 def _modulate_current(hu: Tensor, scanner: AcquisitionSettings, pixel_mm: float) -> Tensor:
-    """Return the factor on the tube current for each image of `hu`, [B] float64."""
+    """Return the tube current modulation factor for each image, as [B] float64."""
     if not scanner.modulation:
         return torch.ones(len(hu), dtype=torch.float64)
     diameters = measure_water_diameter(hu.cpu().numpy(), pixel_mm)
@@ -358,7 +369,7 @@ def _modulate_current(hu: Tensor, scanner: AcquisitionSettings, pixel_mm: float)
 
 @lru_cache(maxsize=64)
 def _fit_apodisation(kernel: KernelCurve, geometry: Geometry) -> tuple[Spectrum, Spectrum]:
-    """Return (frequency relative to Nyquist, factor on the ramp filter)."""
+    """Tabulate a kernel as (frequency relative to Nyquist, gain relative to the ramp filter)."""
     # imported here, as it takes 0.3 s and few processes simulate a scanner
     from scipy.interpolate import PchipInterpolator, make_interp_spline
 
@@ -400,7 +411,7 @@ def _make_noise_filter(
 
 @lru_cache(maxsize=128)
 def _make_mtf_filter(side: int, pixel_mm: float, kernel: KernelCurve, geometry: Geometry) -> Tensor:
-    """Return the MTF on the half plane of rfft2."""
+    """Return the modulation transfer function sampled at the frequencies of `rfft2`."""
     f = np.hypot(np.fft.fftfreq(side, pixel_mm)[:, None], np.fft.rfftfreq(side, pixel_mm)[None])
     return torch.from_numpy(compute_mtf(kernel, f, geometry))
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.synthetic.hardware_condition import MIN_RING_RADIUS_MM, HardwareCondition
 
-CALIBRATION_CHANNELS = 9  # an air calibration removes the mean error of so many neighbours
+CALIBRATION_CHANNELS = 9  # an air calibration removes the mean error over this many channels
 # a pixel is in the body if more than BODY_SHARE of the window around it is above BODY_HU
 BODY_HU = -700.0
 BODY_SHARE = 0.3
@@ -91,7 +91,7 @@ def make_cupping_artefact(side: int, pixel_mm: float, depth: float) -> Tensor:
 
 
 def segment_body(anatomy: Tensor) -> Tensor:
-    """Return a mask [B, n, n] of 0 and 1 of the patient or phantom.
+    """Return a binary [B, n, n] mask of the patient or phantom.
 
     It is 1 where more than 30 % of the surrounding 31 x 31 pixels are above -700 HU.
     """

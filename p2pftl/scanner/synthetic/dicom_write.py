@@ -21,7 +21,9 @@ from pydicom.uid import UID, CTImageStorage, ExplicitVRLittleEndian
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 
 NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "https://p2pftl.invalid/synthetic")
-DATE, TIME = "20200101", "120000"  # fixed, so that the same study gives the same file
+# Fixed, so that the same study always gives the same file.
+DATE = "20200101"
+TIME = "120000"
 INTERCEPT = -1024
 MAX_STORED_VALUE = 4095
 COLLIMATION_MM = 40.0
@@ -131,12 +133,12 @@ class DicomStudy:
 
 
 def kernel_name(scanner: AcquisitionSettings) -> str:
-    """Return the vendor's name of the kernel, such as "B70f"; an added one has its own."""
+    """Return the vendor's kernel name, such as "B70f". A custom kernel keeps its name."""
     return VENDOR_PROFILES[scanner.vendor].kernels.get(scanner.kernel, scanner.kernel)
 
 
 def make_uid(*names: str | int) -> UID:
-    """Return a UID under 2.25 (PS3.5 B.2) that depends only on `names`."""
+    """Return a deterministic DICOM UID derived from `names` (root 2.25, PS3.5 B.2)."""
     return UID(f"2.25.{uuid.uuid5(NAMESPACE, '/'.join(map(str, names))).int}")
 
 
@@ -150,7 +152,7 @@ def write_slice(
     pixel_mm: float,
     water_diameter_mm: float = 0.0,
 ) -> None:
-    """Write one axial slice as `create_ct_slice` makes it; `water_diameter_mm` is 0 if unknown."""
+    """Write one axial slice as a DICOM file. `water_diameter_mm` is 0 if unknown."""
     data = create_ct_slice(image, scanner, study, number, z_mm, pixel_mm)
     if water_diameter_mm:
         data.WaterEquivalentDiameter = round(water_diameter_mm, 1)

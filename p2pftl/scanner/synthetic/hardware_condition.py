@@ -18,7 +18,7 @@ MIN_RING_RADIUS_MM = 3.0  # the 1/sqrt(r) law does not hold nearer to the centre
 
 @dataclass(frozen=True)
 class HardwareCondition:
-    """Faults of the hardware; the defaults are a scanner without faults.
+    """The hardware faults that affect a scanner's images. The defaults mean no faults.
 
     Attributes:
         output: photons per mA s relative to a new tube
@@ -27,7 +27,7 @@ class HardwareCondition:
         cupping: HU by which the centre is lower than the edge
         ring: standard deviation of the rings at 50 mm from the centre, in HU
         channels: number of faulty detector channels, 0 for all
-        pattern: seed that chooses them
+        pattern: seed that selects the faulty channels and their errors
     """
 
     output: Annotated[float, Gt(0), Le(2)] = 1.0
@@ -48,7 +48,7 @@ NO_FAULTS = HardwareCondition()
 
 
 def check_condition(condition: HardwareCondition) -> None:
-    """Check that the model can simulate a condition.
+    """Check that a hardware condition is within the range of the simulation.
 
     Raises:
         ScenarioError: E118
@@ -57,13 +57,13 @@ def check_condition(condition: HardwareCondition) -> None:
     values |= {"cupping": condition.cupping, "ring": condition.ring}
     for name, value in values.items():
         if not math.isfinite(value):
-            problem = f"{name} = {value:g}"
+            problem = f"the scanner's {name} = {value:g} is not finite"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: a finite number")
     if not 0 < condition.output <= 2:
-        problem = f"output = {condition.output:g}"
+        problem = f"the relative tube output = {condition.output:g} is out of range"
         raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: above 0, at most 2")
     if condition.ring < 0 or condition.channels < 0:
-        problem = "ring or channels is negative"
+        problem = "the ring amplitude or the number of faulty channels is negative"
         raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="allowed: 0 or more")
 
 

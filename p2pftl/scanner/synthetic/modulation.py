@@ -18,14 +18,14 @@ MAX_FACTOR = 5.0
 
 
 def measure_water_diameter(hu: npt.NDArray[np.number], pixel_mm: float) -> npt.NDArray[np.float64]:
-    """Return the water equivalent diameters [B], mm, of slices [B, n, n], HU (AAPM Report 220)."""
+    """Return the water-equivalent diameter in mm of each [B, n, n] HU slice (AAPM 220)."""
     area = (np.maximum(hu, -1000) / 1000 + 1).sum((1, 2), dtype=np.float64) * pixel_mm**2
     diameter: npt.NDArray[np.float64] = 2 * np.sqrt(area / math.pi)
     return diameter
 
 
 def compute_current_factor(scanner: AcquisitionSettings, diameter_mm: float, mu: float) -> float:
-    """Return the factor on the tube current for a patient, 1 without modulation.
+    """Return the tube current multiplier for a patient's size, or 1 without modulation.
 
     The current follows the attenuation relative to that of the reference patient, to the power of
     `scanner.modulation` (Gies et al., Med Phys 1999; 26: 2235).

@@ -22,7 +22,12 @@ Pixels = npt.NDArray[np.number]
 
 @dataclass(frozen=True)
 class AcquiredStudy:
-    """Acquisition of one study: `number` of the arrival (-1: initial), virtual time in s."""
+    """The time, scan settings and hardware condition with which a study was acquired.
+
+    Attributes:
+        number: index of the arrival, or -1 for a study that exists when the run starts
+        acquired_at: virtual time, s
+    """
 
     number: int = -1
     acquired_at: float = -math.inf
@@ -45,8 +50,8 @@ def reacquire_patient(
     images stay as they are.
 
     Args:
-        stored: their images, as `usual` acquired them
-        usual: scanner of the stored images
+        stored: the existing images of `samples`
+        usual: the scan settings with which the stored images were acquired
 
     Returns:
         Pixels [k, n, n] in the unit of `stored`
@@ -92,7 +97,7 @@ def reacquire_patient(
 def _compute_dose_factor(
     scanner: AcquisitionSettings, usual: AcquisitionSettings, condition: HardwareCondition
 ) -> float:
-    """Return the photons of a new study divided by those of the stored one.
+    """Return the ratio of photons in a new study to photons in the stored study.
 
     Raises:
         ScenarioError: E118 if stored images cannot be changed to the new settings
@@ -100,7 +105,7 @@ def _compute_dose_factor(
     for name in ("kernel", "kvp", "slice_mm"):
         if getattr(scanner, name) != getattr(usual, name):
             problem = f"{name} of stored images cannot be changed"
-            fix = "use data: {use: synthetic_ct}, where it can"
+            fix = "use data: {use: synthetic_ct}, which can simulate new scans"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="incidents", fix=fix)
     factor = scanner.mas * scanner.dose / (usual.mas * usual.dose) * condition.output
     if factor > 1 + DOSE_TOLERANCE:

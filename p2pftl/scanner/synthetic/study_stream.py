@@ -45,10 +45,10 @@ class Arrivals:
     """Arrival of new studies during the run.
 
     Attributes:
-        rate: studies per virtual hour
-        start: fraction of the patients of each class that have a study when the run begins, at
-            least one patient
-        keep: number of studies per patient to train on, the newest ones
+        rate: mean number of new studies per twin and virtual hour
+        start: fraction of the patients in each class who already have a study when the run starts.
+            At least one patient per class does.
+        keep: how many of each patient's most recent studies are used for training
     """
 
     rate: Annotated[float, Interval(gt=0, le=1e6)] = 4.0
@@ -58,7 +58,7 @@ class Arrivals:
 
 @dataclass(frozen=True)
 class StudyArrival:
-    """Result of one arrival.
+    """The outcome of one patient arriving for a scan during the run.
 
     Attributes:
         t: virtual time in s
@@ -97,7 +97,7 @@ StudyList = tuple[tuple[str, AcquiredStudy], ...]
 
 @dataclass(frozen=True)
 class ArchivedPatient:
-    """One patient of a twin.
+    """A patient in a twin's study archive, with the location of their initial images.
 
     Attributes:
         part: "train" or "validation"
@@ -113,7 +113,7 @@ class ArchivedPatient:
 
 
 class StudyArchive:
-    """The studies of one twin.
+    """Holds a twin's studies, simulates new ones and selects the studies to train on.
 
     Attributes:
         initial_cohorts: "train" and "validation" -> cohort of the initial studies
@@ -244,7 +244,7 @@ class StudyArchive:
         return self._available_studies
 
     def _select(self, part: str, is_quarantined: Callable[[float], bool]) -> StudyList:
-        """Return the newest studies of each patient of one part, oldest first."""
+        """Return each patient's newest usable studies in the train or validation split."""
         keep = self.arrivals.keep if self.arrivals else 1
         selected: list[tuple[str, AcquiredStudy]] = []
         for key, patient in self.patients.items():
@@ -258,7 +258,7 @@ class StudyArchive:
         return tuple(selected)
 
     def _count_quarantined_images(self, selected: Mapping[str, StudyList]) -> int:
-        """Count the images that would be selected without a quarantine, but are not."""
+        """Count the images that are excluded from the selection because of a quarantine."""
         images = 0
         for part in LEARNING_PARTS:
             without_quarantine = set(self._select(part, lambda t: False))
@@ -274,7 +274,7 @@ class StudyArchive:
         return t + float(generator.exponential(SECONDS_PER_HOUR / self.arrivals.rate))
 
     def _build_cohort(self, part: str) -> Cohort:
-        """Return the cohort of the selected studies, and remember the pixels of the new ones."""
+        """Build a cohort from the selected studies, and cache the pixels of new studies."""
         selected = self._selected_studies[part]
         initial = self.initial_cohorts[part]
         if selected == self._initial_studies[part]:
@@ -293,7 +293,7 @@ class StudyArchive:
         return replace(initial.select(rows), pixels=pixels)
 
     def _read_pixels(self, patient: ArchivedPatient, study: AcquiredStudy) -> Pixels:
-        """Return the pixels of a study, which is acquired (again) if they are not in memory."""
+        """Return the pixels of a study, simulating the scan if they are not in memory."""
         if study.number in self._pixels_by_study:
             return self._pixels_by_study[study.number]
         stored = self.initial_cohorts[patient.part].select(patient.rows)
@@ -305,7 +305,7 @@ class StudyArchive:
         )
 
     def _write_change_preview(self, patient: ArchivedPatient, study: AcquiredStudy) -> None:
-        """Write a comparison if `study` is the first one after a change of the scanner."""
+        """Write a before-and-after image if `study` is the first since a scanner change."""
         while self._pending_changes and self._pending_changes[0][0] <= study.acquired_at:
             _, change = self._pending_changes.pop(0)
             if self._preview_folder is None:
@@ -325,7 +325,7 @@ class StudyArchive:
 
 
 class _PatientQueue:
-    """Order of the arriving patients.
+    """An endless, shuffled queue of the patients who arrive for a scan.
 
     Patients without a study come first, then all patients again and again, each time in a new
     random order.
@@ -352,7 +352,7 @@ class _PatientQueue:
 
 
 def _number_repeated_changes(changes: Iterable[ScannerChange]) -> list[ScannerChange]:
-    """Sort changes by time and give repeated ones a number: ring, ring-2."""
+    """Sort scanner changes by time and number the repeated names, as in ring, ring-2."""
     counts: Counter[str] = Counter()
     numbered = []
     for t, change in sorted(changes):
@@ -364,7 +364,7 @@ def _number_repeated_changes(changes: Iterable[ScannerChange]) -> list[ScannerCh
 def _list_patients(
     source: DataSource, samples: Sequence[Sample], cohort: Cohort, part: str
 ) -> list[ArchivedPatient]:
-    """Return the patients of one part, in the order of its samples."""
+    """Group the samples of the train or validation split by patient, keeping their order."""
     if len(cohort) != len(samples):  # with `broken: skip`, read() does not say what it left out
         samples = [sample for sample in samples if _is_readable(source, sample)]
     rows_by_patient: dict[str, list[int]] = {}
@@ -388,7 +388,10 @@ def _is_readable(source: DataSource, sample: Sample) -> bool:
 def _draw_initial_patients(
     patients: Iterable[ArchivedPatient], share: float, seed: int, name: str
 ) -> frozenset[str]:
-    """Return the patients with an initial study: a `share` of each part and class, at least one."""
+    """Choose the patients who already have a study when the run starts.
+
+    A fraction `share` of each split and class is chosen, and at least one patient.
+    """
     groups: dict[tuple[str, int], list[str]] = {}
     for patient in patients:
         groups.setdefault((patient.part, patient.label), []).append(patient.key)

@@ -1,6 +1,6 @@
 """The upper abdomen: liver, stomach and spleen.
 
-They stand as in a patient (Gray's Anatomy, 42nd ed.): the left lobe of the liver crosses the
+The organs are placed as in Gray's Anatomy (42nd ed.). The left lobe of the liver crosses the
 midline below the heart, the stomach is under the left dome of the diaphragm, and the spleen lies
 behind the stomach against the ribs.
 """
@@ -24,7 +24,12 @@ from p2pftl.scanner.synthetic.anatomy.outlines import (
 from p2pftl.scanner.synthetic.anatomy.shapes import Canvas, Plane, ellipse_distance, smooth_union
 from p2pftl.scanner.synthetic.anatomy.wall import Tissue
 
-LIVER, SPLEEN, STOMACH_WALL, STOMACH_FLUID, STOMACH_GAS = 57.0, 47.0, 38.0, 10.0, -990.0  # HU
+# Tissue values in HU.
+LIVER = 57.0
+SPLEEN = 47.0
+STOMACH_WALL = 38.0
+STOMACH_FLUID = 10.0
+STOMACH_GAS = -990.0
 
 
 @dataclass(frozen=True)
@@ -39,7 +44,7 @@ class UpperAbdomen:
 def outline_upper_abdomen(
     build: PatientBuild, x: Plane, y: Plane, u: float, chest: OrganOutlines
 ) -> UpperAbdomen:
-    """Return the organs at level `u`, in the room that the organs of `chest` leave."""
+    """Outline liver, stomach and spleen at slice level `u`, avoiding the chest organs."""
     if u <= RIGHT_DOME:
         return UpperAbdomen(*[np.full_like(x, FAR)] * 3)
     s = build.scale
@@ -58,7 +63,7 @@ def outline_upper_abdomen(
 def paint_upper_abdomen(
     canvas: Canvas, build: PatientBuild, tissue: Tissue, organs: UpperAbdomen
 ) -> None:
-    """Paint liver, spleen and stomach, whose gas is in front as the patient lies on the back."""
+    """Paint the liver, spleen and stomach, with the stomach gas in front as when supine."""
     added = 40 * build.enhancement + 5 * tissue.grain
     canvas.paint(organs.liver, LIVER + added)
     canvas.paint(organs.spleen, SPLEEN + added)

@@ -48,7 +48,7 @@ class PatientBuild:
 
     @property
     def enhancement(self) -> float:
-        """Factor on what contrast agent adds to an organ at 120 kV; 0 without contrast agent."""
+        """Contrast enhancement of organs relative to 120 kV, or 0 without contrast agent."""
         return self.iodine if self.blood_hu > 100 else 0.0
 
     @property
@@ -83,7 +83,7 @@ class PatientBuild:
 
 
 def draw_patient_build(seed: int, kvp: float = REFERENCE_KV) -> PatientBuild:
-    """Draw the body measurements of a patient, with the CT numbers at a tube voltage in kV."""
+    """Sample a patient's body measurements, with CT numbers for tube voltage `kvp` in kV."""
     generator = make_generator(seed, "build")
     sex: Literal["F", "M"] = "F" if generator.random() < 0.5 else "M"
     age = int(min(max(generator.normal(58, 15), 18), 92))
@@ -107,5 +107,6 @@ def draw_patient_build(seed: int, kvp: float = REFERENCE_KV) -> PatientBuild:
         iodine=compute_iodine_hu(kvp) / compute_iodine_hu(REFERENCE_KV),
         bone=compute_bone_hu(kvp) / compute_bone_hu(REFERENCE_KV),
     )
+    # The tube voltage scales only the part of the blood's HU that is due to iodine.
     added = (build.iodine - 1) * (build.blood_hu - NATIVE_BLOOD_HU) if contrast else 0.0
     return replace(build, blood_hu=build.blood_hu + added)

@@ -97,11 +97,11 @@ class Nodule:
 
     @property
     def extent(self) -> tuple[float, float]:
-        """(z of the centre, half height) in mm."""
+        """The z position of the nodule's centre and its half height, in mm."""
         return self.centre[2], self.diameter / 2
 
     def apply(self, lung: LungSlice) -> tuple[Plane, Plane]:
-        """Return the lung with the nodule in HU, and the fraction of each pixel it covers."""
+        """Add the nodule to a lung slice. Return the HU image and the per-pixel coverage."""
         hu = lung.hu.copy()
         share = np.zeros_like(lung.hu)
         if abs(lung.z - self.centre[2]) > 1.1 * self.diameter + 2:
@@ -163,16 +163,17 @@ class Opacity:
 
     @property
     def extent(self) -> tuple[float, float]:
-        """(z of the centre, half height) of the largest focus in mm."""
+        """The z position and half height of the largest focus, in mm."""
         largest = int(np.argmax(self.axes.prod(1)))
         return float(self.centres[largest, 2]), float(self.axes[largest, 2])
 
     def apply(self, lung: LungSlice) -> tuple[Plane, Plane]:
-        """Return the lung with the opacity in HU, and the fraction of each pixel it covers."""
+        """Add the opacity to a lung slice. Return the HU image and the per-pixel coverage."""
         n = len(lung.x)
         smooth_depth = self._compute_depth(lung)
         if smooth_depth.max() < -1.5:
             return lung.hu, np.zeros_like(lung.hu)
+        # Roughen the margins, and fill the foci with ground glass that leaves vessels visible.
         edge = self.edge.sample_plane(lung.z, n, n * lung.pixel)
         depth = smooth_depth + self.margin_roughness * (edge + 0.35 * lung.grain)
         share = _sigmoid(11 * depth)
@@ -181,6 +182,7 @@ class Opacity:
             density = density + self._render_septa(lung)
         glass = np.maximum(lung.parenchyma + share * (density - lung.parenchyma), lung.parenchyma)
         hu = np.where(lung.bronchi > 0.3, 0.9 * lung.hu + 0.1 * glass, np.maximum(glass, lung.hu))
+        # Beyond depth `core` the tissue is consolidated, except for the air in the bronchi.
         solid_share = _sigmoid(22 * (depth - self.core))
         solid = CONSOLIDATION_HU + 14 * lung.grain
         solid = solid + lung.bronchi * (BRONCHOGRAM_HU - solid)
@@ -193,7 +195,10 @@ class Opacity:
         return septa
 
     def _compute_depth(self, lung: LungSlice) -> Plane:
-        """Return the depth in the foci: 1 in a centre, 0 at the margin, negative outside."""
+        """Return each pixel's depth in the opacity: 1 at a centre, 0 at the margin.
+
+        Pixels outside the opacity have a negative depth.
+        """
         depth = np.full_like(lung.x, -9)
         for (cx, cy, cz), (a, b, c) in zip(self.centres.tolist(), self.axes.tolist(), strict=True):
             distance = np.sqrt(
@@ -207,7 +212,7 @@ Lesion = Nodule | Opacity
 
 
 def draw_lesions(build: PatientBuild, seed: int, pathology: Pathology) -> tuple[Lesion, ...]:
-    """Draw the lesions of a patient, the largest first; none for "normal"."""
+    """Sample the lesions of a patient, largest first. A "normal" patient has none."""
     if pathology == "normal":
         return ()
     if pathology == "nodule":
@@ -222,7 +227,7 @@ def choose_lesion_levels(lesions: Sequence[Lesion], count: int) -> list[float]:
 
 
 def _draw_nodules(build: PatientBuild, seed: int) -> tuple[Nodule, ...]:
-    """Draw two to seven nodules of 8 to 34 mm, at similar levels."""
+    """Sample two to seven nodules of 8 to 34 mm at similar heights in the lungs."""
     generator = make_generator(seed, "nodules")
     count = int(generator.integers(2, 8))
     level = float(generator.uniform(*LESION_LEVELS))
@@ -255,7 +260,7 @@ def _draw_nodule(
 
 
 def _draw_opacity(build: PatientBuild, seed: int, pathology: Pathology) -> Opacity:
-    """Draw two to six foci, mostly near the ribs and the back, in one lung or both."""
+    """Sample an opacity of two to six foci, mostly near the ribs and the back."""
     generator = make_generator(seed, "opacity")
     count = int(generator.integers(2, 7))
     side = float(generator.choice([0, 0, -1, 1]))
@@ -293,12 +298,12 @@ def _draw_lung_position(
     rear: float = 0.0,
     side: float = 0.0,
 ) -> tuple[float, float, float]:
-    """Draw a position in the lungs.
+    """Sample a random position inside the lungs.
 
     Args:
         level: mean level from lung apex (0) to base (1)
         spread: standard deviation of the level
-        margin: least distance from the surface of the lung in mm
+        margin: minimum distance from the surface of the lung in mm
         depth: typical distance from the ribs in mm
         rear: preference for the back of the lung, 0 for none
         side: -1 for the right lung, 1 for the left, 0 for both
@@ -319,7 +324,7 @@ def _draw_lung_position(
 
 
 def _draw_directions(generator: np.random.Generator, count: int) -> npt.NDArray[np.float32]:
-    """Draw `count` unit vectors, [count, 3]."""
+    """Sample `count` random unit vectors, with shape [count, 3]."""
     vectors = generator.normal(0, 1, (count, 3))
     vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
     return vectors.astype(np.float32)

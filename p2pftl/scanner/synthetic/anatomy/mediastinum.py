@@ -17,7 +17,9 @@ from p2pftl.scanner.synthetic.anatomy.shapes import (
 )
 from p2pftl.scanner.synthetic.anatomy.wall import Tissue
 
-EPICARDIAL_FAT, MYOCARDIUM = -92.0, 50.0  # HU
+# Tissue values in HU.
+EPICARDIAL_FAT = -92.0
+MYOCARDIUM = 50.0
 AIRWAY_WALL = 10.0
 AIRWAY_LUMEN = -988.0
 
@@ -41,7 +43,7 @@ class TubularOrgan:
     def cross_section(
         self, build: PatientBuild, u: float
     ) -> tuple[float, float, float, float] | None:
-        """Return (x, y, half width, half depth) in mm at level `u`, or None without organ."""
+        """Return the organ's (x, y, half width, half depth) in mm at level `u`, or None."""
         levels = [row[0] for row in self.rows]
         if not levels[0] <= u <= levels[-1]:
             return None
@@ -227,6 +229,7 @@ def paint_mediastinum(
     _paint_tube(canvas, build, u, OESOPHAGUS, 34 + 5 * tissue.grain)
     _paint_arch(canvas, build, u, blood)
     _paint_heart(canvas, build, u, tissue, blood, heart)
+    # Paint all airway walls before any lumen, so that no wall cuts through a junction.
     for airway in (TRACHEA, *MAIN_BRONCHI):
         section = airway.cross_section(build, u)
         if section:
@@ -239,7 +242,7 @@ def paint_mediastinum(
 def _outline_tubes(
     canvas: Canvas, build: PatientBuild, u: float, tubes: Iterable[TubularOrgan]
 ) -> list[Plane]:
-    """Return the signed distances in mm to those of `tubes` that reach level `u`."""
+    """Return a signed distance map in mm for each tubular organ present at level `u`."""
     return [
         ellipse_distance(canvas.x, canvas.y, *section, tube.angle)
         for tube in tubes

@@ -23,7 +23,7 @@ from p2pftl.scanner.synthetic.anatomy.shapes import (
 )
 
 Structure = Literal["lungs", "lesions", "heart", "liver", "spleen"]
-# in the order in which they cover each other
+# Where structures overlap, a later one covers an earlier one.
 STRUCTURES: tuple[Structure, ...] = ("lungs", "lesions", "heart", "liver", "spleen")
 
 CAVITY_LEVELS = (0.0, 0.06, 0.2, 0.45, 0.75, 1.0)
@@ -38,7 +38,7 @@ FAR = 300.0  # mm; larger than any distance in an image
 
 @dataclass(frozen=True)
 class OrganOutlines:
-    """Signed distances of the same points to each organ, in mm."""
+    """Signed distance maps of the chest organs, in mm and negative inside."""
 
     cavity: Plane
     heart: Plane
@@ -47,12 +47,12 @@ class OrganOutlines:
 
     @property
     def lungs(self) -> Plane:
-        """Both lungs: the cavity without 2 mm of pleura, mediastinum and abdomen."""
+        """Signed distance to the lungs: the cavity minus pleura, mediastinum and abdomen."""
         return np.maximum(np.maximum(self.cavity + 2, -self.mediastinum), -self.diaphragm)
 
 
 def outline_organs(build: PatientBuild, x: Plane, y: Plane, u: Level) -> OrganOutlines:
-    """Return the outlines of all organs."""
+    """Compute the signed distance from each point to each chest organ."""
     heart = outline_heart(build, x, y, u)
     return OrganOutlines(
         cavity=outline_cavity(build, x, y, u),
@@ -64,7 +64,7 @@ def outline_organs(build: PatientBuild, x: Plane, y: Plane, u: Level) -> OrganOu
 
 
 def outline_cavity(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
-    """Return the inner surface of the ribs: a rounded box with two gutters beside the spine."""
+    """Return the signed distance to the chest cavity, a rounded box with two rear bulges."""
     s = build.scale
     taper = interpolate_levels(u, CAVITY_LEVELS, CAVITY_WIDTH)
     depth = build.chest_depth * interpolate_levels(u, CAVITY_LEVELS, CAVITY_DEPTH)
@@ -84,7 +84,10 @@ def sternum_y(build: PatientBuild, u: Level) -> Level:
 
 
 def outline_heart(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
-    """Return the outline of the heart, open below; there is none above the valves."""
+    """Return the signed distance to the heart.
+
+    The shape starts at the level of the valves and has no lower end. `outline_organs` closes it.
+    """
     s = build.scale * build.heart
     size = interpolate_levels(
         u, (0.46, 0.52, 0.6, 0.75, 0.95, 1.0), (0.45, 0.70, 0.88, 1.0, 0.97, 0.92)
@@ -100,7 +103,7 @@ def outline_heart(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
 
 
 def outline_mediastinum(build: PatientBuild, x: Plane, y: Plane, u: Level, heart: Plane) -> Plane:
-    """Return the space between the lungs: spine, great vessels, hila and `heart`."""
+    """Return the signed distance to the mediastinum: spine, great vessels, hila and heart."""
     s = build.scale
     spine = build.spine_y
     shape = ellipse_distance(x, y, 0, spine + 8, 23 * s, 30 * s)
@@ -124,14 +127,14 @@ def outline_mediastinum(build: PatientBuild, x: Plane, y: Plane, u: Level, heart
 
 
 def outline_right_dome(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
-    """Return the diaphragm over the liver, whose left lobe lies below the heart."""
+    """Return the signed distance to the dome of the diaphragm above the liver."""
     right_lobe = outline_dome(build, x, y, u, RIGHT_DOME, (-64, 0, 72, 86))
     left_lobe = outline_dome(build, x, y, u, HEART_FLOOR - 0.07, (5, -50, 72, 40))
     return smooth_union(right_lobe, left_lobe, 20)
 
 
 def outline_left_dome(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
-    """Return the diaphragm over stomach and spleen."""
+    """Return the signed distance to the dome of the diaphragm above stomach and spleen."""
     return outline_dome(build, x, y, u, LEFT_DOME, (68, 16, 66, 84))
 
 
@@ -143,7 +146,7 @@ def outline_dome(
     top: float,
     base: tuple[float, float, float, float],
 ) -> Plane:
-    """Return a paraboloid that begins at level `top`.
+    """Return the signed distance to a paraboloid dome with its apex at level `top`.
 
     `base` is its section at level 1: (x, y, half width, half depth) in mm in an average patient.
     """

@@ -24,7 +24,11 @@ from p2pftl.scanner.synthetic.anatomy.texture import GRAIN, PATCHES, RELIEF, Tex
 from p2pftl.scanner.synthetic.anatomy.vessels import grow_lung_trees, rasterize_beads
 from p2pftl.scanner.synthetic.anatomy.wall import Tissue, paint_wall
 
-PARENCHYMA, BRONCHUS_WALL, BRONCHUS, EMPHYSEMA = -872.0, -250.0, -985.0, -975.0  # HU
+# Tissue values in HU.
+PARENCHYMA = -872.0
+BRONCHUS_WALL = -250.0
+BRONCHUS = -985.0
+EMPHYSEMA = -975.0
 # a thick slice is the mean of at most this many thin ones, to save time
 SUBSLICES = 3
 IMAGINED_LESIONS: tuple[Pathology, ...] = ("ggo", "consolidation", "nodule")
@@ -36,7 +40,7 @@ StructureMask = npt.NDArray[np.uint8]
 
 
 class SyntheticPatient:
-    """The thorax of one patient, which depends on `seed` and `pathology` only.
+    """A synthetic thorax whose shape is fully determined by `seed` and `pathology`.
 
     Coordinates are in mm: x to the right of the image (left of the patient), y to the back, z from
     the apex of the lung (0) to its base (`build.lung_mm`). CT numbers are those at `kvp` kV.
@@ -61,9 +65,9 @@ class SyntheticPatient:
         self.fov_mm = fov_mm or self.build.fov_mm
         self.trees = grow_lung_trees(self.build, seed)
         self.lesions = draw_lesions(self.build, seed, pathology)
-        self.grain, self.patches, self.relief = (
-            Texture(recipe, seed) for recipe in (GRAIN, PATCHES, RELIEF)
-        )
+        self.grain = Texture(GRAIN, seed)
+        self.patches = Texture(PATCHES, seed)
+        self.relief = Texture(RELIEF, seed)
         self.second_relief = Texture(RELIEF, seed, "second")
 
     @property
@@ -107,7 +111,7 @@ class SyntheticPatient:
         return hu, mask
 
     def _average_subslices(self, z_mm: float, thickness: float) -> npt.NDArray[np.float32]:
-        """Return HU and the share of each structure in each pixel, [1 + structures, n, n]."""
+        """Average thin slices into HU and per-structure coverage, [1 + structures, n, n]."""
         count = min(SUBSLICES, max(1, math.ceil(thickness)))
         step = thickness / count
         subslices = [
@@ -117,7 +121,7 @@ class SyntheticPatient:
         return average
 
     def _render_subslice(self, z: float, thickness: float) -> tuple[Plane, ...]:
-        """Return HU, and the share of each structure in each pixel."""
+        """Render one thin slice as HU and the fraction of each pixel in each structure."""
         build = self.build
         u = z / self.build.lung_mm
         grain, patches, relief, second = (
@@ -128,9 +132,11 @@ class SyntheticPatient:
         canvas = Canvas(self.size, self.fov_mm, (2.4 * relief, 2.4 * second))
         shapes = outline_organs(build, canvas.x, canvas.y, u)
         abdomen = outline_upper_abdomen(build, canvas.x, canvas.y, u, shapes)
+        # Paint everything outside the lungs first.
         paint_wall(canvas, build, u, tissue, shapes.cavity)
         paint_mediastinum(canvas, build, u, tissue, shapes.heart)
         paint_upper_abdomen(canvas, build, tissue, abdomen)
+        # Render the lungs and their lesions separately, then blend them in.
         inside = canvas.coverage(shapes.lungs)
         vessels = rasterize_beads(self.trees.vessels, z, thickness, self.size, self.pixel_mm)
         lung = self._render_lung(canvas, z, thickness, tissue, vessels)
@@ -141,7 +147,7 @@ class SyntheticPatient:
             hu = np.maximum(hu, with_lesion) if lesion is not self.lesions[0] else with_lesion
             lesion_share = np.maximum(lesion_share, share)
         canvas.blend(inside, hu)
-        # vessels enter the lungs here
+        # Continue the vessels into the hila, where they enter the lungs.
         hila = (shapes.mediastinum > -14) & (shapes.cavity < -6) & (shapes.diaphragm > 0)
         canvas.blend((1 - inside) * vessels * hila, build.blood_hu)
         organs = shapes.heart, abdomen.liver, abdomen.spleen

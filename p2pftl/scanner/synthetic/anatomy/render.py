@@ -43,8 +43,8 @@ class RenderedSlices:
 
 
 def render_patient(request: RenderRequest) -> RenderedSlices:
-    """Render one request in this process."""
-    # imported here, as it takes scipy, which the process that sends requests does not need
+    """Render the requested noise-free slices of a synthetic patient."""
+    # Imported here because it loads scipy, which the requesting process does not need.
     from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 
     patient = SyntheticPatient(request.seed, request.pathology, request.size, kvp=request.kvp)

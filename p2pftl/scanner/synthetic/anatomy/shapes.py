@@ -18,7 +18,7 @@ AIR_HU = -1000.0
 
 
 def interpolate_levels(u: Level, at: Sequence[float], values: Sequence[float]) -> Level:
-    """Interpolate `values` at the ascending levels `at` to level `u`, a float or an array."""
+    """Linearly interpolate `values`, given at ascending levels `at`, at level `u`."""
     if isinstance(u, np.ndarray):
         return np.interp(u, at, values).astype(np.float32)
     # the same result as np.interp, which takes ten times as long for a single number
@@ -46,7 +46,9 @@ def ellipse_distance(
     if angle:
         cos = math.cos(angle)
         sin = math.sin(angle)
-        u, v = cos * u + sin * v, cos * v - sin * u
+        rotated_u = cos * u + sin * v
+        v = cos * v - sin * u
+        u = rotated_u
     u /= a
     v /= b
     radius = _vector_length(u, v) + np.float32(1e-6)
@@ -94,7 +96,7 @@ def pixel_centres(n: int, fov_mm: float) -> Plane:
 
 
 def find_window(n: int, pixel_mm: float, x: float, y: float, reach: float) -> tuple[slice, slice]:
-    """Return the rows and columns of an image [n, n] within `reach` mm of a point, in mm."""
+    """Return the row and column slices of an [n, n] image within `reach` mm of (x, y)."""
     sides = (y - reach, y + reach, x - reach, x + reach)
     top, bottom, left, right = (max(round(mm / pixel_mm + n / 2), 0) for mm in sides)
     return slice(top, bottom), slice(left, right)
@@ -131,7 +133,7 @@ class Canvas:
         self.blend(self.coverage(distance), hu)
 
     def blend(self, share: Plane, hu: float | Plane) -> None:
-        """Replace the fraction `share` of each pixel by `hu`."""
+        """Blend `hu` into the image with the per-pixel weight `share`."""
         self.hu += share * (hu - self.hu)
 
     def window(self, cx: float, cy: float, reach: float) -> tuple[slice, slice]:

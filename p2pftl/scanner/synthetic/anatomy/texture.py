@@ -43,7 +43,7 @@ SEPTA = TextureSpectrum("septa", 128, 1.5, 1.4, 4.5, 13.0)
 
 
 class Texture:
-    """The texture of one patient: a cube common to all patients, shifted and flipped at random."""
+    """A patient's random texture, made by shifting and flipping a shared noise cube."""
 
     def __init__(self, spectrum: TextureSpectrum, seed: int, *name: str | int) -> None:
         self.spectrum = spectrum

@@ -1,8 +1,11 @@
 """Vessel and airway trees of the lungs, and their cross sections.
 
-A tree grows into random points in the lung (after Tawhai et al., J Appl Physiol 2004): each branch
-grows towards the centre of its points, which are then divided into two halves, one for each of the
-next branches.
+A tree grows into a cloud of random points in the lung. Each branch grows towards the centroid of
+its points. The points are then split into two equal halves, one for each child branch: 2,048 points
+for the root, 1,024 for each of its children, and so on for 11 levels. For rendering, the branches
+are represented as chains of overlapping spheres, called *beads*.
+
+Reference: Tawhai et al., J Appl Physiol 2004.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ STAMP_HALF_WIDTHS = (1, 2, 3, 5, 8, 13)
 
 @dataclass(frozen=True)
 class Beads:
-    """A tree as overlapping balls, sorted by z: centres [N, 3] and radii [N] in mm."""
+    """A vessel tree as overlapping spheres sorted by z: centres [N, 3] and radii [N] in mm."""
 
     centre: Plane
     radius: Plane
@@ -40,7 +43,7 @@ class Beads:
 
 @dataclass(frozen=True)
 class Branches:
-    """The branches of a tree.
+    """The straight segments of a vessel tree.
 
     Attributes:
         start, end: [B, 3] in mm
@@ -86,7 +89,7 @@ def grow_lung_trees(build: PatientBuild, seed: int) -> LungTrees:
 def rasterize_beads(
     beads: Beads, z: float, thickness: float, n: int, pixel: float, widening: float = 1.0
 ) -> Plane:
-    """Return the fraction of each pixel of an axial slice that the beads fill, [n, n].
+    """Return the fraction of each pixel of an axial slice covered by a vessel tree, [n, n].
 
     Args:
         z: position of the slice in mm
@@ -112,7 +115,7 @@ def rasterize_beads(
 
 
 def _draw_discs(row: Plane, column: Plane, radius: Plane, share: Plane, n: int) -> Plane:
-    """Draw discs with the intensity `share` on an image [n, n]; the maximum counts.
+    """Draw discs of intensity `share` on an [n, n] image, taking the maximum at overlaps.
 
     Discs of similar size are drawn together, in patches of one size.
     """
@@ -139,7 +142,7 @@ def _draw_discs(row: Plane, column: Plane, radius: Plane, share: Plane, n: int) 
 
 
 def _scatter_points(build: PatientBuild, side: int, seed: int, lung: str) -> Points:
-    """Draw points in one lung, [SEED_POINTS, 3] in mm, at least 2 mm from its surface."""
+    """Sample [SEED_POINTS, 3] points in one lung, in mm, at least 2 mm from its surface."""
     generator = make_generator(seed, "seeds", lung)
     points: list[Points] = []
     while sum(map(len, points)) < SEED_POINTS:
@@ -154,7 +157,7 @@ def _scatter_points(build: PatientBuild, side: int, seed: int, lung: str) -> Poi
 def _grow_branches(
     points: Points, root: tuple[float, float, float], radius: float, generator: np.random.Generator
 ) -> Branches:
-    """Grow a tree from `root` into `points`; `radius` is that of the first branch in mm."""
+    """Grow a vessel tree from `root` towards `points`, starting with `radius` mm."""
     groups = points[None]
     start = np.array([root])
     levels: list[Branches] = []
@@ -200,7 +203,7 @@ def _halve_groups(groups: Points, centre: Points, branch: Points) -> Points:
 def _place_beads(
     tree: Branches, generator: np.random.Generator
 ) -> tuple[Points, npt.NDArray[np.int64]]:
-    """Place beads every BEAD_STEP_MM along slightly bent branches.
+    """Place spheres about every BEAD_STEP_MM along slightly bent branches.
 
     Returns:
         (x, y, z, radius) of the beads in mm, [N, 4], and the level of their branch, [N]
@@ -218,7 +221,7 @@ def _place_beads(
 
 
 def _shift_to_bronchus(beads: Points, side: int) -> Points:
-    """Return the beads of the bronchus beside an artery; it is a little narrower."""
+    """Shift and narrow the spheres of an artery to form the bronchus beside it."""
     radius = beads[:, 3]
     shift = np.stack([-0.2 * side * radius, 1.7 * radius, 0 * radius, 0 * radius], 1)
     shifted: Points = beads + shift

@@ -45,7 +45,7 @@ class Tissue:
 
 
 def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, inner: Plane) -> None:
-    """Paint everything around the chest cavity.
+    """Paint the patient table and the skin, fat, muscles and bones around the chest cavity.
 
     Args:
         u: level from lung apex (0) to base (1)
@@ -58,6 +58,7 @@ def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, in
     canvas.paint(inner - 8.5, INTERCOSTAL + 8 * tissue.grain)
     canvas.paint(np.maximum(inner - 2.5, -(inner - 0.2)), -40.0)
     canvas.paint(inner, FAT + 10 + 9 * tissue.grain)
+    # Bone marrow loses density between the ages of 45 and 90.
     marrow = (1 - 0.45 * min(max((build.age - 45) / 45, 0), 1)) * 200 + 45 * tissue.grain
     marrow = marrow * build.bone
     _paint_ribs(canvas, build, u, marrow, skin)
@@ -181,7 +182,7 @@ def _paint_ribs(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, sk
 def _project_on_cavity(
     build: PatientBuild, side: int, angles: npt.NDArray[np.float64], u: float
 ) -> Plane:
-    """Return the points [N, 2] just outside the chest cavity in some directions.
+    """Return the [N, 2] points just outside the chest cavity in the directions `angles`.
 
     An angle of 0 is lateral, positive angles are towards the back.
     """
@@ -196,6 +197,7 @@ def _project_on_cavity(
 def _paint_vertebra(
     canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, tissue: Tissue
 ) -> None:
+    """Paint the vertebra or disc at level `u`, with its arch, processes and spinal canal."""
     s = build.scale
     y0 = build.spine_y
     phase = (u * VERTEBRAE_PER_LUNG + build.rib_phase) % 1.0  # position in one vertebra and disc
@@ -255,7 +257,7 @@ def _paint_sternum(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane)
 def _paint_scapulae(
     canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, tissue: Tissue, room: Plane
 ) -> None:
-    """Paint scapulae, their muscles and the heads of the humeri in `room`, from ribs to skin."""
+    """Paint the scapulae, their muscles and the humeral heads between ribs and skin."""
     size = interpolate_levels(u, (0, 0.2, 0.5, 0.64), (1, 1, 0.75, 0.1))
     if size <= 0.15:
         return

@@ -52,14 +52,14 @@ class SyntheticBoxes(PhantomSource):
     in a radiograph, get no box.
 
     Attributes:
-        task: classes to distinguish, as for `synthetic_ct`
-        patients: number of patients of all twins together, including test patients
-        slices: axial slices per patient, for `ct`
-        size: side of the images in pixels
-        view: ct: axial slices in HU from the twin's scanner. radiograph: one frontal projection of
-            the lungs per patient, with the quantum noise of 2 mA s x dose at the scanner's tube
-            voltage, without scatter.
-        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+        task: which classes to distinguish. The choices are the same as for `synthetic_ct`.
+        patients: total number of patients across all twins, including test patients
+        slices: number of axial slices per patient with `view: ct`
+        size: width and height of the images in pixels
+        view: type of image. `ct` gives axial slices in HU from the twin's scanner. `radiograph`
+            gives one frontal projection of the lungs per patient, with the quantum noise of 2 mA s
+            x dose at the scanner's tube voltage and without scatter.
+        cache: folder for the generated files. Defaults to $P2PFTL_CACHE, or else ~/.cache/p2pftl.
     """
 
     task: SyntheticTask = "nodule"
@@ -71,7 +71,7 @@ class SyntheticBoxes(PhantomSource):
     has_boxes: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the samples, before any image exists.
+        """List the samples without rendering any image.
 
         Raises:
             DataError: E304 if a class would have fewer than 2 patients
@@ -84,7 +84,7 @@ class SyntheticBoxes(PhantomSource):
         return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit=self._unit)
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
-        """Read the images of prepare() as [N, size, size] int16 HU (ct) or uint8 grey (radiograph).
+        """Read prepared images as [N, size, size] int16 HU (CT) or uint8 (radiographs).
 
         Raises:
             DataError: E301, E330
@@ -139,8 +139,8 @@ class SyntheticCase(Case):
         return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
 
     def render(self) -> StoredCase:
-        """Return `pixels` [k, n, n], `boxes` (k times [m, 4]) and `pixel_mm`, a pixel's width."""
-        # imported here, as it takes scipy, which list_samples() does not need
+        """Render the case as `pixels` [k, n, n], k arrays of `boxes` [m, 4] and `pixel_mm`."""
+        # Imported here because it loads scipy, which list_samples() does not need.
         from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 
         patient = SyntheticPatient(self.seed, self.pathology, self.size, kvp=self.scanner.kvp)
@@ -164,7 +164,9 @@ def _render_ct_slices(case: SyntheticCase, patient: SyntheticPatient) -> CaseIma
 
 
 def _render_radiograph(case: SyntheticCase, patient: SyntheticPatient) -> CaseImages:
-    """Render a parallel projection from front to back, patient upright, bone white.
+    """Render a frontal chest radiograph and its lesion boxes by parallel projection.
+
+    The patient is upright, and bone is white.
 
     Attenuation follows the Beer-Lambert law at one effective energy.
     """
@@ -178,6 +180,7 @@ def _render_radiograph(case: SyntheticCase, patient: SyntheticPatient) -> CaseIm
     sums = np.stack([np.clip(hu, -1000, None).sum(0, dtype=np.float64) for hu, _, _ in slices])
     density = resize_to_square((sums / 1000 + case.size).astype(np.float32), case.size)
     attenuation = water_mu(case.scanner.kvp) * patient.pixel_mm * density.astype(np.float64)
+    # Add quantum noise, then scale the measured attenuation to 8-bit grey values.
     photons = make_generator(case.seed, "radiograph").poisson(
         _compute_air_photons(case, patient) * np.exp(-attenuation)
     )

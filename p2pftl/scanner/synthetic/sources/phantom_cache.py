@@ -1,8 +1,9 @@
-"""Base of the synthetic sources: render each case once, and keep it in the cache.
+"""Base classes of the synthetic data sources, which render each case once and cache it.
 
-A case is a folder with the file ENTRY (see `entry_file`), and maybe DICOM files. ENTRY is written
-last and has the checksums of all, so a case that is torn is noticed and rendered again. The same
-case always gives the same bytes, so processes need no lock.
+A *case* is one patient scanned by one scanner. It is cached as a folder with the file ENTRY (see
+`entry_file`) and optionally DICOM files. ENTRY is written last and holds the checksums of the other
+files, so a partly written case is detected and rendered again. The same case always gives the same
+bytes, so concurrent processes need no lock.
 """
 
 from __future__ import annotations
@@ -41,16 +42,16 @@ RANDOM_KEY = "phantom"
 UNRENDERED = f"{RANDOM_KEY}:"  # prefix of `Sample.file` until the images are rendered
 ENTRY = ".case"  # hidden, so that the data source `dicom` passes over it
 SeriesKey = tuple[str, str]
-"""Twin, or COMMON_TEST for the common test set, and patient."""
+"""(twin name, patient). The twin name is COMMON_TEST for the common test set."""
 COMMON_TEST = ""
 
 
 @dataclass(frozen=True)
 class StoredCase:
-    """What the cache keeps of a case.
+    """The cached metadata, arrays and files of one synthetic case.
 
     Attributes:
-        arrays: by name; read-only when they come from the cache
+        arrays: arrays by name, read-only when loaded from the cache
         files: name -> content of further files; not read back by `load_case`
     """
 
@@ -61,7 +62,10 @@ class StoredCase:
 
 @dataclass(frozen=True)
 class Case(ABC):
-    """One patient as one scanner shows it, in `slices` images of `size` x `size` pixels."""
+    """The specification of one synthetic patient scanned by one scanner.
+
+    It has `slices` images of `size` x `size` pixels.
+    """
 
     seed: int
     pathology: Pathology
@@ -72,14 +76,14 @@ class Case(ABC):
     @property
     @abstractmethod
     def cache_name(self) -> str:
-        """Name of its folder: a hash of everything that changes it."""
+        """The name of the case's cache folder, a hash of all settings that affect the case."""
 
     @abstractmethod
     def render(self) -> Any:
-        """Do the work for a worker process, and return what `finish` takes."""
+        """Render the case in a worker process. The result is passed to `finish`."""
 
     def finish(self, rendered: Any) -> StoredCase:
-        """Do the rest in the calling process; by default `render` has left nothing to do."""
+        """Post-process the result of `render` in the calling process. The default is a no-op."""
         assert isinstance(rendered, StoredCase)
         return rendered
 
@@ -93,7 +97,7 @@ class Case(ABC):
 
 
 class PhantomSource(DataSource):
-    """A data source whose patients are rendered, each by the scanner of its twin."""
+    """Base class of sources that generate synthetic patients and scan them per twin."""
 
     cache: str
 
@@ -104,7 +108,7 @@ class PhantomSource(DataSource):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Render the cases that the cache lacks, on all cores.
+        """Render the cases that are not cached yet, using all cores.
 
         Raises:
             DataError: E307 or E509 if the cache cannot be written
@@ -123,10 +127,10 @@ class PhantomSource(DataSource):
 
     @abstractmethod
     def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> Case:
-        """Describe the patient of `sample`, scanned by `scanner`."""
+        """Return the case that specifies the patient of `sample` scanned by `scanner`."""
 
     def _locate_sample(self, sample: Sample, folder: Path, scanner: AcquisitionSettings) -> Sample:
-        """Return the sample as `read` takes it, once its case is in `folder`."""
+        """Return a copy of `sample` that points to its rendered data in `folder`."""
         return replace(sample, file=str(folder))
 
 
@@ -138,7 +142,7 @@ def derive_patient_seed(sample: Sample, seed: int) -> int:
 def _store_cases(
     cases: Mapping[SeriesKey, Case], place: str, progress: ProgressCallback
 ) -> dict[SeriesKey, Path]:
-    """Render and write the cases that the cache lacks, and return the folder of each."""
+    """Render and cache the missing cases, and return the cache folder of every case."""
     root = get_cache_folder(place) / "synthetic"
     folders = {key: root / case.cache_name for key, case in cases.items()}
     distinct = {folders[key]: case for key, case in cases.items()}
@@ -158,7 +162,7 @@ def _store_cases(
 
 
 def load_case(folder: str | Path) -> StoredCase:
-    """Read facts and arrays of a case that is prepared.
+    """Load the metadata and arrays of a rendered case from the cache.
 
     Raises:
         DataError: E301 if it was not prepared, E330 if it was deleted or damaged since
@@ -166,15 +170,15 @@ def load_case(folder: str | Path) -> StoredCase:
     require_rendered(str(folder))
     if entry := entry_file.read_entry(f"{folder}/{ENTRY}"):
         return StoredCase(entry[0]["facts"], entry[1])
-    problem = "a case was deleted or damaged during the run"
-    fix = "run again to render it anew"
+    problem = "a cached synthetic case was deleted or damaged during the run"
+    fix = "run again to regenerate the case"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where="synthetic CT cache", fix=fix)
 
 
 def require_rendered(file: str) -> None:
-    """Raise DataError E301 if `file` is that of a sample before `prepare`."""
+    """Raise DataError E301 if `file` is the placeholder of a sample not yet rendered."""
     if file.startswith(UNRENDERED):
-        problem = "an image does not exist yet"
+        problem = "a synthetic image was requested before it was rendered"
         fix = "call prepare() first"
         raise DataError(codes.DATA_NOT_FOUND, problem, where="synthetic CT cache", fix=fix)
 
@@ -198,7 +202,7 @@ def _write_case(folder: Path, case: StoredCase) -> None:
 def assign_scanners(
     shards: Mapping[str, Shard], scanners: Mapping[str, AcquisitionSettings]
 ) -> dict[SeriesKey, tuple[Sample, AcquisitionSettings]]:
-    """Return a sample and the scanner of every series.
+    """Map each (twin, patient) to one of the patient's samples and the scanner to use.
 
     Patients are scanned by the scanner of their twin, test patients that belong to no twin by all
     scanners in turn.
@@ -217,7 +221,7 @@ def assign_scanners(
 def map_shards(
     shards: Mapping[str, Shard], function: Callable[[SeriesKey, Sample], Sample]
 ) -> dict[str, Shard]:
-    """Replace every sample by `function(key of its series, sample)`."""
+    """Return the shards with each sample replaced by `function((twin, patient), sample)`."""
 
     def convert(twin: str, samples: Sequence[Sample]) -> tuple[Sample, ...]:
         return tuple(function((twin, sample.patient), sample) for sample in samples)

@@ -1,4 +1,4 @@
-"""Slices of synthetic thorax volumes, with what each shows (data source `synthetic_slices`)."""
+"""Synthetic thorax slices with per-slice targets (data source `synthetic_slices`)."""
 
 from __future__ import annotations
 
@@ -32,24 +32,25 @@ from p2pftl.scanner.synthetic.sources.volumes import FOV_MM, LesionKind, Synthet
 
 Target = Literal["lungs", "lesions", "heart", "liver", "spleen", "affected_lung"]
 AFFECTED_LUNG = "affected_lung"
-MIN_AREA_MM2 = 100.0  # a slice that shows less of a structure counts as one without it
+MIN_AREA_MM2 = 100.0  # a structure with a smaller area in a slice counts as absent
 
 
 @dataclass(frozen=True)
 class SyntheticSlices(PhantomSource):
-    """Slices of synthetic thorax CT, with values for `task: multilabel` or `regression`.
+    """Slices of synthetic thorax CT with targets for `task: multilabel` or `regression`.
 
     Attributes:
-        targets: what is known of each slice: whether it shows a structure (lungs, lesions, heart,
-            liver, spleen), or `affected_lung`, the percentage of the lungs that lesions take
-        patients: number of patients of all twins together, including test patients
-        slices: axial slices per patient, over 230 mm from the base of the lungs
-        size: side of the slices in pixels, over 400 mm
-        lesions: kind of the lesions
-        contoured: share of the structures that each twin knows of, drawn by the seed; the others
-            are unknown to it. In the test set all are known.
-        window: (centre, width) in HU
-        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+        targets: the values to predict for each slice. `lungs`, `lesions`, `heart`, `liver` and
+            `spleen` indicate whether the slice shows that structure. `affected_lung` is the
+            percentage of the lung area covered by lesions.
+        patients: total number of patients across all twins, including test patients
+        slices: number of axial slices per patient, spread over 230 mm from the base of the lungs
+        size: width and height of the slices in pixels. The field of view is 400 mm.
+        lesions: type of lung lesion that the patients have
+        contoured: fraction of the structures for which each twin has labels, chosen at random. The
+            test set has labels for all structures.
+        window: CT window applied to the images, as (centre, width) in HU
+        cache: folder for the generated files. Defaults to $P2PFTL_CACHE, or else ~/.cache/p2pftl.
     """
 
     targets: Annotated[tuple[Target, ...], MinLen(1)] = ("lesions", "heart", "liver", "spleen")
@@ -63,7 +64,7 @@ class SyntheticSlices(PhantomSource):
     has_ct_window: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the samples, before any slice exists."""
+        """List the samples without rendering any slice."""
         catalogue = self._volumes.list_samples(scanners, seed)
         samples = tuple(
             replace(sample, index=index)
@@ -80,7 +81,7 @@ class SyntheticSlices(PhantomSource):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Render as `PhantomSource` does, and look up what each slice shows."""
+        """Render the volumes, and compute the targets of each slice from its mask."""
         contours = self._volumes.assign_contours(scanners, seed)
         return map_shards(
             super().prepare(shards, scanners, seed, progress),
@@ -88,11 +89,11 @@ class SyntheticSlices(PhantomSource):
         )
 
     def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> Case:
-        """Describe the volume that the slice `sample` is from."""
+        """Return the case of the volume that contains the slice `sample`."""
         return self._volumes.build_case(sample, scanner, seed)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read the slices of prepare() as [N, size, size] int16 HU.
+        """Read the prepared slices as [N, size, size] int16 HU.
 
         Raises:
             DataError: E330
@@ -124,7 +125,7 @@ class SyntheticSlices(PhantomSource):
         )
 
     def _add_targets(self, sample: Sample, known: Sequence[Structure]) -> Sample:
-        """Set the targets of a slice: None for what is undefined, or not `known` to its twin."""
+        """Attach a slice's targets, using None where undefined or not labelled by its twin."""
         areas = dict(zip(STRUCTURES, _measure_areas(sample.file)[sample.index], strict=True))
         values: dict[str, float] = {name: float(areas[name] >= MIN_AREA_MM2) for name in known}
         lung = areas["lungs"] + areas["lesions"]  # the mask of the lungs is without the lesions

@@ -60,15 +60,16 @@ class SyntheticCT(PhantomSource):
     """Synthetic thorax CT, stored as DICOM series in a cache folder.
 
     Attributes:
-        task: classes to distinguish, all equally frequent. ggo, nodule, consolidation: normal or
-            that lesion. opacity: normal, or ground glass, consolidation or both. opacity_type:
-            normal, ground glass or consolidation. lesion_type: normal, ground glass, consolidation
-            or nodule.
-        patients: number of patients of all twins together, including test patients
-        slices: slices per patient, through the lesion or, in a normal patient, a possible place
-        size: side of the images in pixels
-        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
-        window: (centre, width) in HU of the values that the network sees
+        task: which classes to distinguish. All classes are equally frequent. `ggo` (ground-glass
+            opacity), `nodule` and `consolidation` are normal versus that lesion. `opacity` is
+            normal versus ground glass, consolidation or both. `opacity_type` has the classes
+            normal, ground glass and consolidation, and `lesion_type` adds nodule.
+        patients: total number of patients across all twins, including test patients
+        slices: number of slices per patient. They pass through the lesion or, in a normal patient,
+            through a place where a lesion could be.
+        size: width and height of the images in pixels
+        cache: folder for the generated files. Defaults to $P2PFTL_CACHE, or else ~/.cache/p2pftl.
+        window: CT window applied to the images, as (centre, width) in HU
     """
 
     task: SyntheticTask = "ggo"
@@ -80,7 +81,7 @@ class SyntheticCT(PhantomSource):
     has_ct_window: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the samples, before any image exists.
+        """List the samples without rendering any image.
 
         Raises:
             DataError: E304 if a class would have fewer than 2 patients
@@ -93,7 +94,7 @@ class SyntheticCT(PhantomSource):
         return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit="HU")
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read the files of prepare() as [N, size, size] int16 HU; pixel_mm is the median.
+        """Read the prepared files as [N, size, size] int16 HU, with their median pixel size.
 
         Raises:
             DataError: E3xx
@@ -116,7 +117,7 @@ class SyntheticCT(PhantomSource):
     def load_anatomy(
         self, samples: Sequence[Sample], slice_mm: float, kvp: float = REFERENCE_KV
     ) -> TrueAnatomy:
-        """Return the true anatomy of one patient.
+        """Return the noise-free slices of one patient, from which new scans can be simulated.
 
         It is read from the cache, or rendered again for another slice thickness or voltage (0.4 s).
 
@@ -162,15 +163,15 @@ def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
     """
     classes = len(TASK_CLASSES[task])
     if patients < 2 * classes:
-        problem = f"{patients} patients for {classes} classes"
-        fix = f"at least {2 * classes}"
+        problem = f"{patients} patients for {classes} classes are too few: each class needs 2"
+        fix = f"set data.patients to at least {2 * classes}"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.patients", fix=fix)
     labels = np.arange(patients) % classes
     return [int(label) for label in make_generator(seed, RANDOM_KEY, "labels").permutation(labels)]
 
 
 def choose_pathology(task: SyntheticTask, sample: Sample, seed: int) -> Pathology:
-    """Return the pathology of the sample's class; an opacity is one of three at random."""
+    """Return the pathology for a sample's class, choosing a random subtype for "opacity"."""
     name = TASK_CLASSES[task][sample.label]
     if name == "opacity":
         generator = make_generator(seed, RANDOM_KEY, "opacity", sample.patient)
@@ -180,13 +181,13 @@ def choose_pathology(task: SyntheticTask, sample: Sample, seed: int) -> Patholog
 
 @dataclass(frozen=True)
 class SyntheticSeries(Case):
-    """One patient, scanned by one scanner: files 0001.dcm, 0002.dcm, ... and the true anatomy."""
+    """A synthetic case that is stored as a DICOM series plus its noise-free anatomy."""
 
     patient: str
 
     @property
     def request(self) -> RenderRequest:
-        """What determines the true anatomy."""
+        """The parameters for rendering the patient's noise-free anatomy."""
         slice_mm = self.scanner.slice_mm
         kvp = self.scanner.kvp
         return RenderRequest(self.seed, self.pathology, self.size, self.slices, slice_mm, kvp)
@@ -200,7 +201,11 @@ class SyntheticSeries(Case):
         return render_patient(self.request)
 
     def finish(self, rendered: RenderedSlices) -> StoredCase:
-        """Simulate the scan here: importing torch would cost each worker more than it saves."""
+        """Simulate the scan of the rendered anatomy and encode it as DICOM files.
+
+        This runs in the calling process, because importing torch would cost each worker more time
+        than it saves.
+        """
         import torch
 
         threads = torch.get_num_threads()
@@ -247,6 +252,6 @@ def _encode_hu(hu: npt.NDArray[np.float32]) -> npt.NDArray[np.int16]:
 
 @lru_cache(maxsize=RERENDER_CACHE_SIZE)
 def _rerender_anatomy(request: RenderRequest) -> npt.NDArray[np.int16]:
-    """Render in a separate process with one thread, so that the result is always the same."""
+    """Render a patient's anatomy in a single-threaded subprocess, for reproducible results."""
     (rendered,) = map_in_processes(render_patient, [request])
     return _encode_hu(rendered.hu)

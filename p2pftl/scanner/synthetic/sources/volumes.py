@@ -41,21 +41,21 @@ LesionKind = Literal["ggo", "consolidation", "mixed", "nodule"]
 class SyntheticVolumes(PhantomSource):
     """Synthetic thorax CT with the masks of five structures, stored in a cache folder.
 
-    The structures are lungs, lesions, heart, liver and spleen. Every patient has lesions, and the
-    lungs are without them. Like sites, twins have contoured some of the structures only; in the
-    test set all are.
+    The structures are lungs, lesions, heart, liver and spleen. Every patient has lesions, which the
+    lung mask excludes. As at real sites, each twin has contoured (annotated) only some of the
+    structures. The test set has masks for all of them.
 
     Attributes:
-        patients: number of patients of all twins together, including test patients
-        slices: axial slices per patient, over 230 mm from the base of the lungs
-        size: side of the slices in pixels, over 400 mm
-        lesions: kind of the lesions
-        contoured: share of the structures that each twin has contoured, drawn by the seed. It is
-            raised where a structure would be contoured by no twin.
-        contours: replaces `contoured`: twin -> structures that it has contoured. Other twins have
-            contoured all.
-        window: (centre, width) in HU
-        cache: folder for the files; default: $P2PFTL_CACHE, else ~/.cache/p2pftl
+        patients: total number of patients across all twins, including test patients
+        slices: number of axial slices per patient, spread over 230 mm from the base of the lungs
+        size: width and height of the slices in pixels. The field of view is 400 mm.
+        lesions: type of lung lesion that the patients have
+        contoured: fraction of the structures for which each twin has masks, chosen at random. The
+            fraction is raised if necessary, so that every structure has masks at some twin.
+        contours: maps a twin's name to the structures for which it has masks, and overrides
+            `contoured`. Twins that are not listed have masks for all structures.
+        window: CT window applied to the images, as (centre, width) in HU
+        cache: folder for the generated files. Defaults to $P2PFTL_CACHE, or else ~/.cache/p2pftl.
     """
 
     patients: Annotated[int, Interval(ge=4, le=100_000)] = 24
@@ -70,7 +70,7 @@ class SyntheticVolumes(PhantomSource):
     has_ct_window: ClassVar[bool] = True
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the samples, before any volume exists.
+        """List the samples without rendering any volume.
 
         Raises:
             DataError: E303 if `contours` names a twin that does not exist, E304 if no twin has
@@ -81,7 +81,7 @@ class SyntheticVolumes(PhantomSource):
         missing = [name for name, count in twins.items() if not count]
         if missing:
             problem = f"no twin has contoured {', '.join(missing)}"
-            fix = "add it to a twin"
+            fix = "list each structure for at least one twin"
             raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.contours", fix=fix)
         partial = [
             f"{name} {n} of {len(scanners)}" for name, n in twins.items() if n < len(scanners)
@@ -101,7 +101,7 @@ class SyntheticVolumes(PhantomSource):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Render as `PhantomSource` does; `Sample.index` gets the contoured structures."""
+        """Render the volumes, and encode each twin's annotated structures in `Sample.index`."""
         contours = self.assign_contours(scanners, seed)
         return map_shards(
             super().prepare(shards, scanners, seed, progress),
@@ -111,7 +111,7 @@ class SyntheticVolumes(PhantomSource):
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]
     ) -> VolumeCohort:
-        """Read the volumes of prepare(). Structures that were not contoured are 0 in the masks.
+        """Read the prepared volumes. Structures that are not annotated are 0 in the masks.
 
         Raises:
             DataError: E301, E330
@@ -123,7 +123,7 @@ class SyntheticVolumes(PhantomSource):
             arrays = load_case(sample.file).arrays
             volume = arrays["volume"]
             mask = arrays["mask"]
-            volumes.append(np.array(volume))  # a mapping would keep a file open
+            volumes.append(np.array(volume))  # copy, because a memory map keeps its file open
             masks.append(mask * np.insert(contoured[row], 0, False)[mask])
         return VolumeCohort(
             volumes,
@@ -140,11 +140,11 @@ class SyntheticVolumes(PhantomSource):
         return VolumeCase(patient_seed, self.lesions, self.slices, self.size, scanner)
 
     def assign_contours(self, twins: Iterable[str], seed: int) -> dict[str, Sequence[Structure]]:
-        """Return the contoured structures of each twin, and of COMMON_TEST."""
+        """Return the annotated structures of each twin and of the common test set."""
         return {COMMON_TEST: STRUCTURES, **self._choose_contours(sorted(twins), seed)}
 
     def _choose_contours(self, twins: Sequence[str], seed: int) -> dict[str, Sequence[Structure]]:
-        """Return the contoured structures of each twin.
+        """Choose the structures that each twin has annotated.
 
         Raises:
             DataError: E303 if `contours` names a twin that does not exist
@@ -159,6 +159,7 @@ class SyntheticVolumes(PhantomSource):
                 )
         if self.contours:
             return {name: self.contours.get(name, STRUCTURES) for name in twins}
+        # Deal the structures out in turn, with enough per twin to cover every structure.
         total = len(STRUCTURES)
         count = max(round(self.contoured * total), -(-total // len(twins)))
         generator = make_generator(seed, RANDOM_KEY, "contours")
@@ -180,7 +181,7 @@ class VolumeCase(Case):
 
     def render(self) -> StoredCase:
         """Return the acquired `volume` in HU and the `mask` of the true anatomy, [k, n, n] each."""
-        # imported here, as it takes scipy, which list_samples() does not need
+        # Imported here because it loads scipy, which list_samples() does not need.
         from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 
         patient = SyntheticPatient(
@@ -194,10 +195,10 @@ class VolumeCase(Case):
 
 
 def _encode_contours(contoured: Sequence[Structure]) -> int:
-    """Return a number with one bit for each structure, for Sample.index."""
+    """Encode the annotated structures as a bit mask for `Sample.index`."""
     return sum(1 << STRUCTURES.index(name) for name in contoured)
 
 
 def _decode_contours(bits: int) -> npt.NDArray[np.bool_]:
-    """Return whether each structure was contoured, from Sample.index."""
+    """Decode the bit mask in `Sample.index` into one annotation flag per structure."""
     return np.array([bits >> k & 1 for k in range(len(STRUCTURES))], np.bool_)
