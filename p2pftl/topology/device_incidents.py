@@ -1,4 +1,4 @@
-"""Incidents of scanners and of their quality assurance.
+"""Scripted scanner incidents: faults, maintenance, protocol changes and missed QA scans.
 
 Times are virtual seconds (`at`, `until`) or device days after the start of the run (`day`,
 `until_day`); `to_seconds` converts days. The only effect of these incidents is a `DeviceFault`; the
@@ -34,12 +34,13 @@ TIME_FIELDS = frozenset({"twin", "at", "day", "until", "until_day"})
 
 @dataclass(frozen=True)
 class DeviceIncident(Incident):
-    """An incident of a scanner that happens once and has no end.
+    """Base class of scanner incidents, which by default happen at a single instant.
 
     Attributes:
-        twin: name of the scanner's twin
-        at: virtual time at which it happens, seconds
-        day: time at which it happens, device days after the start of the run; instead of `at`
+        twin: name of the twin whose scanner is affected
+        at: virtual time of the incident, seconds
+        day: time of the incident in device days after the start of the run, as an alternative to
+            `at`
     """
 
     kind: ClassVar[str] = ""
@@ -48,7 +49,7 @@ class DeviceIncident(Incident):
     day: OptionalStart = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
-        """Check the times.
+        """Validate the start and end time of the incident.
 
         Raises:
             ScenarioError: E110 without a time, E128 if seconds and days are mixed, E121 if the end
@@ -57,8 +58,8 @@ class DeviceIncident(Incident):
         if self.at is None and self.day is None:
             raise ScenarioError(
                 codes.WRONG_TYPE,
-                f"{self.kind} has no time",
-                fix="give `at`, virtual seconds, or `day`, device days",
+                f"the incident {self.kind} has no time",
+                fix="give `at` in virtual seconds, or `day` in device days",
             )
         until, until_day = self._end_times()
         uses_seconds = self.at is not None or until is not None
@@ -66,19 +67,19 @@ class DeviceIncident(Incident):
         if uses_seconds and uses_days:
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
-                f"{self.kind} has times in seconds and in device days",
+                f"the incident {self.kind} mixes times in seconds and in device days",
                 fix="use `at` and `until`, or `day` and `until_day`",
             )
         if self.day is not None and until_day is not None and until_day <= self.day:
             raise ScenarioError(
                 codes.INVALID_INCIDENT_TIME,
-                f"{self.kind} ends on day {until_day:g}, not after day {self.day:g}",
-                fix="until_day must be later",
+                f"{self.kind} ends on day {until_day:g}, not after its start on day {self.day:g}",
+                fix="until_day must be later than day",
             )
 
     @classmethod
     def list_defaults(cls) -> dict[str, Any]:
-        """Return its parameters besides twin and times, with their defaults; None if required."""
+        """Return each parameter's default (None if required), excluding `twin` and times."""
         return {
             item.name: None if item.default is MISSING else item.default
             for item in fields(cls)
@@ -103,11 +104,11 @@ class DeviceIncident(Incident):
         return f"{self.describe_event()} {self.describe_time()}."
 
     def describe_event(self) -> str:
-        """Return what happens to which twin, without the time."""
+        """Describe the incident and the affected twin as a sentence without the time."""
         raise NotImplementedError
 
     def describe_time(self) -> str:
-        """Return when it happens, as part of a sentence."""
+        """Describe the time of the incident as a phrase, such as "on device day 3"."""
         lasts = isinstance(self, LastingDeviceIncident)
         if self.day is None:
             start, stop = self.time_span()
@@ -119,13 +120,13 @@ class DeviceIncident(Incident):
         return f"from device day {self.day:g}{end}"
 
     def time_span(self) -> Span:
-        """Return the virtual times at which it begins and ends.
+        """Return the start and end of the incident in virtual seconds.
 
         Raises:
             ValueError: the incident is in device days, see `to_seconds`
         """
         if self.at is None:
-            raise ValueError(f"{self.kind} is in device days")
+            raise ValueError(f"the time of {self.kind} is in device days: call to_seconds() first")
         if not isinstance(self, LastingDeviceIncident):
             return self.at, self.at
         return self.at, math.inf if self.until is None else self.until
@@ -141,17 +142,17 @@ class DeviceIncident(Incident):
         return (DeviceFault(self.twin, self.kind, start, stop, params),)
 
     def _end_times(self) -> tuple[float | None, float | None]:
-        """Return `until` and `until_day`, None where there is none."""
+        """Return the incident's `until` and `until_day`, each None if not set."""
         return None, None
 
 
 @dataclass(frozen=True)
 class LastingDeviceIncident(DeviceIncident):
-    """An incident of a scanner that lasts until its end, or for ever.
+    """Base class of scanner incidents that last for a period or indefinitely.
 
     Attributes:
-        until: virtual time at which it ends, seconds; null: never
-        until_day: time at which it ends, device days after the start of the run; used with `day`
+        until: virtual time at which the incident ends, seconds. With null it has no scheduled end.
+        until_day: end of the incident in device days after the start of the run, for use with `day`
     """
 
     until: OptionalEnd = None
@@ -194,10 +195,10 @@ class HuDrift(LastingDeviceIncident):
 
 @dataclass(frozen=True, kw_only=True)
 class HuStep(LastingDeviceIncident):
-    """The CT numbers of a scanner jump.
+    """The CT numbers of a scanner shift suddenly by a constant offset.
 
     Attributes:
-        hu: size of the jump, HU
+        hu: size of the offset, HU
     """
 
     kind: ClassVar[str] = "hu_step"
@@ -212,7 +213,7 @@ class GainDrift(LastingDeviceIncident):
     """The gain of a scanner drifts, which changes the CT number of water but not that of air.
 
     Attributes:
-        rate: relative change per device day
+        rate: relative change of the gain per device day
     """
 
     kind: ClassVar[str] = "gain_drift"
@@ -229,7 +230,7 @@ class RingArtefact(LastingDeviceIncident):
     Attributes:
         hu: standard deviation of the rings at 50 mm from the centre, HU; give this or `eps`
         eps: relative gain error of the channels; give this or `hu`
-        channels: number of channels with a wrong gain; 0: all
+        channels: number of detector channels with a wrong gain, or 0 for all channels
     """
 
     kind: ClassVar[str] = "ring"
@@ -242,7 +243,7 @@ class RingArtefact(LastingDeviceIncident):
         if (self.hu > 0) == (self.eps > 0):
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
-                "ring needs either hu or eps above 0",
+                "the ring incident needs either hu or eps above 0, but not both",
                 fix="give one of them",
             )
 
@@ -256,7 +257,7 @@ class Cupping(LastingDeviceIncident):
     """Beam hardening is no longer corrected, so the centre of the images is too dark.
 
     Attributes:
-        hu: error at the centre, HU
+        hu: amount by which the centre of the image is too low, HU
     """
 
     kind: ClassVar[str] = "cupping"
@@ -271,10 +272,10 @@ class Cupping(LastingDeviceIncident):
 
 @dataclass(frozen=True, kw_only=True)
 class TubeWear(DeviceIncident):
-    """The tube ages suddenly.
+    """The scanner's X-ray tube suffers sudden wear.
 
     Attributes:
-        share: how much it ages, as a fraction of its characteristic life
+        share: added wear, as a fraction of the tube's characteristic life
     """
 
     kind: ClassVar[str] = "tube_wear"
@@ -286,10 +287,11 @@ class TubeWear(DeviceIncident):
 
 @dataclass(frozen=True, kw_only=True)
 class TubeFailure(DeviceIncident):
-    """The tube fails.
+    """The X-ray tube fails, and the scanner is offline until the tube is replaced.
 
     Attributes:
-        downtime_h: device hours until the new tube works; 0: drawn between 24 and 72
+        downtime_h: device hours until the new tube works. With 0, a random time between 24 and 72
+            hours is used.
     """
 
     kind: ClassVar[str] = "tube_failure"
@@ -301,10 +303,10 @@ class TubeFailure(DeviceIncident):
 
 @dataclass(frozen=True, kw_only=True)
 class TubeReplace(DeviceIncident):
-    """The tube is replaced as planned.
+    """The X-ray tube is replaced during planned maintenance.
 
     Attributes:
-        downtime_h: duration, device hours
+        downtime_h: duration of the replacement, device hours
     """
 
     kind: ClassVar[str] = "tube_replace"
@@ -343,7 +345,7 @@ class SoftwareUpgrade(DeviceIncident):
 
     Attributes:
         software: name of the new version
-        kernel: new reconstruction kernel; "": the same as before
+        kernel: new reconstruction kernel, or "" to keep the current kernel
     """
 
     kind: ClassVar[str] = "software_upgrade"
@@ -361,7 +363,7 @@ class DoseChange(LastingDeviceIncident):
 
     Attributes:
         factor: new dose, relative to the old one
-        qa: whether this also applies to scans of the QA phantom
+        qa: whether the change also applies to scans of the QA phantom
     """
 
     kind: ClassVar[str] = "dose_change"
@@ -378,7 +380,7 @@ class KvpChange(LastingDeviceIncident):
 
     Attributes:
         kvp: new tube voltage, kV
-        qa: whether this also applies to scans of the QA phantom
+        qa: whether the change also applies to scans of the QA phantom
     """
 
     kind: ClassVar[str] = "kvp_change"
@@ -395,7 +397,7 @@ class KernelChange(LastingDeviceIncident):
 
     Attributes:
         kernel: new reconstruction kernel
-        qa: whether this also applies to scans of the QA phantom
+        qa: whether the change also applies to scans of the QA phantom
     """
 
     kind: ClassVar[str] = "kernel_change"

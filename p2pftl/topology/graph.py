@@ -1,4 +1,4 @@
-"""Topology: the graph of a run in each round, and the names of its twins."""
+"""The communication graph between twins in each round, and validation of twin names."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class StaticGraph:
 
 @dataclass(frozen=True)
 class BridgedGraph:
-    """The graphs of a topology without one twin, whose neighbours are joined instead."""
+    """A per-round graph with one twin removed and its neighbours linked to each other."""
 
     graph_of_round: Callable[[int], Graph]
     removed: str
@@ -64,16 +64,17 @@ class BridgedGraph:
 
 @dataclass(frozen=True)
 class Topology:
-    """The graph of a run.
+    """The communication graph between the twins of a run, which may change each round.
 
     Attributes:
         kind: name of the topology policy
         names: names of all twins, sorted
-        graph_of_round: returns the graph of a round; it has all names
+        graph_of_round: function that returns the graph of a round, with every twin as a node
         order: names in the order in which the policy arranged them
         directed: whether an edge a -> b means only that a sends to b
-        period: number of rounds after which a time-varying graph repeats; 1: static, 0: never
-        links: differences of single links from the scenario's link, by (source, destination)
+        period: number of rounds after which the graph repeats. It is 1 for a static graph and 0 for
+            a graph that never repeats.
+        links: per-link overrides of the scenario's link settings, by (source, destination)
         groups: twin -> region, if there are regions
         columns: twins per row of a grid, else 0
         notes: warnings to show ("E206 ...")
@@ -112,7 +113,7 @@ class Topology:
         return graph
 
     def without(self, twin: str) -> Topology:
-        """Return the topology without a twin; all others still reach each other as before."""
+        """Return the topology with `twin` removed and its neighbours linked to each other."""
         return replace(
             self,
             names=tuple(name for name in self.names if name != twin),
@@ -158,7 +159,8 @@ class Topology:
     def _adjacency(self, round: int) -> _Adjacency:
         """Return the neighbours of all twins in `round`.
 
-        Twins of different speed can be many rounds apart, so more of these are cached than graphs.
+        Twins of different speeds can be many rounds apart. For a graph that never repeats, the
+        cache therefore holds more rounds of neighbours than of graphs.
         """
         key = round % self.period if self.period else round
         adjacency = self._adjacencies.get(key)
@@ -179,7 +181,7 @@ class Topology:
         return {name: index for index, name in enumerate(self.names)}
 
     def __getstate__(self) -> dict[str, object]:
-        """Leave out caches, because a topology is sent to every actor."""
+        """Exclude the caches from pickling, because the topology is sent to every actor."""
         state = {
             key: value
             for key, value in self.__dict__.items()
@@ -209,10 +211,10 @@ class TopologyPolicy(Component, ABC):
 
     @abstractmethod
     def build(self, seed: int) -> Topology:
-        """Return the graph, the same for the same `seed`.
+        """Build the topology. The same `seed` must give the same result.
 
         Raises:
-            TopologyError: no graph has these settings
+            TopologyError: if no graph can be built with these settings
         """
         ...
 
@@ -235,7 +237,7 @@ class _Adjacency:
 
 
 class _PackedPeers:
-    """Neighbours of all twins as numbers, in a tenth of the memory that tuples of names take."""
+    """Neighbour lists stored as integer arrays, in a tenth of the memory of name tuples."""
 
     def __init__(self, peers: Mapping[str, tuple[str, ...]], index: Mapping[str, int]) -> None:
         self._names = tuple(index)
@@ -320,17 +322,15 @@ def build_static_topology(
 
 def note_single_twin(names: Sequence[str]) -> tuple[str, ...]:
     """Return a warning if there is only one twin."""
-    return (
-        (f"{codes.SINGLE_TWIN} one twin only: it trains locally, nothing is exchanged",)
-        if len(names) == 1
-        else ()
-    )
+    if len(names) != 1:
+        return ()
+    return (f"{codes.SINGLE_TWIN} one twin only: it trains locally, nothing is exchanged",)
 
 
 def resolve_twin_names(
     twins: int | None, names: Sequence[str], *, count_field: str = "twins"
 ) -> tuple[str, ...]:
-    """Return the given names, or ct-01, ct-02, ... for a number of twins.
+    """Validate and return the given twin names, or generate ct-01, ct-02, ... from a count.
 
     Args:
         twins: number of twins, or None
@@ -381,7 +381,7 @@ def check_graph_size(twins: int, edges: float) -> None:
 
 
 def check_names(names: Iterable[str], *, where: str = "") -> None:
-    """Check the names of the twins.
+    """Check that twin names are valid and unique, ignoring case.
 
     Raises:
         ScenarioError: E124 for a duplicate, E125 for a name that is not allowed
@@ -419,10 +419,10 @@ def check_names(names: Iterable[str], *, where: str = "") -> None:
 
 
 def check_connected(graph: Graph, *, where: str = "", fix: str = "") -> None:
-    """Check that every twin can reach every other, in a directed graph along the arrows.
+    """Check that every twin can reach every other, following edge directions if any.
 
     Raises:
-        TopologyError: E204, with a list of the parts
+        TopologyError: E204, with a list of the connected components
     """
     directed = isinstance(graph, nx.DiGraph)
     components = (
@@ -437,7 +437,7 @@ def check_connected(graph: Graph, *, where: str = "", fix: str = "") -> None:
             for part in parts[:4]
         )
         rest = f" | and {len(parts) - 4} more parts" if len(parts) > 4 else ""
-        how = "disconnected along its arrows" if directed else "disconnected"
+        how = "not strongly connected" if directed else "disconnected"
         raise TopologyError(
             codes.DISCONNECTED_GRAPH,
             f"the graph is {how}, {len(parts)} parts: {shown}{rest}",

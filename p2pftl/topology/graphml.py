@@ -1,4 +1,4 @@
-"""Read a topology from a GraphML file; every error names the line."""
+"""Read a topology from a GraphML file, reporting errors with line numbers where possible."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
     nodes = drawn.nodes(data="region", default=drawn.graph["node_default"].get("region"))
     regions = {names[key]: str(region) for key, region in nodes if region is not None}
     if not disconnected:
-        check_connected(graph, where=path, fix="add links, or say disconnected: true")
+        check_connected(graph, where=path, fix="add links, or set disconnected: true")
     order = tuple(names[key] for key in scan.node_lines)
     directed = isinstance(graph, nx.DiGraph)
     notes = (*scan.notes, *unused, *note_single_twin(order))
@@ -86,10 +86,14 @@ def _read_limited(path: str) -> bytes:
     try:
         if file_path.is_dir():
             raise TopologyError(
-                codes.INVALID_GRAPHML, "is a folder, a GraphML file is needed", where=path
+                codes.INVALID_GRAPHML,
+                "the topology path is a folder, but a GraphML file is needed",
+                where=path,
             )
         if file_path.exists() and not file_path.is_file():
-            raise TopologyError(codes.INVALID_GRAPHML, "is not a regular file", where=path)
+            raise TopologyError(
+                codes.INVALID_GRAPHML, "the topology path is not a regular file", where=path
+            )
         with file_path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except (OSError, ValueError) as error:
@@ -104,7 +108,9 @@ def _read_limited(path: str) -> bytes:
         ) from error
     if len(data) > MAX_FILE_BYTES:
         raise TopologyError(
-            codes.INVALID_GRAPHML, f"is larger than {MAX_FILE_BYTES // 1_000_000} MB", where=path
+            codes.INVALID_GRAPHML,
+            f"the GraphML file is larger than {MAX_FILE_BYTES // 1_000_000} MB",
+            where=path,
         )
     return data
 
@@ -117,10 +123,10 @@ def _list_siblings(path: Path) -> list[str]:
 
 
 class _GraphmlScan:
-    """Find the line of each node and edge, and refuse what networkx accepts without an error.
+    """A first pass over GraphML that records line numbers and finds errors networkx ignores.
 
     Attributes:
-        notes: a warning for each edge that occurs again; the last one counts
+        notes: a warning for each duplicate edge. The last definition of an edge is used.
     """
 
     def __init__(self, data: bytes, path: str) -> None:
@@ -134,18 +140,22 @@ class _GraphmlScan:
         self._parser.StartElementHandler = self._read_element
         # Entities could expand without bound, or name other files.
         self._parser.StartDoctypeDeclHandler = lambda *_: self._refuse(
-            codes.INVALID_GRAPHML, "a DOCTYPE or entity is not allowed", "remove it"
+            codes.INVALID_GRAPHML,
+            "a DOCTYPE or entity is not allowed in a GraphML file",
+            "remove it",
         )
         try:
             self._parser.Parse(data, True)
         except (expat.ExpatError, ValueError, LookupError):
             self._refuse(
-                codes.INVALID_GRAPHML, "is not well-formed XML", "save it as GraphML again"
+                codes.INVALID_GRAPHML,
+                "the GraphML file is not well-formed XML",
+                "save it as GraphML again",
             )
         self._check_graph()
 
     def find_edge_line(self, source: str, target: str) -> int:
-        """Return the line of the last edge between the two."""
+        """Return the line number of the last edge from `source` to `target`."""
         return self._edge_lines[self._pair(source, target)]
 
     def _read_element(self, tag: str, attributes: Mapping[str, str]) -> None:
@@ -171,7 +181,11 @@ class _GraphmlScan:
         pair = self._pair(source, target)
         line = self._parser.CurrentLineNumber
         if source == target:
-            self._refuse(codes.SELF_LOOP, f"edge from {source[:64]!a} to itself", "remove it")
+            self._refuse(
+                codes.SELF_LOOP,
+                f"the graph has an edge from {source[:64]!a} to itself",
+                "remove it",
+            )
         if pair in self._edge_lines:
             self.notes.append(
                 f"{codes.DUPLICATE_EDGE} {self._path}:{line}: edge {source} - {target} is drawn"
@@ -181,15 +195,17 @@ class _GraphmlScan:
 
     def _check_graph(self) -> None:
         if self._graphs != 1:
-            problem = f"holds {self._graphs} graphs, exactly one is needed"
+            problem = f"the GraphML file holds {self._graphs} graphs, but exactly one is needed"
             raise TopologyError(codes.INVALID_GRAPHML, problem, where=self._path)
         if not self.node_lines:
-            raise TopologyError(codes.INVALID_GRAPHML, "holds no node", where=self._path)
+            raise TopologyError(
+                codes.INVALID_GRAPHML, "the GraphML file holds no nodes", where=self._path
+            )
         for pair, line in self._edge_lines.items():  # only now: an edge may precede its nodes
             for end in pair:
                 if end not in self.node_lines:
                     fix = suggest_name(end[:64], list(self.node_lines)[:50])
-                    problem = f"edge to unknown twin {end[:64]!a}"
+                    problem = f"the graph has an edge to unknown twin {end[:64]!a}"
                     self._refuse(codes.UNKNOWN_NODE, problem, fix, line)
 
     def _pair(self, source: str, target: str) -> Pair:
@@ -201,7 +217,7 @@ class _GraphmlScan:
 
 
 def _parse_graphml(data: bytes, path: str) -> nx.Graph[str]:
-    """Return the graph as networkx reads it; of parallel edges the last one counts."""
+    """Parse GraphML with networkx, keeping only the last of any parallel edges."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -220,7 +236,7 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[str]:
         fix = "plain nodes and edges only; attribute values must fit their types"
         raise TopologyError(
             codes.INVALID_GRAPH_ATTRIBUTE,
-            "a value or a construct of this GraphML is not understood",
+            "the GraphML file contains a value or construct that is not understood",
             where=path,
             fix=fix,
         ) from error
@@ -232,7 +248,7 @@ def _parse_graphml(data: bytes, path: str) -> nx.Graph[str]:
 
 
 def _read_defaults(root: Element) -> dict[str, dict[str, object]]:
-    """Return `node_default` and `edge_default`; networkx leaves out keys that are for both."""
+    """Read the default node and edge attributes, including shared ones that networkx omits."""
     keys, values = nx.GraphMLReader().find_graphml_keys(root)  # type: ignore[no-untyped-call]
     given = [key.get("id") for key in root.findall("{*}key") if key.findtext("{*}default")]
     return {
@@ -246,7 +262,7 @@ def _read_defaults(root: Element) -> dict[str, dict[str, object]]:
 
 
 def _map_twin_names(drawn: nx.Graph[str], scan: _GraphmlScan, path: str) -> dict[str, str]:
-    """Return node id -> name of the twin."""
+    """Map each GraphML node id to a validated twin name."""
     given = {key: data.get("name") for key, data in drawn.nodes(data=True)}
     names = {key: key for key in given}
     if all(name is not None for name in given.values()):
@@ -260,7 +276,7 @@ def _map_twin_names(drawn: nx.Graph[str], scan: _GraphmlScan, path: str) -> dict
 def _read_link_overrides(
     drawn: nx.Graph[str], names: Mapping[str, str], scan: _GraphmlScan, path: str
 ) -> tuple[dict[Pair, LinkOverride], tuple[str, ...]]:
-    """Return the values of single links by direction, and warnings about misspelt attributes."""
+    """Return the link overrides per directed edge, and warnings about misspelt attributes."""
     known = {item.name for item in fields(LinkOverride)} & _RANGES.keys()
     links: dict[Pair, LinkOverride] = {}
     others: set[str] = set()
@@ -293,14 +309,14 @@ def _check_link_value(key: str, value: object, where: str) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TopologyError(
             codes.INVALID_GRAPH_ATTRIBUTE,
-            f"{key} is a {type(value).__name__}, a number is needed",
+            f"the edge attribute {key} is a {type(value).__name__}, but a number is needed",
             where=where,
             fix='use attr.type="double"',
         )
     if not low <= value <= high:
         raise TopologyError(
             codes.INVALID_GRAPH_ATTRIBUTE,
-            f"{key} = {value!s:.24} is out of range",
+            f"the edge attribute {key} = {value!s:.24} is out of range",
             where=where,
             fix=f"{key} is {meaning}",
         )

@@ -1,8 +1,8 @@
 """Scripted incidents (outages, partitions, stragglers, churn) and their effects.
 
-An incident of your own is a frozen dataclass that derives from `Incident`; the world only looks
-at its effects. Incidents of scanners are in device_incidents.py. Times are virtual seconds; `until:
-null` means for ever.
+To add a custom incident, write a frozen dataclass that derives from `Incident`. The simulated
+network acts on the incident's *effects*, such as `ParticipantDown` or `LinkDown`. Scanner incidents
+are in device_incidents.py. Times are virtual seconds, and `until: null` means no end.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ Factor = Annotated[float, Interval(ge=1, le=1e6)]
 Span = tuple[float, float]
 
 MAX_DRAWS = 1000
-"""How often the twins of `Absences` can be drawn."""
+"""Maximum number of times that `Absences` may choose a new set of absent twins."""
 
 
 @dataclass(frozen=True)
 class ParticipantDown:
-    """`twin` neither computes nor receives in [start, stop).
+    """An incident effect: `twin` neither computes nor receives messages in [start, stop).
 
     Attributes:
         twin: name of the twin, or "cloud"
         start: virtual seconds
         stop: virtual seconds
-        why: reason that the sender of a lost message is told
+        why: reason reported to the sender of a lost message
     """
 
     twin: str
@@ -48,7 +48,7 @@ class ParticipantDown:
 
 @dataclass(frozen=True)
 class LinkDown:
-    """No message passes between the two `ends` in [start, stop)."""
+    """An incident effect: no message passes between the two `ends` in [start, stop)."""
 
     ends: frozenset[str]
     start: float
@@ -57,7 +57,7 @@ class LinkDown:
 
 @dataclass(frozen=True)
 class NetworkSplit:
-    """No message passes between different groups in [start, stop).
+    """An incident effect: no message passes between different groups in [start, stop).
 
     Twins that are in no group form one more group.
     """
@@ -69,7 +69,7 @@ class NetworkSplit:
 
 @dataclass(frozen=True)
 class LinkSlowdown:
-    """Messages sent between the two `ends` in [start, stop) take `factor` times as long."""
+    """An incident effect: messages on a link take `factor` times as long in [start, stop)."""
 
     ends: frozenset[str]
     start: float
@@ -79,7 +79,7 @@ class LinkSlowdown:
 
 @dataclass(frozen=True)
 class ComputeSlowdown:
-    """`twin` computes `factor` times slower in [start, stop)."""
+    """An incident effect: `twin` computes `factor` times slower in [start, stop)."""
 
     twin: str
     start: float
@@ -89,12 +89,12 @@ class ComputeSlowdown:
 
 @dataclass(frozen=True)
 class DeviceFault:
-    """An incident of `kind` affects the scanner of `twin` in [start, stop).
+    """An incident effect: a fault of type `kind` affects a twin's scanner in [start, stop).
 
     Attributes:
         start: virtual seconds
-        stop: virtual seconds; inf if it has no end of its own
-        params: the incident's own fields
+        stop: virtual seconds, or inf if the fault has no scheduled end
+        params: the incident's parameters, excluding the twin and the times
     """
 
     twin: str
@@ -113,8 +113,8 @@ class Incident(Component, ABC):
     Entry-point group: `p2pftl.incident`.
 
     Attributes:
-        kind: its name in events and messages
-        is_lasting: True if it has a key `until`, which must be later than its start
+        kind: name of the incident type in events and messages
+        is_lasting: whether the incident has an `until` key, which must be later than its start
 
     Example:
         >>> from dataclasses import dataclass
@@ -141,22 +141,25 @@ class Incident(Component, ABC):
 
     @abstractmethod
     def describe(self) -> str:
-        """Return one plain sentence: who, what and when."""
+        """Describe the incident in one sentence, including its participants and time."""
         ...
 
     @abstractmethod
     def time_span(self) -> Span:
-        """Return when it begins and ends, inf if it never ends; both are equal for an instant."""
+        """Return the start and end of the incident in virtual seconds.
+
+        The end is inf if the incident never ends, and equals the start if it is instantaneous.
+        """
         ...
 
     @abstractmethod
     def participants(self) -> tuple[str, ...]:
-        """Return the participants it names; the first one reports the incident."""
+        """Return the names of the affected participants. The first reports the incident."""
         ...
 
     @abstractmethod
     def effects(self) -> tuple[Effect, ...]:
-        """Return what the incident does to the world."""
+        """Return the effects of the incident on participants, links and scanners."""
         ...
 
 
@@ -165,9 +168,9 @@ class Outage(Incident):
     """A twin, or the cloud, is switched off, and continues later with its old state.
 
     Attributes:
-        twin: name of the twin, or cloud
-        at: virtual time at which it begins, seconds
-        until: virtual time at which it ends, seconds; null: never
+        twin: name of the twin, or `cloud`
+        at: virtual time at which the outage starts, seconds
+        until: virtual time at which the outage ends, seconds. With null it never ends.
     """
 
     kind: ClassVar[str] = "outage"
@@ -191,15 +194,15 @@ class Outage(Incident):
 
 @dataclass(frozen=True)
 class Absences(Incident):
-    """Random dropout: the same share of the twins is switched off at any time.
+    """Random dropout: a fixed fraction of the twins is switched off at any time.
 
-    `draw_outages` says who and when; by itself the incident has no effect.
+    The incident has no effects itself. `draw_outages` expands it into individual outages.
 
     Attributes:
-        share: share of the twins that are off at any time
-        length: virtual seconds after which others are drawn
-        until: virtual time at which they end, seconds
-        at: virtual time at which they begin, seconds
+        share: fraction of the twins that are switched off at any time
+        length: interval at which a new set of absent twins is chosen, virtual seconds
+        until: virtual time at which the absences end, seconds
+        at: virtual time at which the absences start, seconds
     """
 
     kind: ClassVar[str] = "absences"
@@ -210,16 +213,16 @@ class Absences(Incident):
     is_lasting: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the number of draws.
+        """Check that the absent twins are chosen at most `MAX_DRAWS` times.
 
         Raises:
-            ScenarioError: E121 if there are too many
+            ScenarioError: E121 if `length` is too short for the period
         """
         if (self.until - self.at) / self.length > MAX_DRAWS:
             raise ScenarioError(
                 codes.INVALID_INCIDENT_TIME,
-                f"absences: other twins are drawn more than {MAX_DRAWS} times",
-                fix="make length longer",
+                f"absences: the absent twins would be drawn more than {MAX_DRAWS} times",
+                fix="increase `length`",
             )
 
     def describe(self) -> str:
@@ -235,9 +238,9 @@ class Absences(Incident):
         return ()
 
     def draw_outages(self, names: Sequence[str], seed: int) -> tuple[Outage, ...]:
-        """Return the outages of the twins `names`, by twin and time.
+        """Sample random outages for the twins `names`, ordered by twin and time.
 
-        Where `share` is no whole number of twins, chance decides between the two next to it.
+        If `share` does not give a whole number of twins, the number is rounded stochastically.
         """
         generator = make_generator(seed, "absences", self.at, self.length)
         ends: dict[str, list[Span]] = {name: [] for name in names}
@@ -258,7 +261,7 @@ class Absences(Incident):
 def draw_absences(
     incidents: Iterable[Incident], names: Sequence[str], seed: int
 ) -> tuple[Incident, ...]:
-    """Return `incidents` with the outages that random absences consist of."""
+    """Replace each `Absences` incident by its randomly sampled outages."""
     drawn: list[Incident] = []
     for incident in incidents:
         if isinstance(incident, Absences):
@@ -277,8 +280,8 @@ class Partition(Incident):
 
     Attributes:
         groups: names of the twins in each group
-        at: virtual time at which it begins, seconds
-        until: virtual time at which it ends, seconds; null: never
+        at: virtual time at which the partition starts, seconds
+        until: virtual time at which the partition ends, seconds. With null it never ends.
     """
 
     kind: ClassVar[str] = "partition"
@@ -307,10 +310,10 @@ class SlowLink(Incident):
     """A link becomes slower in both directions.
 
     Attributes:
-        link: names of the two twins at its ends
-        at: virtual time at which it begins, seconds
-        until: virtual time at which it ends, seconds; null: never
-        factor: factor on the time that a message takes
+        link: names of the two twins that the link connects
+        at: virtual time at which the slowdown starts, seconds
+        until: virtual time at which the slowdown ends, seconds. With null it never ends.
+        factor: multiplier for the transmission time of each message
     """
 
     kind: ClassVar[str] = "slow_link"
@@ -339,9 +342,9 @@ class CutLink(Incident):
     """A link is cut in both directions.
 
     Attributes:
-        link: names of the two twins at its ends
-        at: virtual time at which it begins, seconds
-        until: virtual time at which it ends, seconds; null: never
+        link: names of the two twins that the link connects
+        at: virtual time at which the link is cut, seconds
+        until: virtual time at which the link is restored, seconds. With null it stays cut.
     """
 
     kind: ClassVar[str] = "cut_link"
@@ -369,9 +372,9 @@ class SlowScanner(Incident):
 
     Attributes:
         twin: name of the twin
-        at: virtual time at which it begins, seconds
-        until: virtual time at which it ends, seconds; null: never
-        factor: factor on its computing time
+        at: virtual time at which the slowdown starts, seconds
+        until: virtual time at which the slowdown ends, seconds. With null it never ends.
+        factor: multiplier for the twin's computing time
     """
 
     kind: ClassVar[str] = "slow_scanner"
@@ -400,7 +403,7 @@ class Join(Incident):
 
     Attributes:
         twin: name of the twin
-        at: virtual time at which it joins, seconds
+        at: virtual time at which the twin joins, seconds
     """
 
     kind: ClassVar[str] = "join"
@@ -428,7 +431,7 @@ class Leave(Incident):
 
     Attributes:
         twin: name of the twin
-        at: virtual time at which it leaves, seconds
+        at: virtual time at which the twin leaves, seconds
     """
 
     kind: ClassVar[str] = "leave"
@@ -455,9 +458,9 @@ class Crash(Incident):
     """The process of a participant is killed, and restored later from its last saved state.
 
     Attributes:
-        twin: name of the twin, or cloud
-        at: virtual time at which it crashes, seconds
-        revive_after: virtual seconds until it is restored
+        twin: name of the twin, or `cloud`
+        at: virtual time of the crash, seconds
+        revive_after: delay between the crash and the restart, virtual seconds
     """
 
     kind: ClassVar[str] = "crash"
@@ -489,14 +492,14 @@ class _HasTimes(Protocol):
 
 
 def format_period(start: float, stop: float) -> str:
-    """Return a period of virtual time as part of a sentence."""
+    """Format a period of virtual time, such as "from 10 s to 20 s"."""
     if stop == math.inf:
         return f"from {format_instant(start)} on"
     return f"from {format_instant(start)} to {format_instant(stop)}"
 
 
 def format_instant(seconds: float) -> str:
-    """Return a virtual time as part of a sentence."""
+    """Format a virtual time, such as "10 s"."""
     return f"{seconds:.10g} s"
 
 

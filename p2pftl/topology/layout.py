@@ -1,4 +1,4 @@
-"""Positions of the twins in a picture."""
+"""Compute the positions of twins for drawing a topology."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ _CIRCULAR_KINDS = (
     "one_peer_exponential",
     "epidemic",
 )
-_MAX_KAMADA_KAWAI_TWINS = 120  # it takes seconds for more
+_MAX_KAMADA_KAWAI_TWINS = 120  # this layout takes seconds for larger graphs
 
 
 def compute_positions(topology: Topology) -> dict[str, Point]:
-    """Return name -> (x, y) in [0, 1], y downwards; the same for every round and every call."""
+    """Return a deterministic (x, y) in [0, 1] for drawing each twin, with y pointing down."""
     positions = nx.rescale_layout_dict(_lay_out(topology), scale=0.5)
     return {name: (0.5 + float(x), 0.5 + float(y)) for name, (x, y) in positions.items()}
 
 
 def _lay_out(topology: Topology) -> dict[str, Any]:
-    """Return name -> (x, y) at any scale, from the layout of networkx that suits the topology."""
+    """Return an unscaled (x, y) for each twin, using a layout that suits the topology."""
     order = topology.order
     columns = topology.columns
     if columns:
@@ -41,5 +41,6 @@ def _lay_out(topology: Topology) -> dict[str, Any]:
         return nx.shell_layout(graph, [order[:1], order[1:]])
     if len(order) > _MAX_KAMADA_KAWAI_TWINS or not nx.is_connected(graph):
         return nx.spring_layout(graph, pos=circle, iterations=15, seed=1)
-    # From the circle, Kamada-Kawai would stop at a symmetric picture with twisted clusters.
+    # Starting from the circle, Kamada-Kawai would get stuck in a symmetric layout with twisted
+    # clusters.
     return nx.kamada_kawai_layout(graph, pos=nx.spring_layout(graph, iterations=200, seed=1))

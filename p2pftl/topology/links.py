@@ -15,25 +15,25 @@ The simulation needs a lookahead above 0.
 """
 
 RETRANSMISSION_TIMEOUTS = 1.0, 60.0
-"""Seconds until a message is sent again, at first and at most; doubled each time (RFC 6298)."""
+"""Initial and maximum retransmission timeout in seconds. It doubles on each attempt (RFC 6298)."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """A link between two participants, in virtual time.
+    """The delay, bandwidth and reliability of a simulated network link.
 
-    A message of `size` bytes takes latency + a random part of jitter + size / bandwidth. A latency
-    below one microsecond counts as one microsecond. A message that does not get through is sent
-    again, as TCP does, so it comes late; it is lost only after `timeout`.
+    A message of `size` bytes takes latency + random jitter + size / bandwidth, in virtual time. A
+    latency below one microsecond counts as one microsecond. As in TCP, a dropped message is
+    retransmitted and arrives late. It is lost only once `timeout` has passed.
 
     Attributes:
-        latency: seconds
-        bandwidth: bytes per second
-        jitter: largest additional delay, seconds; drawn uniformly for each message
-        loss: probability that a message does not get through and must be sent again
+        latency: one-way delay of a message, seconds
+        bandwidth: transfer rate, bytes per second
+        jitter: maximum additional delay, seconds. The delay is drawn uniformly for each message.
+        loss: probability that a transmission is dropped and must be repeated
         duplication: probability that a message arrives twice
-        timeout: seconds for which the sender tries (TCP's user timeout, RFC 5482); 0: messages are
-            datagrams, sent once
+        timeout: how long the sender keeps retransmitting, seconds (TCP's user timeout, RFC 5482).
+            With 0, each message is sent only once.
     """
 
     latency: Annotated[float, Ge(0), Le(MAX_DELAY)] = 0.05
@@ -46,7 +46,7 @@ class Link:
 
 @dataclass(frozen=True)
 class LinkOverride:
-    """Values of a single link that differ from the scenario's link; None: no difference."""
+    """Settings of one link that override the scenario's defaults. None keeps the default."""
 
     latency: float | None = None
     bandwidth: float | None = None

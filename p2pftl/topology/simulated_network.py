@@ -1,4 +1,18 @@
-"""Network simulation: message delays, message loss and downtimes."""
+"""Network simulation: message delays, message loss and downtimes.
+
+The participants of a run can be in different processes, yet they must agree on when each message
+arrives. The simulated network therefore has no changing state. The outcome of a transmission is
+computed at the time of sending, from the link, the scripted incidents and a random generator keyed
+by the message. It does not depend on other messages or on the order of calls.
+
+Example with the default link (latency 0.05 s, 10 MB/s): at time 0, ct-01 sends 1 MB to both ct-02
+and ct-03, and ct-03 has an outage until 5 s. The message reaches ct-02 at 0.05 + 0.1 = 0.15 s. The
+attempts to reach ct-03 at 0, 1 and 3 s fail. The attempt at 7 s arrives at 7.15 s. If the outage
+lasted beyond the link's timeout of 60 s, the message would be lost.
+
+Reference for the exponential backoff: Paxson et al., "Computing TCP's Retransmission Timer", RFC
+6298, 2011, https://doi.org/10.17487/RFC6298
+"""
 
 from __future__ import annotations
 
@@ -27,7 +41,7 @@ from p2pftl.topology.links import MIN_LATENCY, RETRANSMISSION_TIMEOUTS, Link
 
 SMALL_MESSAGE_BYTES = 2000
 _LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
-"""Reasons by priority: a sender is told only the first one that applies to its receiver."""
+"""Reasons for a lost message, by priority. Only the first that applies is reported."""
 
 
 @dataclass(frozen=True)
@@ -48,13 +62,13 @@ class Transmission:
 
 @dataclass(frozen=True)
 class SimulatedNetwork:
-    """Links, incidents and time, the same for every participant.
+    """A deterministic simulation of the links and incidents of a run.
 
     It is frozen and picklable, and every method returns the same result for the same arguments.
 
     Attributes:
-        default_link: link between two twins, unless the topology has another
-        cloud_link: link to the cloud; None: `default_link`
+        default_link: link between two twins, unless the topology overrides it
+        cloud_link: link to the cloud, or None to use `default_link`
     """
 
     topology: Topology
@@ -74,10 +88,10 @@ class SimulatedNetwork:
         return max(self.link(src, dst).latency, MIN_LATENCY)
 
     def bound_round_trip(self, a: str, b: str) -> float:
-        """Return the longest time for a small message from `a` to `b` and back, faults aside."""
+        """Return an upper bound on a small message's round-trip time (s), ignoring faults."""
         links = (self.link(a, b), self.link(b, a))
         delays = (one.latency + one.jitter + SMALL_MESSAGE_BYTES / one.bandwidth for one in links)
-        return sum(delays) + 1e-3  # also on a link without any delay
+        return sum(delays) + 1e-3  # leaves a margin even on a link without delay
 
     def simulate_transmission(
         self,
@@ -89,19 +103,19 @@ class SimulatedNetwork:
         seq: int,
         patience: float = math.inf,
     ) -> Transmission:
-        """Return the fate of a message.
+        """Compute when a message arrives, or why it is lost.
 
-        Incidents slow a message down if they are active when it is sent. It does not get through a
-        cut or a partition that is active at any moment of its flight, by chance, or if the receiver
-        is down when it arrives. The sender then sends it again, after a time that doubles with each
-        attempt, until it runs out of patience or goes down itself. A message that is under way when
-        its receiver crashes is lost. A duplicate arrives up to one latency later. The random
-        numbers depend on (src, dst, round, seq) only.
+        Slowdowns apply if they are active when the message is sent. An attempt fails if a cut or
+        partition is active at any time in transit, by random loss, or if the receiver is down on
+        arrival. The sender retransmits with exponential backoff until it times out or goes down
+        itself. A message in transit when its receiver crashes is lost. A duplicate arrives up to
+        max(latency, jitter) later. For a given seed, the random numbers depend only on (src, dst,
+        round, seq).
 
         Args:
             sent_at: virtual time of sending
-            size: bytes
-            patience: seconds after which the sender gives up, if the link does not earlier
+            size: size of the message, bytes
+            patience: the sender's timeout, seconds. The link's timeout applies if it is shorter.
         """
         link = self.link(src, dst)
         factor = self._slow_factor(src, dst, sent_at)
@@ -115,6 +129,8 @@ class SimulatedNetwork:
             loss_draw, jitter_draw, duplication_draw, copy_delay_draw = generator.random(4).tolist()
         latency = max(link.latency, MIN_LATENCY) * factor + jitter_draw * link.jitter
         delay = latency + size / link.bandwidth * factor
+        # Retransmit until an attempt succeeds. `lost` is a failure of the link, and `why` is a
+        # failure of the receiver.
         patience = min(patience, link.timeout)
         for attempt_at in self._list_attempts(src, sent_at, 2 * latency, patience):
             arrives = attempt_at + delay
@@ -128,6 +144,7 @@ class SimulatedNetwork:
                 loss_draw = generator.random()
         if lost:
             return Transmission(None, lost)
+        # A duplicate can still arrive if the receiver was down for the first copy.
         first = None if why else arrives
         if duplication_draw >= link.duplication:
             return Transmission(first, why)
@@ -141,7 +158,7 @@ class SimulatedNetwork:
     def _list_attempts(
         self, src: str, sent_at: float, round_trip: float, patience: float
     ) -> Iterator[float]:
-        """Yield the times at which `src` sends a message until it gives up (RFC 6298)."""
+        """Yield the times of a message's transmission attempts, with exponential backoff."""
         downs = [down.start for down in self._effects.down.get(src, ()) if down.start > sent_at]
         ends = min(sent_at + patience, *downs, math.inf)
         interval, longest = RETRANSMISSION_TIMEOUTS
@@ -152,7 +169,7 @@ class SimulatedNetwork:
             interval = max(interval, min(2 * interval, longest))
 
     def next_up_time(self, name: str, t: float) -> float | None:
-        """Return None if `name` is up at `t`, else when it is up again (inf: never)."""
+        """Return when participant `name` is back up (inf if never), or None if up at `t`."""
         windows = self._downtimes.get(name)
         if windows is None:
             return None
@@ -160,7 +177,7 @@ class SimulatedNetwork:
         return windows[position][1] if position >= 0 and t < windows[position][1] else None
 
     def slowdown(self, name: str, t: float) -> float:
-        """Return the factor on the computing time of `name` at `t`, at least 1."""
+        """Return the multiplier (at least 1) for a participant's computing time at time `t`."""
         return math.prod(
             slow.factor for slow in self._effects.busy.get(name, ()) if slow.start <= t < slow.stop
         )
@@ -175,7 +192,7 @@ class SimulatedNetwork:
         return tuple(sorted(crashes, key=lambda crash: crash.at))
 
     def timeline(self) -> list[IncidentFacts]:
-        """Return all incidents by time, for plan and report."""
+        """Return a description of each incident in time order, for the plan and the report."""
         rows: list[IncidentFacts] = []
         for incident in self.incidents:
             start, stop = incident.time_span()
@@ -200,7 +217,7 @@ class SimulatedNetwork:
         )
 
     def _find_link_failure(self, src: str, dst: str, start: float, stop: float) -> str:
-        """Return why no message passes between the two in [start, stop], or ""."""
+        """Return "cut" or "partition" if the link is blocked during [start, stop], else ""."""
         for cut in self._effects.cut.get(frozenset((src, dst)), ()):
             if cut.start <= stop and start < cut.stop:
                 return "cut"
@@ -211,7 +228,7 @@ class SimulatedNetwork:
         return ""
 
     def _find_receiver_failure(self, name: str, sent_at: float, arrives: float) -> str:
-        """Return why `name` does not receive a message with these times, or ""."""
+        """Return why participant `name` is unable to receive a message, or "" if it can."""
         reasons = set()
         for down in self._effects.down.get(name, ()):
             crashed_meanwhile = down.why == "receiver crashed" and sent_at < down.start <= arrives
@@ -238,13 +255,13 @@ class SimulatedNetwork:
         return {name: _merge_windows(downs) for name, downs in self._effects.down.items()}
 
     def __getstate__(self) -> dict[str, object]:
-        """Leave out cached properties, because a world is sent to every actor."""
+        """Exclude the caches from pickling, because the network is sent to every actor."""
         return {item.name: self.__dict__[item.name] for item in fields(self)}
 
 
 @dataclass(frozen=True)
 class _Effects:
-    """Effects by the twin or link that they concern, in the order of the scenario."""
+    """Incident effects grouped by the affected twin or link, in scenario order."""
 
     down: Mapping[str, Sequence[ParticipantDown]]
     busy: Mapping[str, Sequence[ComputeSlowdown]]
@@ -279,7 +296,7 @@ def _group_effects(effects: Sequence[Effect]) -> _Effects:
 
 
 def _number_groups(split: NetworkSplit) -> dict[str, int]:
-    """Return name -> number of its group; the cloud is in the first one unless it is named."""
+    """Map each named participant to its partition index. The cloud defaults to index 0."""
     numbers = {CLOUD: 0}
     for number, group in enumerate(split.groups):
         numbers |= dict.fromkeys(group, number)
@@ -287,7 +304,7 @@ def _number_groups(split: NetworkSplit) -> dict[str, int]:
 
 
 def _merge_windows(downs: Sequence[ParticipantDown]) -> list[tuple[float, float]]:
-    """Return the non-empty downtimes by time, joined where they overlap or touch."""
+    """Merge overlapping or adjacent downtimes into sorted, non-empty intervals."""
     joined: list[tuple[float, float]] = []
     for start, stop in sorted((down.start, down.stop) for down in downs if down.start < down.stop):
         if joined and start <= joined[-1][1]:

@@ -62,15 +62,15 @@ def _check_kind(incident: Incident, topology: Topology, where: str) -> None:
         if first == second:
             raise ScenarioError(
                 codes.UNKNOWN_TWIN,
-                f"{incident.kind} names {first} twice",
+                f"{incident.kind} names {first} twice, as both ends of the link",
                 where=where,
-                fix="a link has two ends",
+                fix="name two different participants",
             )
         possible = () if CLOUD in incident.link else topology.possible_neighbours(first)
         if CLOUD not in incident.link and second not in possible:
             raise ScenarioError(
                 codes.UNKNOWN_TWIN,
-                f"{incident.kind} names {first} - {second}, which is no link",
+                f"{incident.kind} names {first} - {second}, but the topology has no such link",
                 where=where,
                 fix=f"{first} has links to " + (", ".join(possible[:12]) or "no twin"),
             )
@@ -118,6 +118,7 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
 
     A twin may join and leave only once, and at least one twin must stay.
     """
+    # Find the time at which each participant first goes down permanently.
     gone: dict[str, float] = {}
     for incident in incidents:
         for effect in incident.effects():
@@ -142,7 +143,8 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
         last = gone.get(name, math.inf)
         if start > last or (start == last and stop < math.inf):
             problem = (
-                f"{incident.kind} of {name} at {start:g} s, but it has gone for good at {last:g} s"
+                f"{incident.kind} of {name} is scheduled at {start:g} s, but {name} leaves"
+                f" permanently at {last:g} s"
             )
             raise ScenarioError(
                 codes.INVALID_INCIDENT_TIME,

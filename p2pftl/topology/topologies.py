@@ -1,6 +1,22 @@
 """Built-in network topologies.
 
-Each is a frozen dataclass; its fields are the YAML keys.
+A topology decides which twins exchange messages. A dense graph spreads information in fewer rounds,
+and a sparse graph needs fewer messages per round. Each topology is a frozen dataclass whose fields
+are its YAML keys. The same settings and seed always give the same graphs.
+
+A graph that changes each round can be both sparse and fast. With `one_peer_exponential`, take four
+twins that hold 0, 4, 8 and 12. In round 0, each averages with the twin one place before it, which
+gives 6, 2, 6 and 10. In round 1, each averages with the twin two places before it, and all hold the
+exact mean, 6.
+
+References:
+
+- Ying et al., "Exponential Graph is Provably Efficient for Decentralized Deep Training", 2021,
+  https://arxiv.org/abs/2110.13363
+- Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", 2019,
+  https://arxiv.org/abs/1811.10792
+- de Vos et al., "Epidemic Learning: Boosting Decentralized Learning with Randomized Communication",
+  2023, https://arxiv.org/abs/2310.01972
 """
 
 from __future__ import annotations
@@ -40,11 +56,11 @@ Names = tuple[str, ...]
 
 @dataclass(frozen=True)
 class _Sized(TopologyPolicy):
-    """Base class of the topologies that their twins alone determine.
+    """Base class of topologies whose only setting is the number or names of the twins.
 
     Attributes:
         twins: number of twins, named ct-01, ct-02, ...
-        names: names of the twins, instead of their number
+        names: names of the twins, as an alternative to `twins`
     """
 
     twins: Twins = None
@@ -53,7 +69,7 @@ class _Sized(TopologyPolicy):
 
 @dataclass(frozen=True)
 class Ring(_Sized):
-    """Every twin has two neighbours, in the order of the names."""
+    """A ring: each twin is linked to the previous and the next twin in the list of names."""
 
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
@@ -73,7 +89,7 @@ class Complete(_Sized):
 
 @dataclass(frozen=True)
 class Star(_Sized):
-    """The first twin is the only neighbour of all others."""
+    """A star: the first twin is the hub, and every other twin is linked only to the hub."""
 
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
@@ -82,7 +98,7 @@ class Star(_Sized):
 
 @dataclass(frozen=True)
 class Line(_Sized):
-    """A ring that is not closed."""
+    """A chain of twins, like a ring without the link between the last and the first."""
 
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
@@ -122,7 +138,7 @@ class Regular(TopologyPolicy):
     Attributes:
         k: number of neighbours of each twin
         twins: number of twins, named ct-01, ct-02, ...
-        names: names of the twins, instead of their number
+        names: names of the twins, as an alternative to `twins`
     """
 
     k: int
@@ -152,7 +168,7 @@ class ErdosRenyi(TopologyPolicy):
     Attributes:
         p: probability of each possible link
         twins: number of twins, named ct-01, ct-02, ...
-        names: names of the twins, instead of their number
+        names: names of the twins, as an alternative to `twins`
     """
 
     p: float
@@ -163,7 +179,7 @@ class ErdosRenyi(TopologyPolicy):
         order = resolve_twin_names(self.twins, self.names)
         n = len(order)
         if not 0 <= self.p <= 1:
-            problem = f"erdos_renyi: p = {self.p:g}, a probability lies in [0, 1]"
+            problem = f"erdos_renyi: the link probability p = {self.p:g} must lie in [0, 1]"
             raise TopologyError(codes.IMPOSSIBLE_GRAPH, problem)
         check_graph_size(n, self.p * n * (n - 1) / 2)
         fix = ""
@@ -192,7 +208,7 @@ class Exponential(_Sized):
 
 @dataclass(frozen=True)
 class Clusters(TopologyPolicy):
-    """Regions in a ring; hospitals of a region are all linked, neighbouring regions by slow links.
+    """Fully connected regions of hospitals, joined in a ring by slower links.
 
     Attributes:
         hospitals: number of hospitals in each region
@@ -218,7 +234,8 @@ class Clusters(TopologyPolicy):
             fix = "bridges must be at least 1 and at most the number of hospitals in a region"
             raise TopologyError(
                 codes.IMPOSSIBLE_GRAPH,
-                f"clusters: {self.bridges} bridges for {self.hospitals} hospitals",
+                f"clusters: cannot build {self.bridges} bridges for {self.hospitals} hospitals"
+                " per region",
                 fix=fix,
             )
         size = self.hospitals
@@ -247,6 +264,7 @@ class Clusters(TopologyPolicy):
         They go from a region's first hospitals to the last ones of the next region, so that few
         hospitals have two of them.
         """
+        # A ring of n regions has n neighbouring pairs, except for one or two regions.
         pairs = {1: 0, 2: 1}.get(self.clusters, self.clusters)
         for region in range(pairs):
             following = (region + 1) % self.clusters
@@ -266,7 +284,8 @@ class GraphmlFile(TopologyPolicy):
 
     Attributes:
         path: GraphML file, relative to the scenario's folder
-        disconnected: whether to allow a graph of several parts, which never exchange anything
+        disconnected: whether to allow a disconnected graph, whose components never exchange
+            messages
     """
 
     path: str
@@ -280,9 +299,9 @@ class GraphmlFile(TopologyPolicy):
 class OnePeerExponential(_Sized):
     """A directed graph that changes each round: every twin sends to exactly one other.
 
-    In round k twin i sends to twin i + 2^(k mod tau) of the sorted names, tau = ceil(log2 n). For n
-    = 2^tau, tau rounds of averaging in halves give the exact mean (Ying et al. 2021, Assran et al.
-    2019).
+    In round k, twin i sends to twin i + 2^(k mod tau) in the sorted names, where
+    tau = ceil(log2 n). If n = 2^tau, then tau rounds of averaging with weight 1/2 give the exact
+    mean (Ying et al. 2021, Assran et al. 2019).
     """
 
     def build(self, seed: int) -> Topology:
@@ -303,12 +322,12 @@ class OnePeerExponential(_Sized):
 class Epidemic(TopologyPolicy):
     """A new random graph in each round, in which every twin has `s` neighbours.
 
-    EL-Oracle, de Vos 2023.
+    This is the EL-Oracle variant of Epidemic Learning (de Vos et al. 2023).
 
     Attributes:
         s: number of neighbours of each twin in a round
         twins: number of twins, named ct-01, ct-02, ...
-        names: names of the twins, instead of their number
+        names: names of the twins, as an alternative to `twins`
     """
 
     s: int
@@ -356,7 +375,7 @@ def _draw_connected(
             return build_static_topology(kind, order, graph.edges)
     raise TopologyError(
         codes.DISCONNECTED_GRAPH,
-        f"{kind}: none of {MAX_DRAWS} draws with {len(order)} twins was connected",
+        f"{kind}: none of {MAX_DRAWS} random graphs with {len(order)} twins was connected",
         fix=fix,
     )
 
@@ -371,7 +390,9 @@ def _check_regular(kind: str, field: str, degree: int, twins: int) -> None:
     if not lone and (not 1 <= degree < twins or degree * twins % 2):
         fix = f"{field} must be at least 1, less than the number of twins, and {field} x twins even"
         raise TopologyError(
-            codes.IMPOSSIBLE_GRAPH, f"{kind}: {field} = {degree} for {twins} twins", fix=fix
+            codes.IMPOSSIBLE_GRAPH,
+            f"{kind}: cannot build a regular graph with {field} = {degree} for {twins} twins",
+            fix=fix,
         )
 
 

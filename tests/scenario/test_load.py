@@ -145,7 +145,12 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
         ("twins", "{^ct-99: {dose: 0.5}}", "E120", "did you mean ct-"),
         ("incidents", "[{kind: outage, twin: ^ct-x5, at: 1}]", "E120", "did you mean ct-05?"),
         ("incidents", "[{kind: outage, twin: ^cloud, at: 1}]", "E120", "the scenario has no cloud"),
-        ("incidents", "[{kind: cut_link, link: ^[ct-01, ct-05], at: 1}]", "E120", "is no link"),
+        (
+            "incidents",
+            "[{kind: cut_link, link: ^[ct-01, ct-05], at: 1}]",
+            "E120",
+            "has no such link",
+        ),
         (
             "incidents",
             "[{kind: outage, twin: ct-01, at: 9, until: ^9}]",
@@ -162,7 +167,7 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
             "incidents",
             "[{kind: leave, twin: ct-01, at: 5}, {kind: crash, twin: ct-01, at: ^9}]",
             "E121",
-            "gone for good",
+            "leaves permanently",
         ),
         ("incidents", f"^{EVERYBODY_LEAVES}", "E122", "no twin is left"),
         (
