@@ -1,4 +1,4 @@
-"""Settings of a scanner in a scenario."""
+"""Acquisition settings of a CT scanner in a scenario."""
 
 from __future__ import annotations
 
@@ -13,28 +13,30 @@ from p2pftl.data.kernel_table import BuiltInKernel, Kernel, KernelCurve, find_ke
 
 MIN_PITCH = 0.2
 MAX_PITCH = 2.0
-# described and hashed only where they are set, so that digests and caches without them stay valid
+# These settings are described and hashed only if they differ from their defaults, so that digests
+# and caches made without them stay valid.
 OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm")
 
 
 @dataclass(frozen=True)
 class AcquisitionSettings:
-    """Settings of one CT scanner.
+    """Acquisition settings of one CT scanner.
 
     Attributes:
-        vendor: manufacturer whose DICOM headers it writes
+        vendor: manufacturer whose DICOM headers the simulated scanner imitates
         kernel: reconstruction kernel: soft, standard, lung, bone, or a name in `kernels`
         kvp: tube voltage in kV
         mas: tube current-time product per rotation in mA s, at dose 1
-        dose: factor on `mas`
+        dose: relative dose, by which `mas` is multiplied
         slice_mm: slice thickness in mm
         hu_offset: calibration error in HU
-        speed: compute speed of the twin relative to the nominal one (2 = twice as fast)
+        speed: compute speed of the twin relative to the nominal speed (2 = twice as fast)
         pitch: table feed per rotation divided by the collimation
         modulation: strength of the tube current modulation by patient size: 0 for a fixed current,
             1 for the same noise in all patients
-        reference_mm: water equivalent diameter in mm of the patient who gets `mas` with modulation
-        kernels: the added kernels of the scenario, by name; not a key of the file
+        reference_mm: water-equivalent patient diameter in mm at which tube current modulation gives
+            exactly `mas`
+        kernels: the scenario's custom kernels, by name. This is not a key of the scenario file.
     """
 
     vendor: Literal["SIEMENS", "GE", "PHILIPS", "TOSHIBA"] = "SIEMENS"
@@ -52,12 +54,12 @@ class AcquisitionSettings:
 
     @property
     def kernel_group(self) -> BuiltInKernel:
-        """The built-in kernel that is most like `kernel`."""
+        """The built-in reconstruction kernel that is most similar to `kernel`."""
         return find_kernel(self.kernel, self.kernels).group
 
     @property
     def curve(self) -> KernelCurve:
-        """The MTF of the kernel, or its group if it has none of its own."""
+        """The kernel's modulation transfer function (MTF), or its group if no MTF is given."""
         return find_kernel(self.kernel, self.kernels).mtf or self.kernel_group
 
     @property
@@ -72,7 +74,7 @@ class AcquisitionSettings:
         return self.kernel, *map(float, numbers), *optional
 
     def describe(self) -> dict[str, object]:
-        """Return the settings by name, for events and plans."""
+        """Return the settings as a dictionary, for events and run plans."""
         left_out = (*OPTIONAL_SETTINGS, "kernels")
         always = {key: value for key, value in asdict(self).items() if key not in left_out}
         return always | self._select_optional()

@@ -1,6 +1,7 @@
-"""Read zip files as folders: a member has the path `studies/a.zip/series 1/1.dcm`.
+"""Read zip files as if they were folders.
 
-Nothing is unpacked to the disk, where it would be a second copy of patients' images.
+A zip member has a path such as `studies/a.zip/series 1/1.dcm`. Nothing is extracted to disk,
+because that would create a second copy of the patients' images.
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ from p2pftl.data.files import (
 )
 from p2pftl.data.findings import Reason
 
-_FIX = "unpack it, or copy it again"
+_FIX = "unpack the zip file, or copy it again"
 _ENCRYPTED = 0x1  # general purpose flag, APPNOTE 4.4.4
 
 _OTHER_ARCHIVE = re.compile(r"(?i).*(?<!\.nii)\.(zip|tar|t?gz|bz2|xz|7z|rar|iso)")
 _PACKED = Reason(
-    codes.UNREADABLE_IMAGE, "left out: archives that are no zip files, or lie in one; unpack them"
+    codes.UNREADABLE_IMAGE, "left out: archives that are nested or not in zip format; unpack them"
 )
 
 
 class _Directory(NamedTuple):
-    """An open zip file.
+    """An open zip file with an index of its members.
 
     Attributes:
-        members: path -> entry of each file in it
-        below: path of a file or folder -> the files that it is or holds
+        members: zip entry of each file, by path
+        below: all files under each folder path. The path of a file maps to that file alone.
     """
 
     zipped: zipfile.ZipFile
@@ -50,7 +51,7 @@ class _Directory(NamedTuple):
 
 
 def find_archive(path: Path) -> Path | None:
-    """Return the zip file that `path` is or lies in, None if there is none."""
+    """Return the zip file that contains `path` or is `path` itself, or None."""
     if ".zip" not in str(path).lower():
         return None
     places = (path, *path.parents)
@@ -58,9 +59,9 @@ def find_archive(path: Path) -> Path | None:
 
 
 def unfold_archives(paths: Iterable[Path]) -> list[Path]:
-    """Replace each zip file, or folder in one, by the files in it.
+    """Replace each zip file, or folder inside a zip file, by the files that it contains.
 
-    What cannot be unfolded stays, so that `open_file` can say why.
+    A path that cannot be expanded is kept, so that `open_file` can report the reason.
     """
     files: list[Path] = []
     for path in paths:
@@ -74,13 +75,13 @@ def unfold_archives(paths: Iterable[Path]) -> list[Path]:
 
 
 def list_unfolded_files(root: str | Path, where: str = "") -> list[Path]:
-    """Return the files below a folder, a zip file, or a folder in one; see `list_files`."""
+    """List all files under `root` like `list_files`, treating zip files as folders."""
     folder = Path(os.path.normpath(Path(root).expanduser()))
     return unfold_archives([folder] if find_archive(folder) else list_files(root, where))
 
 
 def is_folder(path: Path) -> bool:
-    """Return whether a path is a folder, a zip file, or a folder in one."""
+    """Return whether a path is a folder, a zip file, or a folder inside a zip file."""
     if (archive := find_archive(path)) is None:
         return os.path.isdir(path)
     with suppress(DataError):
@@ -89,15 +90,18 @@ def is_folder(path: Path) -> bool:
 
 
 def list_folders(folder: Path) -> list[Path]:
-    """Return the folders and zip files directly in a folder, which may lie in a zip file."""
+    """List the direct subfolders and zip files of a folder, which may be inside a zip file."""
     archive = find_archive(folder)
     paths = _open_archive(archive, "").below if archive else folder.iterdir()
     return [path for path in paths if path.parent == folder and is_folder(path)]
 
 
 def explain_other_file(path: Path, reason: Reason) -> list[Reason]:
-    """Return why a file of a format that is not read is left out: nothing for a table or text."""
-    if _OTHER_ARCHIVE.fullmatch(path.name):  # it can hold whole studies
+    """Return the reasons to report for skipping a file of an unsupported format.
+
+    Tables and text files are skipped silently, so their list is empty.
+    """
+    if _OTHER_ARCHIVE.fullmatch(path.name):  # an archive can hold whole studies
         return [_PACKED]
     return [] if is_text_file(path) else [reason]
 
@@ -106,9 +110,11 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
     """Open a regular file, or a member of a zip file, of at most `cap` bytes for reading.
 
     Raises:
-        DataError: E301, E307, E308; E315 if it is too large; E330 for a bad zip file
+        DataError: E301, E307, E308; E315 if the file is too large; E330 for a bad zip file
     """
-    too_large = DataError(codes.INVALID_IMAGE_SIZE, f"is larger than {cap >> 20} MB", where=where)
+    too_large = DataError(
+        codes.INVALID_IMAGE_SIZE, f"the file is larger than {cap >> 20} MB", where=where
+    )
     if archive := find_archive(path):
         zipped, members, _ = _open_archive(archive, where)
         if path not in members:
@@ -128,7 +134,11 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
 
 
 def stamp_file(path: Path) -> tuple[int, ...]:
-    """Return numbers that change when a file, or the zip file around it, changes."""
+    """Return the inode, size and timestamps of a file, for detecting changes.
+
+    For a zip member they are those of the zip file. The tuple is empty if the file is not
+    accessible.
+    """
     with suppress(OSError):
         status = (find_archive(path) or path).stat()
         return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
@@ -139,9 +149,10 @@ def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -
     if member.flag_bits & _ENCRYPTED:
         problem = "the zip file has a password"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="unpack it")
-    with suppress(Exception), zipped.open(member) as file:  # each method has errors of its own
+    # Each compression method raises different exception types.
+    with suppress(Exception), zipped.open(member) as file:
         return file.read(member.file_size)
-    problem = "the zip file is damaged, or packed in an unknown way"
+    problem = "the zip file is damaged, or uses an unsupported compression method"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_FIX)
 
 
@@ -154,11 +165,16 @@ def _open_archive(archive: Path, where: str) -> _Directory:
 
 @lru_cache(maxsize=4)
 def _read_directory(archive: Path, stamp: tuple[int, ...], process: int) -> _Directory:
-    """Keep a zip file open: its directory is long. A forked process needs a position of its own."""
+    """Open a zip file and index its members.
+
+    The result is cached, because the directory of a zip file can be long. `stamp` and `process` are
+    only cache keys: a changed file is reopened, and a forked process gets a separate file position.
+    """
     zipped = zipfile.ZipFile(archive)
     members: dict[Path, zipfile.ZipInfo] = {}
     below: dict[Path, list[Path]] = {archive: []}
     for number, member in enumerate(zipped.infolist()):
+        # Accept Windows separators, and drop empty, "." and ".." components.
         parts = [p for p in member.filename.replace("\\", "/").split("/") if p.strip(".")]
         if not parts or any(part.startswith(HIDDEN_PREFIXES) for part in parts):
             continue

@@ -1,7 +1,19 @@
-"""Bags of images that share one label, and the pooling of a network's outputs over them.
+"""Pool a network's outputs over bags of images that share one label.
 
-A finding may show in few slices of a study, so a bag is judged by its key slices: those that a
-model ranks highest (multiple-instance learning; Dietterich et al. 1997, Campanella et al. 2019).
+A label often belongs to a whole series, study or patient. The images that share the label form a
+*bag*. A finding may be visible in only a few slices, and the mean over the bag would dilute it. A
+bag is therefore scored by its *key slices*, the images that the model ranks highest. This is
+multiple-instance learning.
+
+Example: a study has two series of 40 slices, and the key slices are the top 5 %, so two per series.
+The highest scores are 3 and 1 in the first series, and 5 and 3 in the second. The series score 2
+and 4, and the study scores 4, the higher of the two.
+
+Every series has at least one key slice. A NaN score ranks highest, so that it shows in the pooled
+output.
+
+References: Dietterich et al. 1997, https://doi.org/10.1016/S0004-3702(96)00034-3, and Campanella et
+al. 2019, https://doi.org/10.1038/s41591-019-0508-1.
 """
 
 from __future__ import annotations
@@ -16,7 +28,7 @@ import numpy as np
 import numpy.typing as npt
 
 Unit = Literal["image", "series", "study", "patient", "folder"]
-"""What a label belongs to."""
+"""The level at which labels are given: one label per image, per series, and so on."""
 
 Rows = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
@@ -25,7 +37,10 @@ KEY_SHARE = 0.05
 
 
 class BagPlace(NamedTuple):
-    """The bag of an image, and its series; both are numbered within one catalogue."""
+    """The bag number and series number of an image, for multiple-instance learning.
+
+    The numbers are valid within one catalogue.
+    """
 
     unit: Unit
     bag: int
@@ -34,16 +49,18 @@ class BagPlace(NamedTuple):
 
 @dataclass(frozen=True)
 class Pooling:
-    """How the outputs for the images of a bag become one: the mean over its key slices.
+    """Settings for pooling the outputs of a bag of images into one prediction.
 
-    Of several series the one whose key slices rank highest counts. So a study is positive exactly
-    if one of its series is, and a threshold holds for both.
+    The pooled output is the mean over the key slices, which are the top-ranked images. If a bag has
+    several series, only the series whose key slices rank highest is used. A study is therefore
+    positive exactly if one of its series is, and the same threshold applies to both.
 
     Attributes:
-        share: share of a series' images that are key slices, at least one; 1 for the whole bag
-        negative: class of a bag without a finding; images are ranked by the odds against it. None
-            if each output has its own key slices, where it is highest
-        offsets: what is subtracted from each pooled output; empty for nothing
+        share: fraction of the images of a series that are key slices (at least one image). 1
+            averages the whole bag.
+        negative: class of a bag without a finding. Images are ranked by the odds against this
+            class. If None, each output is pooled separately over the images where it is highest.
+        offsets: value subtracted from each pooled output, or empty for no offsets
     """
 
     share: float = 1.0
@@ -51,7 +68,7 @@ class Pooling:
     offsets: tuple[float, ...] = ()
 
     def describe(self, classes: Sequence[str]) -> str:
-        """Say what a bag is judged by."""
+        """Describe in words which images of a bag determine its prediction."""
         if self.share == 1:
             return "the mean of all its images"
         slices = f"its key slices: the {100 * self.share:g} % of a series that"
@@ -60,7 +77,10 @@ class Pooling:
         return f"{slices} are least like {classes[self.negative]}"
 
     def rank_images(self, outputs: Floats) -> Floats:
-        """Return scores [N, 1] for outputs [N, K]; [N, K] if each has its own key slices."""
+        """Convert the image outputs [N, K] to the scores by which the images are ranked.
+
+        The scores have shape [N, 1], or [N, K] if each output is pooled separately.
+        """
         if self.negative is None:
             return outputs
         with np.errstate(invalid="ignore"):
@@ -70,12 +90,15 @@ class Pooling:
 
 @dataclass(frozen=True, eq=False)
 class Bags:
-    """The bags of N images, in the order of their first images.
+    """A grouping of N images into bags, each of which has a single label.
+
+    The bags are ordered by their first image.
 
     Attributes:
-        keys: a number for the bag of each image, [N]
-        series: a number for the series of each image, [N]
-        is_key: whether an image stands for its bag in class statistics, [N]; None if all do
+        keys: bag number of each image, [N]
+        series: series number of each image, [N]
+        is_key: whether each image represents its bag in class statistics, [N]. None means all
+            images.
     """
 
     unit: Unit
@@ -89,12 +112,12 @@ class Bags:
 
     @cached_property
     def rows(self) -> list[Rows]:
-        """The images of each bag."""
+        """The row indices of the images in each bag."""
         return group_rows(self.keys.tolist())
 
     @cached_property
     def first_rows(self) -> Rows:
-        """The first image of each bag, [bags]."""
+        """The row index of the first image of each bag, [bags]."""
         return np.array([rows[0] for rows in self.rows], np.int64)
 
     @cached_property
@@ -106,27 +129,30 @@ class Bags:
         return numbers
 
     def select(self, rows: Rows) -> Bags:
-        """Return the bags of some images."""
+        """Return the bags restricted to the images in `rows`."""
         is_key = None if self.is_key is None else self.is_key[rows]
         return replace(self, keys=self.keys[rows], series=self.series[rows], is_key=is_key)
 
     def find_key_rows(self, scores: Floats) -> list[Rows]:
-        """Return the key slices of each bag for `scores` [N], the highest first."""
-        # An image without a finite answer must spoil its bag's, not hide behind the others.
+        """Return the rows of each bag's top-ranked slices, by descending `scores` [N]."""
+        # Rank NaN highest, so that an invalid prediction propagates to the bag's prediction.
         scores = np.where(np.isnan(scores), np.inf, scores)
         found = []
         for rows in self.rows:
             rows = rows[np.argsort(-scores[rows], kind="stable")]
             if self.pooling.share < 1:
-                series = (rows[own] for own in group_rows(self.series[rows].tolist()))
-                tops = [own[: max(1, round(self.pooling.share * len(own)))] for own in series]
+                # Take the top slices of each series, then the series with the highest mean.
+                series = (rows[group] for group in group_rows(self.series[rows].tolist()))
+                tops = [
+                    ranked[: max(1, round(self.pooling.share * len(ranked)))] for ranked in series
+                ]
                 with np.errstate(invalid="ignore"):
-                    rows = max(tops, key=lambda own: scores[own].mean())
+                    rows = max(tops, key=lambda top: scores[top].mean())
             found.append(rows)
         return found
 
     def pool(self, outputs: Floats) -> Floats:
-        """Return the outputs [bags, K] for those of the images, [N, K]."""
+        """Pool the image outputs [N, K] into one output per bag, [bags, K]."""
         pooled = np.zeros((len(self), outputs.shape[1]))
         scores = self.pooling.rank_images(outputs)
         for column, own in enumerate(scores.T):
@@ -139,7 +165,7 @@ class Bags:
 
 
 def group_rows(keys: Iterable[Hashable]) -> list[Rows]:
-    """Return the positions of each key, in the order of their first occurrences."""
+    """Return the row indices of each distinct key, in order of first occurrence."""
     groups: dict[Hashable, list[int]] = defaultdict(list)
     for row, key in enumerate(keys):
         groups[key].append(row)
@@ -147,6 +173,6 @@ def group_rows(keys: Iterable[Hashable]) -> list[Rows]:
 
 
 def number_keys(keys: Iterable[Hashable]) -> Rows:
-    """Return a number for each key, counted in the order of their first occurrences."""
+    """Encode the keys as integers from 0, in order of first occurrence."""
     numbers: dict[Hashable, int] = {}
     return np.array([numbers.setdefault(key, len(numbers)) for key in keys], np.int64)

@@ -25,9 +25,9 @@ class BoxCohort(Cohort):
         boxes: N arrays [k, 4] float32: left, top, right, bottom in pixels, counted from the edge of
             the image
         kinds: N arrays [k] int64: class of each box, from 1 (0 is the background)
-        ignored: N arrays [m, 5] float32, or none: edges and class of the regions that count neither
-            as findings nor as background
-        spacings: side of a pixel of each image in mm; empty if unknown
+        ignored: N arrays [m, 5] float32, or empty: edges and class of the regions that count
+            neither as findings nor as background
+        spacings: pixel size of each image in mm, or empty if unknown
     """
 
     boxes: tuple[Boxes, ...] = ()
@@ -51,12 +51,12 @@ class BoxCohort(Cohort):
         return replace(self, **vars(plain.select(rows)), **chosen)
 
     def without_pixels(self) -> Self:
-        """Return only what detections are scored against."""
+        """Return a copy without pixels, keeping the ground truth for scoring detections."""
         return replace(self, pixels=np.empty((len(self), 0, 0), np.uint8))
 
 
 def join_findings(cohorts: Sequence[BoxCohort]) -> BoxCohort:
-    """Return one or more cohorts as one, without their pixels."""
+    """Concatenate the labels and boxes of one or more cohorts, dropping the pixels."""
     labels = np.concatenate([one.labels for one in cohorts])
     spacings = tuple(spacing for one in cohorts for spacing in one.spacings)
     return BoxCohort(
@@ -95,7 +95,7 @@ def project_boxes(
 
     Args:
         bounds: slices of each component: rows first, columns last; axes between them are ignored
-        scale: factors on x and y
+        scale: scale factors for x and y
     """
     x_scale, y_scale = scale
     boxes = [
@@ -106,7 +106,10 @@ def project_boxes(
 
 
 def measure_diameters(boxes: Boxes) -> npt.NDArray[np.float64]:
-    """Return the mean of width and height of each box [k, 4], as a nodule's size is reported."""
+    """Return the diameter of each box [k, 4] as the mean of its width and height.
+
+    This is how the size of a nodule is reported.
+    """
     return np.asarray((boxes[:, 2:4] - boxes[:, :2]).mean(1), np.float64)
 
 
@@ -118,7 +121,7 @@ def label_images(kinds: Sequence[Kinds]) -> npt.NDArray[np.int64]:
 def draw_box_frames(
     image: npt.NDArray[np.float32], layers: Sequence[tuple[Boxes, tuple[int, int, int]]]
 ) -> npt.NDArray[np.uint8]:
-    """Draw boxes as frames of one pixel on a grey image.
+    """Draw the one-pixel outlines of boxes on a greyscale image.
 
     Args:
         image: [n, n] in [0, 1]

@@ -14,7 +14,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning, Reason, count_reasons
 
-MIN_LIKENESS = 0.8  # of two words, as difflib measures it: tumor and tumour have 0.91
+MIN_LIKENESS = 0.8  # difflib similarity of two words; "tumor" and "tumour" score 0.91
 MAX_COMPARED_CLASSES = 200
 _OPPOSITES = ({"hypo", "hype"}, {"micr", "macr"})
 
@@ -22,17 +22,17 @@ _OPPOSITES = ({"hypo", "hype"}, {"micr", "macr"})
 def unify_spellings(
     names: Sequence[str], sites: Sequence[str], order: Sequence[str] | None, unit: str
 ) -> tuple[list[str], tuple[DataWarning, ...]]:
-    """Give one name to labels that differ in capitals, spaces or hyphens only.
+    """Merge class labels that differ only in letter case, spaces or hyphens.
 
-    Labels that differ a little more stay classes of their own, with a note.
+    Labels that differ slightly more remain separate classes, with a warning.
 
     Args:
         sites: site or scanner of each image, "" if unknown
         order: the names to prefer; None prefers the most frequent spelling
-        unit: what the images are called, in the plural
+        unit: plural noun for the images, used in warnings
 
     Returns:
-        The class name of each image, and notes on what was renamed or looks misspelt.
+        The class name of each image, and warnings about renamed or possibly misspelt labels.
     """
     counts = Counter(names)
     preferred: dict[str, str] = {}
@@ -40,7 +40,7 @@ def unify_spellings(
         preferred.setdefault(simplify_spelling(name), name)
     unified = [n if n in (order or ()) else preferred[simplify_spelling(n)] for n in names]
     reasons = [
-        Reason(codes.INVALID_LABEL, f"relabelled: {old} is taken for another spelling of {new}")
+        Reason(codes.INVALID_LABEL, f"relabelled: {old} is treated as another spelling of {new}")
         for old, new in zip(names, unified, strict=True)
         if old != new
     ]
@@ -48,7 +48,10 @@ def unify_spellings(
 
 
 def simplify_spelling(name: str) -> str:
-    """Return what spellings of one name share. HER2- is not HER2, 1-2 not 12, I-II not III."""
+    """Normalise a class name, so that its different spellings compare equal.
+
+    Meaningful separators are kept: HER2- differs from HER2, 1-2 from 12, and I-II from III.
+    """
     return re.sub(r"(?<![\divx]) | (?![\divx])", "", " ".join(_split_words(name)))
 
 
@@ -73,7 +76,7 @@ def number_classes(
     if len(classes) < 2 or (len(set(names)) < 2 and not at_site):
         raise DataError(
             codes.TOO_FEW_CLASSES,
-            f"{len(set(names))} class(es) with images; at least 2 are needed",
+            f"the data have {len(set(names))} class(es) with images; at least 2 are needed",
             where=root,
             fix="add a class",
         )
@@ -82,7 +85,7 @@ def number_classes(
         if name not in number:
             raise DataError(
                 codes.INVALID_LABEL,
-                "label is not one of the named classes",
+                "the label is not one of the declared classes",
                 where=where,
                 fix=suggest_name(name, classes),
             )
@@ -90,17 +93,18 @@ def number_classes(
 
 
 def check_missing_names(missing: Sequence[str], unused: Sequence[str], where: str) -> None:
-    """Check that no declared class is `missing` from a site's labels while one is `unused`.
+    """Reject a site's labels if a declared class seems to appear under another name.
 
     Raises:
-        DataError: E333 if there are both
+        DataError: E333 if a declared class is `missing` while a label of the site is `unused`
     """
     if missing and unused:
         raise DataError(
             codes.INVALID_LABEL,
-            f"has the label {unused[0]}, which is not declared, and lacks {missing[0]}",
+            f"the site's data have the undeclared label {unused[0]}, but lack the declared class"
+            f" {missing[0]}",
             where=where,
-            fix=f"rename the label as in the scenario; if it is another, add {missing[0]} here",
+            fix=f"rename the label as in the scenario, or add {missing[0]} if they are different",
         )
 
 
@@ -109,21 +113,25 @@ def _split_words(name: str) -> list[str]:
 
 
 def _find_near_names(names: Sequence[str], sites: Sequence[str]) -> list[DataWarning]:
-    """Return a note for two classes that are spelt almost alike, unless one site uses both."""
+    """Return a warning for each pair of similar class names, unless one site uses both."""
     sites_of: dict[str, set[str]] = defaultdict(set)
     for name, site in zip(names, sites, strict=True):
         sites_of[name] |= {site} - {""}
     return [
         DataWarning(
-            codes.INVALID_LABEL, f"{a} and {b} are two classes; if they are one, spell them alike"
+            codes.INVALID_LABEL,
+            f"{a} and {b} are two classes; if they mean the same, use one spelling",
         )
         for a, b in combinations(sorted(sites_of)[:MAX_COMPARED_CLASSES], 2)
-        if not sites_of[a] & sites_of[b] and _differ_by_a_slip(a, b)
+        if not sites_of[a] & sites_of[b] and _differ_by_typo(a, b)
     ]
 
 
-def _differ_by_a_slip(first: str, second: str) -> bool:
-    """Return whether two names differ in one word, a little, and not as normal and abnormal do."""
+def _differ_by_typo(first: str, second: str) -> bool:
+    """Return whether two class names seem to differ only by a typo in one word.
+
+    Opposites such as "normal" and "abnormal" do not count.
+    """
     words = [_split_words(name) for name in (first, second)]
     pairs = [(a, b) for a, b in zip(*words, strict=False) if a != b]
     if len(words[0]) != len(words[1]) or len(pairs) != 1:

@@ -26,10 +26,10 @@ ProgressCallback = Callable[[int, int], None]
 """Called with the number of finished items and their total."""
 
 Window = tuple[float, Annotated[float, Gt(0)]]
-"""Centre and width in HU of the values that a network can tell apart."""
+"""Centre and width in HU of the intensity range that is passed to the network."""
 
 Group = Literal["patient", "block", "image"]
-"""What a split never divides."""
+"""The unit of data that a split always keeps together."""
 
 ImageLocation = tuple[str, int, str]
 """File, frame or row in the file, and part of the archive ("" for other files)."""
@@ -37,22 +37,23 @@ ImageLocation = tuple[str, int, str]
 
 @dataclass(frozen=True)
 class Sample:
-    """Location and label of one image. Never leaves the machine of its twin.
+    """The location and label of one image. A sample never leaves its twin's machine.
 
     Attributes:
         index: frame or row in the file
         patient: local key of the patient; a split never divides a patient
         scanner: acquisition group ("SIEMENS B70f"), or "" if unknown
         split: "train", "val" or "test" if the data source fixes it, else ""
-        targets: values of the columns that `Catalogue.classes` names instead of classes, None for
-            an unknown one; empty if the image has a class
-        kernel: its cell of the table's column `kernel`, else ""
+        targets: values of the target columns named in `Catalogue.classes`, with None for an unknown
+            value. Empty if the image has a class label.
+        kernel: value of the manifest column `kernel`, or ""
         slice_mm: slice thickness as acquired, 0 if unknown
-        acquisition: vendor and kernel from the header, whatever a table calls `scanner`; else ""
-        place: its bag, if labels belong to series, studies or the like
-        site: its cell of the table's column `site`, else ""
-        covariates: further inputs of the head, see `Columns.encode_line`
-        subgroups: its cells of the columns `Columns.subgroups`
+        acquisition: vendor and kernel from the DICOM header, or "". The manifest column `scanner`
+            does not override this value.
+        place: the image's bag, if labels are given per series, study, patient or folder
+        site: value of the manifest column `site`, or ""
+        covariates: additional inputs of the head, see `Columns.encode_line`
+        subgroups: values of the manifest columns named in `Columns.subgroups`
     """
 
     file: str
@@ -72,20 +73,22 @@ class Sample:
 
     @property
     def location(self) -> ImageLocation:
-        """Location of the image, whatever its label.
+        """A key that identifies the image by its file and index, regardless of its label.
 
-        It includes the part of an archive, because each part counts its rows from 0.
+        For an .npz archive the key includes the split, because each split counts its rows from 0.
         """
         return self.file, self.index, self.split if self.file.endswith(".npz") else ""
 
 
 @dataclass(frozen=True)
 class Identity:
-    """What a sample is recognised by after its folder has grown or moved. Never leaves its site.
+    """Hashes that identify a sample even after its folder has grown or moved.
+
+    They never leave the site.
 
     Attributes:
-        patient: hashes of the names of its patient, the most reliable first; maybe none
-        images: fingerprint of its pixels, or of each of its slices
+        patient: hashes of the patient's identifiers, the most reliable first. May be empty.
+        images: fingerprint of the image's pixels, or of each slice of a volume
     """
 
     patient: tuple[bytes, ...]
@@ -100,13 +103,15 @@ class Catalogue:
         classes: class names in label order, or names of the samples' targets
         synthetic: True if no real patient was involved
         notes: warnings about the data ("E327 ..."), without names of patients or files
-        classes_by_twin: twin -> its class names, if the twins have different label sets
-        amounts: those of `classes` whose targets are other numbers than 0 and 1
-        checksum: of pixels, labels and patients, wherever the files lie; "" if not known
-        group: what `Sample.patient` stands for: a patient, or for want of patients a block of
+        classes_by_twin: class names of each twin, if the twins have different label sets
+        amounts: the names in `classes` whose targets take values other than 0 and 1
+        checksum: hash of the pixels, labels and patients, independent of where the files are
+            stored, or "" if unknown
+        group: meaning of `Sample.patient`: a patient or, if patients are unknown, a block of
             neighbouring images or a single image
-        identities: one for each sample; may be empty unless it is the catalogue of one site
-        input_facts: what `predict` must know of the files, for `input` in the card of a model
+        identities: identity of each sample. Required only in the catalogue of a live site.
+        input_facts: properties of the files that `predict` needs, stored under `input` in the model
+            card
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -131,12 +136,12 @@ class Catalogue:
                     codes.INVALID_LABEL,
                     f"{name}: the name of a class or scanner holds control characters",
                     where="data",
-                    fix="rename its folder",
+                    fix="rename the folder of the class or scanner",
                 )
 
     @cached_property
     def label_unit(self) -> Unit:
-        """What a label belongs to."""
+        """The level at which labels are given: image, series, study, patient or folder."""
         return next((sample.place.unit for sample in self.samples if sample.place), "image")
 
     def map_identities(self) -> dict[Sample, Identity]:
@@ -146,11 +151,13 @@ class Catalogue:
 
 @dataclass(frozen=True)
 class Shard:
-    """The samples of one twin. No patient is in two parts, or in the shards of two twins.
+    """The training, validation and test samples of one twin.
+
+    No patient is in two of these sets, or is assigned to two twins.
 
     Attributes:
         test: test samples; the same for all twins, except with the data source `domains`
-        own_test: those of `test` that are from the twin's own site
+        own_test: the test samples that come from this twin's site
     """
 
     train: tuple[Sample, ...]
@@ -159,7 +166,10 @@ class Shard:
     own_test: tuple[Sample, ...] = ()
 
     def find_own_test_rows(self) -> tuple[int, ...]:
-        """Return the position in `test` of each sample of `own_test`; empty unless all have one."""
+        """Return the indices in `test` of the test samples from this twin's site.
+
+        The result is empty if any sample of `own_test` is missing from `test`.
+        """
         rows = {sample: row for row, sample in enumerate(self.test)}
         return (
             tuple(map(rows.__getitem__, self.own_test)) if rows.keys() >= {*self.own_test} else ()
@@ -168,19 +178,19 @@ class Shard:
 
 @dataclass(frozen=True)
 class Cohort:
-    """Pixels and labels of some samples.
+    """The pixel and label arrays of a set of samples.
 
     Attributes:
         pixels: [N, H, W], or [N, D, H, W] for volumes; int16 HU or uint8 grey; maybe memory-mapped
         labels: [N] int64
         window: (centre, width) in HU
-        pixel_mm: side of a pixel in mm, 0 if unknown
-        targets: [N, T] float64, values of each image, NaN for an unknown one; T is 0 if the images
-            have classes
-        patients: [N] int64, a number for each patient; test images have none
-        identities: one for each image; only the training images of a live site's twin have them
-        bags: None if each image has its own label
-        covariates: [N, K] float32, further inputs of the head; None without any
+        pixel_mm: pixel size in mm, 0 if unknown
+        targets: [N, T] float64, target values of each image, NaN where unknown. T is 0 if the
+            images have class labels.
+        patients: [N] int64, patient number of each image. None for test images.
+        identities: identity of each image. Set only for the training images at a live site.
+        bags: the groups of images that share a label, or None if labels are given per image
+        covariates: [N, K] float32, additional inputs of the head, or None
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -200,11 +210,11 @@ class Cohort:
 
     @property
     def case_rows(self) -> npt.NDArray[np.int64]:
-        """One image of each bag, or all images: the rows of the labels that are scored."""
+        """The rows whose labels are scored: one per bag of images, or all rows without bags."""
         return np.arange(len(self)) if self.bags is None else self.bags.first_rows
 
     def select(self, rows: Sequence[int] | npt.NDArray[np.int64]) -> Self:
-        """Return some images, with all that is known of each."""
+        """Return a cohort with only the images in `rows` and their labels and metadata."""
         chosen = np.array(rows, np.int64)
         return replace(
             self,
@@ -218,25 +228,31 @@ class Cohort:
         )
 
     def get_covariates(self, rows: npt.NDArray[np.int64] | slice) -> npt.NDArray[np.float32] | None:
-        """Return the covariates [B, K] of some images, None if there are none."""
+        """Return the covariates [B, K] of the given rows, or None if the cohort has none."""
         return None if self.covariates is None else self.covariates[rows]
 
     def find_key_slices(self) -> npt.NDArray[np.bool_]:
-        """Return which images stand for their bags in class statistics, [N]; by default all."""
+        """Return a mask [N] of the images that represent their bags in class statistics.
+
+        By default all images do.
+        """
         is_key = None if self.bags is None else self.bags.is_key
         return np.ones(len(self), np.bool_) if is_key is None else is_key
 
     def get_patients(self) -> npt.NDArray[np.int64]:
-        """Return `patients`, [N]; without them every image counts as one."""
+        """Return the patient number of each image, [N].
+
+        If patients are unknown, each image counts as a separate patient.
+        """
         return np.arange(len(self)) if self.patients is None else self.patients
 
     @property
     def inference_batch(self) -> int:
-        """Number of images that a network gets at once where it is not trained."""
+        """The batch size for inference: 1 for volumes, 64 for 2D images."""
         return 1 if self.pixels.ndim == 4 else 64
 
     def split_for_inference(self) -> list[slice]:
-        """Return all rows in order, `inference_batch` at a time."""
+        """Split the rows into consecutive batches of size `inference_batch`."""
         size = self.inference_batch
         return [slice(start, start + size) for start in range(0, len(self), size)]
 
@@ -258,13 +274,19 @@ class Cohort:
 
 
 def attach_bags(cohort: Cohort, samples: Sequence[Sample], pooling: Pooling | None) -> Cohort:
-    """Return the cohort of some samples with their bags, if they have any and the task pools."""
+    """Add the bag grouping of `samples` to their cohort, for multiple-instance learning.
+
+    The cohort is unchanged if the samples have no bags or `pooling` is None.
+    """
     bags = list_bags(samples, pooling)
     return replace(cohort, bags=bags) if bags else cohort
 
 
 def list_bags(samples: Sequence[Sample], pooling: Pooling | None) -> Bags | None:
-    """Return the bags of some samples; None if they have none, or the task does not pool."""
+    """Group samples into bags that share a label.
+
+    Return None if labels are given per image or `pooling` is None.
+    """
     places = [sample.place for sample in samples if sample.place]
     if pooling is None or not places:
         return None
@@ -273,22 +295,29 @@ def list_bags(samples: Sequence[Sample], pooling: Pooling | None) -> Bags | None
 
 
 def stack_targets(samples: Sequence[Sample]) -> npt.NDArray[np.float64]:
-    """Return the targets of samples as [N, T] float64, NaN for an unknown one."""
+    """Stack the samples' targets into [N, T] float64, with NaN for unknown values."""
     width = len(samples[0].targets) if samples else 0
     rows = [sample.targets for sample in samples]
     return np.array(rows, np.float64).reshape(len(samples), width)
 
 
 def measure_target_scale(samples: Iterable[Sample]) -> tuple[float, float]:
-    """Return mean and standard deviation of the first target of all samples; 0 and 1 for none."""
+    """Return the mean and standard deviation of the first target, or (0, 1) without values."""
     values = [sample.targets[0] for sample in samples if sample.targets]
     known = [value for value in values if value is not None]
-    return (float(np.mean(known)), float(np.std(known)) or 1.0) if known else (0.0, 1.0)
+    if not known:
+        return 0.0, 1.0
+    return float(np.mean(known)), float(np.std(known)) or 1.0
 
 
 @dataclass(frozen=True)
 class TrueAnatomy:
-    """Slices of a patient without noise or blur: `hu` is [k, n, n], a pixel `pixel_mm` wide."""
+    """The ground-truth slices of a patient, without scanner noise or blur.
+
+    Attributes:
+        hu: CT numbers, [k, n, n]
+        pixel_mm: pixel size in mm
+    """
 
     hu: npt.NDArray[np.float32]
     pixel_mm: float
@@ -297,18 +326,18 @@ class TrueAnatomy:
 class DataSource(Component, ABC):
     """Base class of data sources, which list samples and read their pixels.
 
-    A data source is a frozen dataclass; its fields are its keys in the scenario. Entry-point group:
+    A data source is a frozen dataclass whose fields are its scenario keys. Entry-point group:
     `p2pftl.data`.
 
     Attributes:
         size: side of the square images that read() returns, in pixels
         has_boxes: True if read() returns BoxCohorts, which only detectors can use
         has_masks: True if read() returns VolumeCohorts, which only segmentation can use
-        targets: names of the values that each image has instead of a class
-        is_grey: True if its images never have CT numbers
-        has_ct_window: True if it keeps CT numbers and has a field `window`, which `model.windows`
-            then sets
-        at_site: True if the data are those of one live site; see `SiteSource`
+        targets: names of the numeric targets that each image has instead of a class label
+        is_grey: True if the images always have grey values instead of CT numbers
+        has_ct_window: True if the source keeps CT numbers and has a field `window`, which
+            `model.windows` then sets
+        at_site: True if the data belong to a single live site, see `SiteSource`
 
     Example:
         >>> from dataclasses import dataclass
@@ -342,12 +371,12 @@ class DataSource(Component, ABC):
 
     @property
     def volume_slices(self) -> int:
-        """Slices of each sample if read() returns a Cohort of volumes, else 0."""
+        """The number of slices per sample if read() returns volumes in a Cohort, else 0."""
         return 0
 
     @abstractmethod
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the samples, and keep no pixels. Runs in the driver.
+        """List all samples without keeping their pixels. Runs in the driver process.
 
         Raises:
             DataError: E3xx
@@ -363,7 +392,7 @@ class DataSource(Component, ABC):
     ) -> dict[str, Shard]:
         """Create the files that the shards need, and return the shards to use.
 
-        `shards` and `scanners` are by the name of the twin.
+        `shards` and `scanners` are keyed by twin name.
         """
         return dict(shards)
 
@@ -379,7 +408,7 @@ class DataSource(Component, ABC):
     def load_anatomy(
         self, samples: Sequence[Sample], slice_mm: float, kvp: float = REFERENCE_KV
     ) -> TrueAnatomy | None:
-        """Return the true anatomy of one patient, or None if only acquired images exist.
+        """Return a patient's noise-free anatomy, or None if only acquired images exist.
 
         Args:
             slice_mm: slice thickness in mm
@@ -400,15 +429,16 @@ class DataSource(Component, ABC):
 class SiteSource(DataSource):
     """A data source that one site can use alone, without the data of the others.
 
-    With `at_site` its catalogue has `identities`.
+    If `at_site` is set, the catalogue includes `identities`.
 
     Attributes:
-        at_site: whether the files are those of one site only, which may lack classes
+        at_site: whether the files belong to a single site, which may lack some classes
         independent_patients: whether the samples of each patient must be chosen without regard
             to other patients, as differential privacy requires. Patients who share an image are
             then not merged.
-        cache_folder: the cache, if it is not that of `get_cache_folder`; None to store nothing
-        columns: the further columns of its table that are read
+        cache_folder: cache folder, "" for the default from `get_cache_folder`, or None to disable
+            caching
+        columns: the covariate and subgroup columns to read from the manifest
         classes_key: key of the scenario that declares the classes
     """
 
@@ -436,7 +466,7 @@ class SiteSource(DataSource):
     def _make_cohort(
         self, samples: Sequence[Sample], pixels: Any, unit: Literal["HU", "grey"], **details: Any
     ) -> Cohort:
-        """Return pixels with the labels and targets of their samples, and other `details`."""
+        """Build a cohort from pixels and the labels, targets and covariates of `samples`."""
         labels = np.array([sample.label for sample in samples], np.int64)
         targets = stack_targets(samples)
         if samples and samples[0].covariates:
@@ -444,11 +474,11 @@ class SiteSource(DataSource):
         return Cohort(pixels, labels, unit, targets=targets, target_names=self.targets, **details)
 
     def get_declared_classes(self) -> tuple[str, ...]:
-        """Return `Catalogue.classes` as the keys of the source fix them; empty if they do not."""
+        """Return the class or target names declared in the scenario, or an empty tuple."""
         return self.targets or tuple(getattr(self, self.classes_key) or ())
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
-        """Return the positions in `Catalogue.classes` of those that some sample has."""
+        """Return the indices of the classes or targets that occur in `samples`."""
         if self.targets:
             return {k for s in samples for k, value in enumerate(s.targets) if value is not None}
         return {sample.label for sample in samples}
@@ -460,7 +490,7 @@ class PatientSplit(Component, ABC):
     Entry-point group: `p2pftl.split`.
 
     Attributes:
-        needs_classes: True if it divides the patients by class
+        needs_classes: True if the split divides the patients by class
 
     Example:
         >>> from dataclasses import dataclass
@@ -487,7 +517,7 @@ class PatientSplit(Component, ABC):
         """Return the patient keys of each twin. Every patient occurs exactly once.
 
         Raises:
-            DataError: E303 or E304 if that is impossible
+            DataError: E303 or E304 if the patients cannot be divided as configured
         """
         ...
 

@@ -1,4 +1,4 @@
-"""Further columns of a table of images: covariates of the head, and subgroups of the report."""
+"""Extra manifest columns: covariates for the head, and subgroups for the report."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.tables import Table
 
-MIN_GROUP_PATIENTS = 5  # a value that fewer have may identify them
-MAX_LEVELS = 6  # a column with more different numbers is binned
+MIN_GROUP_PATIENTS = 5  # a value shared by fewer patients may identify them
+MAX_LEVELS = 6  # a column with more distinct numbers is binned
 MAX_NAME_LENGTH = 60
 UNKNOWN_GROUP = "(unknown)"
 RARE_GROUP = "(rare values)"
@@ -25,15 +25,18 @@ _MISSING = ("", "na", "n/a", "#n/a", "nan", "null")
 
 @dataclass(frozen=True)
 class Covariate:
-    """How a column becomes inputs of the head. No patient has a say, so all sites scale alike.
+    """The encoding of a manifest column as additional inputs of the head.
 
-    A number gives two inputs: its place in `range` from -1 to 1, and 0; a missing one gives 0 and
-    1. A category gives one input for each of `categories`; all are 0 if it is missing.
+    The encoding does not depend on patient data, so all sites scale their values identically.
+
+    A number becomes two inputs: the value scaled from `range` to [-1, 1], and a flag for missing
+    values. A missing number gives (0, 1). A category is one-hot encoded, with all zeros if it is
+    missing.
 
     Attributes:
-        range: lowest and highest number; others count as the nearer end
-        log: whether the scale is logarithmic, as suits sizes
-        categories: all its values, instead of `range`; case does not matter
+        range: minimum and maximum of a numeric column. Values outside the range are clipped.
+        log: whether to scale the values logarithmically, which suits sizes
+        categories: all values of a categorical column (case-insensitive), given instead of `range`
     """
 
     range: tuple[float, float] | None = None
@@ -41,19 +44,22 @@ class Covariate:
     categories: tuple[str | int, ...] = ()
 
     def check(self, name: str) -> None:
-        """Raise E118 unless it has a proper range, or else categories."""
+        """Raise E118 unless the covariate has either a valid range or valid categories."""
         if self.range and not self.categories:
             is_valid = (0 if self.log else -math.inf) < self.range[0] < self.range[1] < math.inf
         else:
             is_valid = not (self.range or self.log) and len({*self._keys}) == self.width > 1
         if not is_valid:
-            problem = f"covariate {name} needs a rising range (above 0 for log), or else categories"
+            problem = (
+                f"covariate {name} needs either an increasing range (above 0 for log) or at least"
+                " two distinct categories"
+            )
             fix = "for example {range: [3, 30], log: true}, or {categories: [F, M]}"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
 
     @property
     def width(self) -> int:
-        """Number of its inputs."""
+        """The number of head inputs that this covariate is encoded into."""
         return 2 if self.range else len(self.categories)
 
     @property
@@ -61,7 +67,7 @@ class Covariate:
         return [_simplify(str(name)) for name in self.categories]
 
     def encode(self, cell: str, where: str) -> list[float]:
-        """Return the `width` inputs for a cell, or raise E353 if it is no value of this column."""
+        """Encode a table cell as `width` head inputs, or raise E353 for an invalid value."""
         value = _simplify(cell)
         if self.range is None:
             if value in self._keys or is_missing(cell):
@@ -73,19 +79,22 @@ class Covariate:
             low, high, place = map(math.log if self.log else float, numbers)
             return [2 * (place - low) / (high - low) - 1, 0.0]
         wanted = "a number" if self.range else f"one of {', '.join(map(str, self.categories))}"
-        fix = "correct it, or leave the cell empty if the value is unknown"
-        raise DataError(codes.INVALID_COVARIATE, f"is not {wanted}", where=where, fix=fix)
+        fix = "correct the value, or leave the cell empty if the value is unknown"
+        problem = f"the covariate value is not {wanted}"
+        raise DataError(codes.INVALID_COVARIATE, problem, where=where, fix=fix)
 
 
 @dataclass(frozen=True)
 class Columns:
-    """The further columns that are read: `model.covariates` and `evaluate.subgroups`."""
+    """The extra manifest columns named by `model.covariates` and `evaluate.subgroups`."""
 
     covariates: Mapping[str, Covariate] = field(default_factory=dict, hash=False)
     subgroups: tuple[str, ...] = ()
 
     def check_table(self, table: Table, *, at_site: bool) -> Iterator[DataWarning]:
-        """Yield notes on missing and clipped values. A live site may lack a subgroup's column.
+        """Check a table's extra columns, and yield warnings on missing or clipped values.
+
+        At a live site, a missing subgroup column is only a warning.
 
         Raises:
             DataError: E334 for a missing column
@@ -94,11 +103,11 @@ class Columns:
             if name.lower() in table.columns:
                 continue
             key = "model.covariates" if name in self.covariates else "evaluate.subgroups"
-            problem = f"has no column {name}, which {key} names"
+            problem = f"the table has no column {name}, which {key} requires"
             if name in self.covariates or not at_site:
-                fix = "add it; a cell stays empty where the value is unknown"
+                fix = "add the column, and leave a cell empty where the value is unknown"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
-            yield DataWarning(codes.INVALID_MANIFEST, f"the table {problem}")
+            yield DataWarning(codes.INVALID_MANIFEST, problem)
         for name, covariate in self.covariates.items():
             cells = [read_cell(table, line, name) for _, line in table.lines]
             low, high = covariate.range or (-math.inf, math.inf)
@@ -111,7 +120,7 @@ class Columns:
                     yield DataWarning(codes.INVALID_COVARIATE, problem, count, len(cells), "lines")
 
     def encode_line(self, table: Table, line: Mapping[str, str], where: str) -> tuple[float, ...]:
-        """Return the inputs of all covariates for a line; see `Covariate.encode`."""
+        """Encode all covariates of a table row as head inputs, see `Covariate.encode`."""
         return tuple(
             value
             for name, covariate in sorted(self.covariates.items())
@@ -119,7 +128,7 @@ class Columns:
         )
 
     def name_inputs(self) -> list[str]:
-        """Return the covariate that each input belongs to; they are in the order of their names."""
+        """Return the covariate name of each encoded input, in alphabetical order."""
         return [name for name, one in sorted(self.covariates.items()) for _ in range(one.width)]
 
 
@@ -127,19 +136,19 @@ NO_COLUMNS = Columns()
 
 
 def read_cell(table: Table, line: Mapping[str, str], name: str) -> str:
-    """Return a cell, a number with a decimal point; "" if the table has no such column."""
+    """Return a cell's text with any decimal comma converted, or "" for a missing column."""
     cell = line.get(name.lower(), "")
     dotted = cell.replace(",", ".")
     return dotted if table.has_decimal_comma and parse_numbers([dotted]) else cell
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a cell is empty, or says so as R, pandas or a spreadsheet does."""
+    """Return whether a cell is empty or holds a missing-value marker such as NA or NaN."""
     return cell.lower() in _MISSING
 
 
 def parse_numbers(cells: Iterable[str]) -> list[float]:
-    """Return the finite numbers among some cells."""
+    """Parse the cells that hold finite numbers, and skip the rest."""
     return [value for value in map(_simplify, cells) if isinstance(value, float)]
 
 
@@ -153,14 +162,16 @@ def _simplify(cell: str) -> float | str:
 def name_subgroups(
     cells: Sequence[str], patients: Sequence[str], *, has_patients: bool
 ) -> tuple[list[str], list[str]]:
-    """Return the subgroup of each case, and all subgroups in order. No name identifies a patient.
+    """Return the subgroup name of each case, and the ordered list of subgroups.
 
-    Many numbers are cut near their quartiles. Values of fewer than MIN_GROUP_PATIENTS are joined.
+    No name identifies a patient. A column with many distinct numbers is binned near its quartiles.
+    Values shared by fewer than MIN_GROUP_PATIENTS patients are merged into one group.
 
     Args:
-        has_patients: False if `patients` are only images or blocks. Any value may then be that of
-            a single patient, so the values are numbered instead of shown.
+        has_patients: False if `patients` identifies only images or blocks. Any value may then
+            belong to a single patient, so the values are numbered instead of shown.
     """
+    # Give each distinct value a display name: its bin, its number or its text.
     values = [None if is_missing(cell) else _simplify(cell) for cell in cells]
     numbers = parse_numbers(cells)
     bins = _name_bins(numbers) if len({*numbers}) > MAX_LEVELS else {}
@@ -172,19 +183,24 @@ def name_subgroups(
     if not has_patients:
         shown = [value for value in names if value is not None and value not in bins]
         names |= {value: f"value {rank}" for rank, value in enumerate(shown, 1)}
+    # Merge the groups that have too few patients.
     groups = [names[value] for value in values]
     sizes = Counter(group for group, _ in {*zip(groups, patients, strict=True)})
     groups = [
         group if group == UNKNOWN_GROUP or sizes[group] >= MIN_GROUP_PATIENTS else RARE_GROUP
         for group in groups
     ]
+    # `names` starts with the unknown group. Move that group to the end.
     order = dict.fromkeys([*names.values(), RARE_GROUP, UNKNOWN_GROUP][1:])
     found = {*groups}
     return groups, [name for name in order if name in found]
 
 
 def _name_bins(numbers: Sequence[float]) -> dict[object, str]:
-    """Return the bin of each number. The edges are round, since a quartile is somebody's value."""
+    """Map each number to the name of its quartile bin.
+
+    The bin edges are rounded, because an exact quartile can be a patient's value.
+    """
     quartiles = np.quantile(numbers, (0.25, 0.5, 0.75))
     spread = np.ptp(quartiles) or np.std(numbers)
     edges = np.unique(quartiles.round(-math.floor(math.log10(spread / 3))))

@@ -12,12 +12,12 @@ import numpy as np
 
 REFERENCE_KV = 120.0  # the anatomy gives its CT numbers for this voltage
 CONTRAST_KV = (70, 80, 90, 100, 110, 120, 130, 140)
-IODINE_HU = (52.06, 44.62, 39.19, 34.90, 31.38, 28.43, 26.08, 24.09)  # of 1 mg/ml
+IODINE_HU = (52.06, 44.62, 39.19, 34.90, 31.38, 28.43, 26.08, 24.09)  # per mg/ml
 BONE_HU = (2565.0, 2269.0, 2062.0, 1904.0, 1777.0, 1674.0, 1592.0, 1524.0)
 
 
 def compute_iodine_hu(kvp: float) -> float:
-    """Return the enhancement by 1 mg/ml of iodine in HU."""
+    """Return the contrast enhancement in HU of 1 mg/ml of iodine at a tube voltage."""
     return float(np.interp(kvp, CONTRAST_KV, IODINE_HU))
 
 

@@ -21,7 +21,10 @@ _TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme
 
 
 def name_file_by_rank(root: str | Path, number: int, of: int) -> str:
-    """Describe a file by its position in natural path order, from 1; its name can identify."""
+    """Describe a file by its position in the folder, as its name could identify a patient.
+
+    `number` counts from 1 in natural path order.
+    """
     return f"{root}: file {number} of {of} (sorted by path)"
 
 
@@ -35,13 +38,13 @@ def natural_sort_key(text: str) -> tuple[tuple[int, int, str], ...]:
 
 
 def list_files(root: str | Path, where: str = "") -> list[Path]:
-    """Return all files below `root` in natural path order, without hidden ones and the cache.
+    """List all files under `root` in natural sort order, except hidden files and the cache.
 
-    Links are followed. Dead links, pipes and devices are in the list as well, so that each can be
-    named or left out: `check_regular_file` refuses them.
+    Links are followed. Dead links, pipes and devices are listed too, so that each can be reported
+    or skipped when `check_regular_file` rejects it.
 
     Args:
-        where: description of it for error messages, if its path can name a patient
+        where: description of `root` for error messages, if its path could identify a patient
 
     Raises:
         DataError: E301 (no such folder), E307 (not permitted), E308 (a folder that holds itself)
@@ -52,7 +55,7 @@ def list_files(root: str | Path, where: str = "") -> list[Path]:
         if not stat.S_ISDIR(folder.stat().st_mode):
             raise DataError(
                 codes.DATA_NOT_FOUND,
-                "is not a folder",
+                "the path is not a folder",
                 where=where,
                 fix="give the folder that holds the files",
             )
@@ -79,7 +82,7 @@ def _walk_folder(folder: str | Path, root: str, seen: set[tuple[int, int]]) -> I
     if (status.st_dev, status.st_ino) in seen:
         raise DataError(
             codes.NOT_A_REGULAR_FILE,
-            "one folder is reached twice, through a link",
+            "the same folder is reached twice, through a link",
             where=root,
             fix="remove the link",
         )
@@ -92,14 +95,14 @@ def _walk_folder(folder: str | Path, root: str, seen: set[tuple[int, int]]) -> I
 
 
 def is_text_file(path: Path) -> bool:
-    """Return whether a file is by its name a table or text, which nobody misses among images."""
+    """Return whether the file name indicates a table or text file rather than an image."""
     return bool(_TEXT_NAME.fullmatch(path.name))
 
 
 def check_regular_file(path: Path, where: str) -> int:
-    """Return the size of a regular file in bytes.
+    """Check that a path is a regular file, and return its size in bytes.
 
-    Opening a pipe or device could block; so they are refused first.
+    Pipes and devices are rejected, because opening them could block.
 
     Raises:
         DataError: E301, E307 or E308
@@ -111,7 +114,7 @@ def check_regular_file(path: Path, where: str) -> int:
         if problem.code == codes.DATA_NOT_FOUND and path.is_symlink():
             problem = DataError(
                 codes.DATA_NOT_FOUND,
-                "is a link to a file that is not there",
+                "the path is a link to a file that does not exist",
                 where=where,
                 fix="remove the link",
             )
@@ -120,15 +123,15 @@ def check_regular_file(path: Path, where: str) -> int:
             return status.st_size
         problem = DataError(
             codes.NOT_A_REGULAR_FILE,
-            "is a folder, pipe, socket or device; only files are read",
+            "the path is a folder, pipe, socket or device; only files are read",
             where=where,
-            fix="remove it, or give a file",
+            fix="remove it, or give the path of a file",
         )
     raise problem
 
 
 def translate_os_error(failure: OSError, where: str) -> DataError:
-    """Return a DataError without the message of the system, which contains the path."""
+    """Convert an OSError to a DataError, dropping the original message with its path."""
     too_long = failure.errno == errno.ENAMETOOLONG
     if too_long or isinstance(failure, FileNotFoundError | NotADirectoryError):
         problem = "no such file or folder"
@@ -139,10 +142,10 @@ def translate_os_error(failure: OSError, where: str) -> DataError:
         fix = "give this user read permission"
         return DataError(codes.PERMISSION_DENIED, problem, where=where, fix=fix)
     if failure.errno == errno.ELOOP:
-        problem = "a link leads to itself"
+        problem = "a symbolic link leads to itself"
         return DataError(codes.NOT_A_REGULAR_FILE, problem, where=where, fix="remove the link")
     name = errno.errorcode.get(failure.errno or 0, "unknown reason")
-    return DataError(codes.PERMISSION_DENIED, f"cannot be read ({name})", where=where)
+    return DataError(codes.PERMISSION_DENIED, f"the path cannot be read ({name})", where=where)
 
 
 def resize_to_square(image: npt.NDArray[np.float32], size: int) -> npt.NDArray[np.float32]:
@@ -155,9 +158,10 @@ def resize_image(
 ) -> npt.NDArray[np.float32]:
     """Resize an image to [rows, columns] float32 with antialiasing.
 
-    It takes the mean over blocks if the sides are multiples of the new, else a triangle filter.
+    Blocks are averaged if the old sides are multiples of the new sides. Otherwise a bilinear
+    filter is used.
     """
-    from PIL import Image  # here, as most users of this module only list files
+    from PIL import Image  # imported here, as most users of this module only list files
 
     height, width = image.shape
     if (height, width) == (rows, columns):

@@ -1,4 +1,4 @@
-"""Count by reason what a reader skipped, changed or guessed, without quoting headers."""
+"""Collect warnings about skipped, changed or uncertain data, without quoting headers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _SET_ASIDE = "only CT slices of patients are read, not "
 
 @dataclass(frozen=True, order=True)
 class Reason:
-    """Why an image was skipped or changed: a code, and the words after "12 of 340 slices"."""
+    """The reason why an image was skipped or changed, as an error code and a text.
+
+    The text completes a phrase such as "12 of 340 slices".
+    """
 
     code: str
     text: str
@@ -27,7 +30,11 @@ class Reason:
 
 @dataclass(frozen=True)
 class DataWarning:
-    """A note about the data: `count` of `total` `unit` (a plural) have a problem, if counted."""
+    """A warning about the data, optionally with the number of affected items.
+
+    If `total` is not 0, the text starts with "`count` of `total` `unit`", where `unit` is a plural
+    noun.
+    """
 
     code: str
     problem: str
@@ -36,17 +43,17 @@ class DataWarning:
     unit: str = ""
 
     def __str__(self) -> str:
-        share = f"{self.count} of {self.total} {self.unit} " if self.total else ""
-        return f"{self.code} {share}{self.problem}"
+        affected = f"{self.count} of {self.total} {self.unit} " if self.total else ""
+        return f"{self.code} {affected}{self.problem}"
 
 
 class NotASliceError(DataError):
-    """A valid file that is not a patient's CT slice. Folder readers skip it."""
+    """Raised for a valid file that is not a patient's CT slice. Folder readers skip it."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """A DataError without its place, as the cache stores it."""
+    """A DataError without its location, in a form that the cache can store."""
 
     code: str
     problem: str
@@ -55,15 +62,20 @@ class Fault:
 
     @classmethod
     def from_error(cls, error: DataError) -> Fault:
+        """Convert a DataError for caching, dropping its location."""
         return cls(error.code, error.problem, error.fix, isinstance(error, NotASliceError))
 
     def to_error(self, where: str) -> DataError:
+        """Rebuild the original error with `where` as its location."""
         kind = NotASliceError if self.is_other_kind else DataError
         return kind(self.code, self.problem, where=where, fix=self.fix)
 
 
 def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
-    """Return the error for a file of another `kind`, in the plural, such as "scouts"."""
+    """Build the error for a file that is not a CT slice.
+
+    `kind` is a plural noun, such as "scouts".
+    """
     return NotASliceError(
         codes.NOT_A_CT_SLICE, _SET_ASIDE + kind, where=where, fix="give a CT slice"
     )
@@ -77,18 +89,22 @@ def unwrap(result: _Result | DataError) -> _Result:
 
 
 def count_reasons(reasons: Iterable[Reason], total: int, unit: str) -> tuple[DataWarning, ...]:
-    """Return a finding for each reason, which is given once for each of the `unit` it concerns."""
+    """Count equal reasons, and return one warning per distinct reason.
+
+    `reasons` has one entry per affected item.
+    """
     counts = sorted(Counter(reasons).items())
     return tuple(DataWarning(why.code, why.text, count, total, unit) for why, count in counts)
 
 
 @dataclass
 class Notes:
-    """All that reading one data set has left out, changed or guessed.
+    """A collector for the warnings that arise while one data set is read.
 
     Attributes:
-        broken: "skip" counts every bad file; "refuse" only those that are sound, but no slice
-        totals: number of all files, slices or images
+        broken: "skip" counts and skips every bad file. "refuse" raises the error instead, except
+            for valid files that are not CT slices.
+        totals: total number of files, slices or images
     """
 
     broken: str = "skip"
@@ -99,32 +115,39 @@ class Notes:
     findings: list[DataWarning] = field(default_factory=list)
 
     def leave_out(self, unit: Unit, error: DataError, count: int = 1) -> None:
-        """Count an error in words that all files with it share, or raise it as `broken` says."""
+        """Record items as skipped because of an error, or raise it if `broken` is "refuse".
+
+        A NotASliceError is never raised.
+        """
         if self.broken == "refuse" and not isinstance(error, NotASliceError):
             raise error
+        # Strip file-specific details, so that files with the same problem are counted together.
         fault = re.sub(r"(: \d|; allowed).*", "", error.problem.removeprefix(_SET_ASIDE))
         self.reasons[unit] += [Reason(error.code, f"left out: {fault}")] * count
 
     @contextmanager
     def skipping(self, unit: Unit, count: int = 1) -> Iterator[None]:
-        """Pass a DataError that ends the block to `leave_out`."""
+        """Catch a DataError in the block, and record or re-raise it with `leave_out`."""
         try:
             yield
         except DataError as error:
             self.leave_out(unit, error, count)
 
     def add_share(self, code: str, problem: str, count: int, total: int, unit: str) -> None:
-        """Add a finding, unless `count` is 0."""
+        """Add a warning that `count` of `total` items have a problem, unless `count` is 0."""
         if count:
             self.findings.append(DataWarning(code, problem, count, total, unit))
 
     def make_empty_error(self, thing: str, where: str, fix: str = "") -> DataError:
-        """Return the error for data of which every `thing` was left out, with the main reasons."""
+        """Build the error for a data set without usable items, listing the main reasons."""
         counts = Counter(why for reasons in self.reasons.values() for why in reasons)
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
         return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where, fix=fix)
 
     def format(self, others: Iterable[DataWarning] = ()) -> tuple[str, ...]:
-        """Return the text of the counted reasons, of `others`, and of `findings`."""
-        counted = [count_reasons(own, self.totals[u], u) for u, own in self.reasons.items()]
-        return tuple(str(note) for part in (*counted, others, self.findings) for note in part)
+        """Return all collected warnings, and the additional warnings `others`, as text."""
+        counted = [
+            count_reasons(reasons, self.totals[unit], unit)
+            for unit, reasons in self.reasons.items()
+        ]
+        return tuple(str(warning) for part in (*counted, others, self.findings) for warning in part)

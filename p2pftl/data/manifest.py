@@ -1,4 +1,4 @@
-"""Reader for CSV tables of images: `file,label[,patient][,split][,scanner]`, one per line."""
+"""Read manifests: CSV tables with the columns `file,label[,patient][,split][,scanner]`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from p2pftl.data.tables import Table, read_table
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"
 JSON_CAP = 64 * 2**20  # bytes
 TEXT_CAP = 200  # characters of a label, patient or scanner
-# columns that can stand in place of `file` for DICOM, the finest first -> field of SliceHeader
+# DICOM id columns that can replace `file`, most specific first, with their SliceHeader fields.
 ID_COLUMNS = {
     "sopinstanceuid": "instance",
     "seriesinstanceuid": "series",
@@ -31,7 +31,7 @@ ID_COLUMNS = {
     "accessionnumber": "accession",
     "patientid": "patient",
 }
-BAG_COLUMNS = ("study", "series")  # the coarser one counts if its labels agree
+BAG_COLUMNS = ("study", "series")  # the coarser column is used if its labels agree
 NOT_IN_TABLE = Reason(codes.INVALID_LABEL, "left out: no line of the table names them")
 
 _SPLITS = {
@@ -47,16 +47,16 @@ _SPLITS = {
 
 @dataclass(frozen=True)
 class ManifestRow:
-    """One line of a manifest.
+    """One row of a manifest, the CSV table that lists images and their labels.
 
     Attributes:
         file: path of the image, or of a folder of images
         patient, split, scanner, site, kernel: "" if the table has no such column
-        slice_mm: its cell of that column, 0 if there is no number
-        targets: numbers in the columns asked for, None where a cell is empty
-        id: the DICOM id that the line names in place of a file, else ""
-        bag: its cell of the column `study` or `series`, "" if the table has neither
-        issuer: of a PatientID, "" if the table has no column IssuerOfPatientID
+        slice_mm: slice thickness in mm, or 0 if not given
+        targets: values of the requested target columns, with None for an empty cell
+        id: the DICOM id that the row gives instead of a file, or ""
+        bag: value of the column `study` or `series`, or "" if the table has neither
+        issuer: value of the column IssuerOfPatientID, or "" if the table has no such column
         covariates, subgroups: see `Sample`
     """
 
@@ -79,10 +79,12 @@ class ManifestRow:
 
 @dataclass(frozen=True)
 class Manifest:
-    """A table of images; its ids are values of the `id_field` of SliceHeader, "" for files.
+    """A parsed CSV table that lists images and their labels.
 
     Attributes:
-        bag_column: the column that `ManifestRow.bag` is from, if any
+        findings: warnings about the table
+        id_field: the SliceHeader field that the row ids refer to, or "" if the rows name files
+        bag_column: the column that `ManifestRow.bag` comes from, if any
     """
 
     rows: tuple[ManifestRow, ...]
@@ -100,13 +102,15 @@ def read_manifest(
     at_site: bool = False,
     further: Columns = NO_COLUMNS,
 ) -> Manifest:
-    """Read a manifest, see `read_table`. Other columns than `further` are ignored.
+    """Read and validate a CSV manifest of images and labels.
+
+    See `read_table` for the format. Extra columns are ignored unless `further` names them.
 
     Args:
         root: folder to which the column `file` is relative, None for the folder of the table
-        targets: columns with numbers that are read instead of `label`
-        allow_ids: whether one of ID_COLUMNS can stand in place of `file`
-        at_site: whether it is the table of one site only, where some targets may have no value
+        targets: numeric columns to read instead of `label`
+        allow_ids: whether one of ID_COLUMNS can replace `file`
+        at_site: whether the table belongs to a single site, where some targets may have no value
 
     Raises:
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
@@ -127,27 +131,32 @@ def parse_manifest(
     further: Columns = NO_COLUMNS,
     has_labels: bool = True,
 ) -> Manifest:
-    """Do the second half of `read_manifest`, for a table that is read."""
+    """Validate a loaded table and convert it to a manifest, see `read_manifest`."""
     manifest = table.name
     columns = tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
     key, id_field = find_id_column(table) if allow_ids else ("file", "")
     header = MANIFEST_COLUMNS.replace("label", ",".join(columns) or "label")
-    table.require_columns((key, *(columns or ("label",) * has_labels)), header)
-    notes = [*table.findings, *further.check_table(table, at_site=at_site)]
+    required = [key, *columns]
+    if has_labels and not columns:
+        required.append("label")
+    table.require_columns(required, header)
+    warnings = [*table.findings, *further.check_table(table, at_site=at_site)]
     rows: list[ManifestRow] = []
+    # Find the optional columns for bags and for the issuer of a PatientID.
     others = () if id_field else {*table.columns} - {*columns}
     bag_column = next((name for name in BAG_COLUMNS if name in others), "")
     first: dict[tuple[Path, str, str], int] = {}
     plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
+    # Parse each line, and reject a file or id that is listed twice.
     for number, cells in table.lines:
         if table.has_decimal_comma:
             cells = cells | {name: cells[name].replace(",", ".") for name in columns}
         row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
         if has_labels and not (row.label or targets):
             fix = "name a class or delete the line"
-            raise DataError(codes.INVALID_LABEL, "label is empty", where=row.where, fix=fix)
+            raise DataError(codes.INVALID_LABEL, "the label is empty", where=row.where, fix=fix)
         if further != NO_COLUMNS:
             covariates = further.encode_line(table, cells, row.where)
             subgroups = tuple(read_cell(table, cells, name) for name in further.subgroups)
@@ -155,15 +164,17 @@ def parse_manifest(
         if issuers:
             row = replace(row, issuer=cells[issuers].casefold())
         if (line := first.setdefault((row.file, row.id, row.issuer), number)) != number:
-            problem = f"this {'id' if row.id else 'file'} is already in line {line}"
+            problem = f"the same {'id' if row.id else 'file'} is already in line {line}"
             raise DataError(
                 codes.INVALID_MANIFEST, problem, where=row.where, fix="keep one of the lines"
             )
         rows.append(replace(row, bag=cells.get(bag_column, "")) if bag_column else row)
+    # A single site may leave some target columns empty, but not all of them.
     has_values = any(value is not None for row in rows for value in row.targets)
     _check_rows(rows, () if at_site and has_values else targets, manifest, header)
-    doubts = () if allow_ids else table.check_patient_column()  # DICOM slices name their patients
-    return Manifest(tuple(rows), (*notes, *doubts), id_field, bag_column)
+    if not allow_ids:  # DICOM headers name their patients, so the column is not needed there
+        warnings += table.check_patient_column()
+    return Manifest(tuple(rows), tuple(warnings), id_field, bag_column)
 
 
 def is_reserved_column(name: str) -> bool:
@@ -173,18 +184,27 @@ def is_reserved_column(name: str) -> bool:
 
 
 def find_id_column(table: Table) -> tuple[str, str]:
-    """Return the column that names the images, and its field of SliceHeader ("" for files)."""
+    """Return the column that identifies the images, and the matching SliceHeader field.
+
+    The field is "" if the column holds file paths.
+    """
     plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
     ids = [(plain[name], id_field) for name, id_field in ID_COLUMNS.items() if name in plain]
-    return ("file", "") if "file" in table.columns or not ids else ids[0]
+    if "file" in table.columns or not ids:
+        return "file", ""
+    return ids[0]
 
 
 def _check_rows(
     rows: Sequence[ManifestRow], targets: Sequence[str], manifest: str, header: str
 ) -> None:
+    """Reject an empty table, an empty target column, or gaps in `patient` or `scanner`."""
     if not rows:
         raise DataError(
-            codes.INVALID_MANIFEST, "has no files", where=manifest, fix=f"add lines below {header}"
+            codes.INVALID_MANIFEST,
+            "the table has no files",
+            where=manifest,
+            fix=f"add lines below {header}",
         )
     for place, name in enumerate(targets):
         if all(row.targets[place] is None for row in rows):
@@ -192,14 +212,14 @@ def _check_rows(
                 codes.INVALID_LABEL,
                 f"column {name} has no value",
                 where=manifest,
-                fix="fill it, or leave it out",
+                fix="fill the column, or remove it from the targets",
             )
     for column in ("patient", "scanner"):
         empty = [row.where for row in rows if not getattr(row, column)]
         if empty and len(empty) < len(rows):
             raise DataError(
                 codes.INVALID_MANIFEST,
-                f"{column} is empty here but not elsewhere",
+                f"the column {column} is empty in this line but filled in other lines",
                 where=empty[0],
                 fix=f"fill {column} in every line or in none",
             )
@@ -212,26 +232,26 @@ def check_has_table(targets: Sequence[str], manifest: str | None, further: Colum
         DataError: E333 or E353
     """
     if further.covariates and not manifest:
-        problem = "covariates are columns of a table, and there is none"
+        problem = "covariates are read from a manifest table, but no manifest is given"
         fix = f"add `manifest`, a table with the columns file,label,{','.join(further.covariates)}"
         raise DataError(codes.INVALID_COVARIATE, problem, where="model.covariates", fix=fix)
     if targets and not manifest:
         raise DataError(
             codes.INVALID_LABEL,
-            "targets are columns of a table, and there is none",
+            "targets are read from a manifest table, but no manifest is given",
             where="data.targets",
             fix=f"add `manifest`, a CSV table with the columns file,{','.join(targets)}",
         )
 
 
 def read_json(path: Path, where: str, code: str) -> Any:
-    """Return the content of a JSON file, None if it is none.
+    """Parse a JSON file, or return None if the file is not valid JSON.
 
     Raises:
         DataError: E301, E307, E308; `code` if the file is too large
     """
     if check_regular_file(path, where) > JSON_CAP:
-        raise DataError(code, f"is larger than {JSON_CAP >> 20} MB", where=where)
+        raise DataError(code, f"the JSON file is larger than {JSON_CAP >> 20} MB", where=where)
     try:
         return json.loads(path.read_bytes())
     except (ValueError, RecursionError):
@@ -251,7 +271,7 @@ def parse_split(cell: str, where: str) -> str:
     if split is None:
         raise DataError(
             codes.INVALID_MANIFEST,
-            "split is not train, val or test",
+            "the value of split is not train, val or test",
             where=where,
             fix="write train, val, test or nothing",
         )
@@ -259,10 +279,10 @@ def parse_split(cell: str, where: str) -> str:
 
 
 def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
-    """Return the path in a cell, which may have the backslashes of Windows.
+    """Resolve the path in a table cell relative to `folder`, accepting Windows backslashes.
 
     Raises:
-        DataError: E334 if it is empty or outside `folder`
+        DataError: E334 if the path is empty or outside `folder`
     """
     path = Path(os.path.normpath(folder / cell.replace("\\", "/")))
     if not cell or not path.is_relative_to(os.path.normpath(folder)):
@@ -276,7 +296,7 @@ def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
 
 
 def list_table_paths(root: str) -> list[Path]:
-    """Return the files of `list_unfolded_files`, spelt as `resolve_cell_path` spells them."""
+    """List the files under `root`, with paths normalised to match those of a manifest."""
     files = list_unfolded_files(root)
     return [Path(os.path.normpath(file)) if ".." in file.parts else file for file in files]
 
@@ -285,7 +305,8 @@ def _parse_manifest_row(
     cells: dict[str, str], where: str, folder: Path, targets: Sequence[str], key: str
 ) -> ManifestRow:
     if not cells[key]:
-        raise DataError(codes.INVALID_MANIFEST, f"{key} is empty", where=where, fix="name an image")
+        problem = f"the cell in column {key} is empty"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix="name an image")
     label = "" if targets else cells.get("label", "")
     split = parse_split(cells.get("split", ""), where)
     if any(len(cells.get(column, "")) > TEXT_CAP for column in ("label", "patient", "scanner")):
@@ -310,10 +331,10 @@ def _parse_manifest_row(
 
 
 def _parse_number(cell: str, where: str) -> float | None:
-    """Return the number in a cell, None for an empty one.
+    """Parse the number in a table cell, or return None if the cell is empty.
 
     Raises:
-        DataError: E333 if it is no finite number
+        DataError: E333 if the cell is not a finite number
     """
     if not cell:
         return None
@@ -322,7 +343,7 @@ def _parse_number(cell: str, where: str) -> float | None:
             return value
     raise DataError(
         codes.INVALID_LABEL,
-        "is not a number",
+        "the target value is not a number",
         where=where,
-        fix="write numbers without a sign for thousands, and nothing where the value is unknown",
+        fix="write numbers without thousands separators, and leave unknown values empty",
     )

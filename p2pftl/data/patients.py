@@ -17,14 +17,17 @@ MIN_DISTINCT_VALUES = 32  # slices of air or table can be equal in different pat
 
 
 def hash_pixels(pixels: npt.NDArray[np.generic]) -> bytes:
-    """Return what all copies of an image share, whatever their headers and lossless coding are."""
+    """Hash an image's shape and pixels, to find copies regardless of header and encoding."""
     checksum = hashlib.sha256(repr(pixels.shape).encode())
     checksum.update(np.ascontiguousarray(pixels).data)
     return checksum.digest()[:16]
 
 
 def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
-    """Return a catalogue's checksum; the plain `contents` change with pixels, masks or boxes."""
+    """Compute a catalogue's checksum from its samples and their contents.
+
+    `contents` holds one plain value per sample that changes with its pixels, mask or boxes.
+    """
     checksum = hashlib.sha256()
     for s, content in zip(samples, contents, strict=True):
         facts = content, s.label, s.targets, s.patient, s.scanner, s.split, *(s.place or ())
@@ -33,27 +36,29 @@ def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
 
 
 def make_identity(names: Iterable[str], fingerprints: Iterable[bytes]) -> Identity:
-    """Return the identity of a sample; empty names of its patient do not count."""
+    """Build a sample's identity from its non-empty patient names and image fingerprints."""
     texts = [name.encode(errors="surrogatepass") for name in names if name]
     return Identity(tuple(hashlib.sha256(text).digest() for text in texts), tuple(fingerprints))
 
 
 def name_by_path(file: Path, root: str) -> str:
-    """Return a name for an unnamed patient that stays when the data at `root` are moved."""
+    """Return a file's path relative to `root`, as a stable name for an unnamed patient."""
     return os.path.relpath(file, os.path.expanduser(root))
 
 
 def is_distinctive(hu: npt.NDArray[np.float32]) -> bool:
-    """Return whether a slice has so much detail that an equal one must be a copy."""
-    lowest, parts = hu.min(), (hu[::64], hu)  # nearly always a few rows are enough
+    """Return whether a slice has enough detail that an identical slice must be a copy."""
+    lowest = hu.min()
+    parts = (hu[::64], hu)  # try a few rows first, which is nearly always enough
     counts = (np.bincount((part - lowest).astype(np.intp).ravel()) for part in parts)
     return any(np.count_nonzero(count) >= MIN_DISTINCT_VALUES for count in counts)
 
 
 def merge_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:
-    """Return the keys, with one for all whose items have a link in common (union-find).
+    """Merge keys that are connected by a shared link value, using union-find.
 
-    Each item has a key, such as its patient, and a link, such as a hash; an empty link is none.
+    Each item has a key, such as its patient, and a link, such as an image hash. Empty links are
+    ignored. The result holds the merged key of each item.
     """
     parents: dict[str, str] = {}
 

@@ -1,4 +1,4 @@
-"""Small images for the report, written by the twins."""
+"""Write small preview images of the twins' data for the report."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TRUE_BOX_RGB = (80, 220, 100)  # green
 
 
 def write_preview(cohort: Cohort, path: Path) -> None:
-    """Write one image of each class, side by side, as a PNG. Findings with boxes get a frame."""
+    """Write a PNG with one image of each class side by side, including any bounding boxes."""
     rows = [int(np.flatnonzero(cohort.labels == label)[0]) for label in np.unique(cohort.labels)]
     if isinstance(cohort, BoxCohort):
         framed = [

@@ -1,4 +1,4 @@
-"""Reorient a slice and its boxes to patient order, and fit them into a square."""
+"""Bring a slice and its boxes into the standard orientation, and fit them into a square."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import numpy.typing as npt
 from p2pftl.data.files import resize_image
 
 Image = npt.NDArray[np.float32]
-PLANES = ("sagittal", "coronal", "axial")  # by the patient's axis that their normal follows
+PLANES = ("sagittal", "coronal", "axial")  # indexed by the patient axis of the plane's normal
 
 
 def find_plane(orientation: tuple[float, ...] | None) -> str:
-    """Return the one of PLANES that is nearest to six direction cosines, "" without any."""
+    """Return the anatomical plane nearest to six direction cosines, or "" if unknown."""
     if orientation is None:
         return ""
     a, b, c, d, e, f = orientation
@@ -25,13 +25,14 @@ def find_plane(orientation: tuple[float, ...] | None) -> str:
 
 @dataclass(frozen=True)
 class SliceOrientation:
-    """The quarter turns and mirrorings that bring an axial slice into patient order.
+    """The transposition and flips that bring an axial slice into the standard orientation.
 
-    In that order columns go from the patient's right to left, and rows from front to back.
+    In the standard orientation, columns run from the patient's right to left, and rows from front
+    to back.
 
     Attributes:
-        transpose: whether rows and columns change places, as for a patient on the side
-        flip_rows, flip_columns: whether their order is reversed after that
+        transpose: whether rows and columns are swapped, as for a patient lying on the side
+        flip_rows, flip_columns: whether rows or columns are reversed after the transposition
     """
 
     transpose: bool = False
@@ -40,7 +41,10 @@ class SliceOrientation:
 
     @classmethod
     def from_orientation(cls, orientation: tuple[float, ...] | None) -> SliceOrientation:
-        """Return the turn for ImageOrientationPatient (PS3.3 C.7.6.2.1.1); none unless axial."""
+        """Derive the reorientation from ImageOrientationPatient (PS3.3 C.7.6.2.1.1).
+
+        Slices that are not axial are left unchanged.
+        """
         if orientation is None or find_plane(orientation) != "axial":
             return cls()
         across = orientation[:3]
@@ -51,17 +55,20 @@ class SliceOrientation:
         return cls(transpose, down[1] < 0, across[0] < 0)
 
     def turn_image(self, image: Image) -> Image:
-        """Turn an image [rows, columns]."""
+        """Bring an image [rows, columns] into the standard orientation."""
         image = image.T if self.transpose else image
         return image[:: -1 if self.flip_rows else 1, :: -1 if self.flip_columns else 1]
 
     def restore_image(self, image: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """Undo `turn_image`."""
+        """Transform an image from the standard orientation back to its stored orientation."""
         image = image[:: -1 if self.flip_rows else 1, :: -1 if self.flip_columns else 1]
         return image.T if self.transpose else image
 
     def turn_boxes(self, boxes: Image) -> Image:
-        """Turn boxes [N, 4]: left, top, right, bottom as shares of the image's sides."""
+        """Bring boxes [N, 4] into the standard orientation.
+
+        A box is (left, top, right, bottom), in fractions of the image's sides.
+        """
         boxes = boxes[:, [1, 0, 3, 2]] if self.transpose else boxes.copy()
         if self.flip_columns:
             boxes[:, [0, 2]] = 1 - boxes[:, [2, 0]]
@@ -70,13 +77,13 @@ class SliceOrientation:
         return boxes
 
     def restore_boxes(self, boxes: Image) -> Image:
-        """Undo `turn_boxes`."""
+        """Transform boxes from the standard orientation back to the stored orientation."""
         boxes = replace(self, transpose=False).turn_boxes(boxes)
         return boxes[:, [1, 0, 3, 2]] if self.transpose else boxes
 
 
 def place_in_square(extent: tuple[float, float], size: int) -> tuple[int, int, int, int]:
-    """Return top, left, rows and columns of an image in the middle of a square, not stretched.
+    """Return (top, left, rows, columns) of an image centred in a square without stretching.
 
     Args:
         extent: height and width of the image, in any unit
@@ -86,11 +93,11 @@ def place_in_square(extent: tuple[float, float], size: int) -> tuple[int, int, i
 
 
 def fit_into_square(image: Image, extent: tuple[float, float], size: int, fill: float) -> Image:
-    """Resample an image to [size, size] so that what is round stays round.
+    """Resample and pad an image to [size, size], preserving its aspect ratio.
 
     Args:
         image: [rows, columns]
-        extent: its height and width, in any unit
+        extent: height and width of the image, in any unit
     """
     top, left, rows, columns = place_in_square(extent, size)
     square = np.full((size, size), fill, np.float32)

@@ -1,7 +1,22 @@
 """Partition patients among the twins: IID, label skew, quantity skew, by scanner or site.
 
-A patient is what the data source says cannot be divided (Sample.patient). Splits only move whole
-patients, so images of one patient are never in two twins, or in both training and test set.
+A simulation starts from one data set and must divide it the way that hospitals differ. A *patient*
+is the unit that the data source declares indivisible (`Sample.patient`). A patient's *class* is the
+most frequent label of their images.
+
+Example with three twins and 66 patients, 33 in each of two classes:
+
+- `Iid` gives each twin 22 patients, 11 of each class.
+- `Quantity` with skew 1 uses the weights 1, 1/2 and 1/3, which gives 36, 18 and 12 patients.
+- `OneClass` divides the first class between two twins (17 and 16 patients), and gives the second
+  class to the remaining twin.
+- `Dirichlet` draws three fractions for each class, and divides the class accordingly.
+
+Every patient goes to exactly one twin. The result does not depend on the order of the twins in the
+scenario.
+
+The Dirichlet split follows Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.06335, and Li et al.
+2022, https://arxiv.org/abs/2102.02079.
 """
 
 from __future__ import annotations
@@ -31,7 +46,7 @@ class Iid(PatientSplit):
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
     ) -> dict[str, list[str]]:
-        """Give each twin in turn one patient, class after class, in random order.
+        """Shuffle the patients of each class, and assign them to the twins round-robin.
 
         Raises:
             DataError: E304 with too few patients
@@ -49,14 +64,16 @@ class Iid(PatientSplit):
 
 @dataclass(frozen=True)
 class Dirichlet(PatientSplit):
-    """Non-IID label skew: the twins' shares of each class are drawn from Dirichlet(alpha).
+    """Non-IID label skew: the twins' fractions of each class are drawn from Dirichlet(alpha).
 
-    Hsu, Qi, Brown 2019 (arXiv:1909.06335); shares per class, over the twins, as in Li et al. 2022
-    (arXiv:2102.02079).
+    This follows Hsu, Qi and Brown 2019 (arXiv:1909.06335). The fractions are drawn per class over
+    the twins, as in Li et al. 2022 (arXiv:2102.02079).
 
     Attributes:
-        alpha: concentration; 100 is nearly IID, with 0.1 most twins have one or two classes
-        min_patients: least number of patients per twin; other draws are rejected
+        alpha: concentration parameter. 100 is nearly IID. With 0.1, most twins have only one or two
+            classes.
+        min_patients: minimum number of patients per twin. Draws that give a twin fewer are
+            rejected.
     """
 
     alpha: Annotated[float, Gt(0), Le(1e6)] = 0.5
@@ -66,10 +83,10 @@ class Dirichlet(PatientSplit):
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
     ) -> dict[str, list[str]]:
-        """Use the first of 20,000 draws that gives every twin `min_patients` patients.
+        """Assign patients by the first Dirichlet draw that gives every twin `min_patients`.
 
         Raises:
-            DataError: E304 if no draw does
+            DataError: E304 if none of 20,000 draws does
         """
         # Sorted, so that the split does not depend on the order of the twins in the scenario.
         names = sorted(twins)
@@ -88,8 +105,8 @@ class Dirichlet(PatientSplit):
                 return self._assign_counts(by_class, counts[fitting[0]], names, seed)
         raise DataError(
             codes.TOO_FEW_PATIENTS,
-            f"no Dirichlet({self.alpha:g}) draw of 20,000 gives {len(names)} twins"
-            f" {self.min_patients} patients each of {len(patients)}",
+            f"none of 20,000 Dirichlet({self.alpha:g}) draws gives each of {len(names)} twins at"
+            f" least {self.min_patients} of the {len(patients)} patients",
             where="data.split",
             fix="raise alpha, lower min_patients, or use fewer twins",
         )
@@ -101,24 +118,24 @@ class Dirichlet(PatientSplit):
         names: Sequence[str],
         seed: int,
     ) -> dict[str, list[str]]:
-        """Assign `counts` [classes, twins] random patients of each class."""
+        """Give each twin random patients of each class, as many as `counts` [classes, twins]."""
         assigned: dict[str, list[str]] = {name: [] for name in names}
         for (label, keys), class_counts in zip(by_class.items(), counts, strict=True):
             order = _shuffle(keys, seed, "dirichlet", label)
-            for name, run in _cut_into_runs(order, class_counts, names).items():
+            for name, run in _cut_into_chunks(order, class_counts, names).items():
                 assigned[name] += run
         return assigned
 
 
 @dataclass(frozen=True)
 class Quantity(PatientSplit):
-    """Quantity skew: the k-th largest twin gets a share of patients proportional to k^-skew.
+    """Quantity skew: the k-th largest twin gets patients in proportion to k^-skew.
 
     The mix of classes is the same for all twins. The order of the twins by size is random.
 
     Attributes:
-        skew: exponent; 0 gives equal shares, 1 a Zipf distribution
-        min_patients: least number of patients per twin
+        skew: exponent of the size distribution. 0 gives equal sizes, and 1 a Zipf distribution.
+        min_patients: minimum number of patients per twin
     """
 
     skew: Annotated[float, Interval(ge=0, le=4)] = 1.0
@@ -127,7 +144,7 @@ class Quantity(PatientSplit):
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
     ) -> dict[str, list[str]]:
-        """Cut an order with evenly mixed classes into runs of unequal length.
+        """Give the twins unequal numbers of patients with the same mix of classes.
 
         Raises:
             DataError: E304 with too few patients
@@ -137,7 +154,7 @@ class Quantity(PatientSplit):
         weights = np.arange(1, len(names) + 1, dtype=np.float64) ** -self.skew
         counts = _apportion_patients(len(patients), weights, self.min_patients)
         by_size = _shuffle(names, seed, "quantity")
-        return _cut_into_runs(interleave_classes(patients, seed, "quantity"), counts, by_size)
+        return _cut_into_chunks(interleave_classes(patients, seed, "quantity"), counts, by_size)
 
 
 @dataclass(frozen=True)
@@ -152,7 +169,7 @@ class OneClass(PatientSplit):
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
     ) -> dict[str, list[str]]:
-        """Give twin i an equal share of class i mod K.
+        """Assign class i mod K to twin i, and divide each class evenly among its twins.
 
         Raises:
             DataError: E304 with fewer twins than classes
@@ -182,22 +199,23 @@ class ScannerSplit(Protocol):
     """
 
     def group_by_scanner(self, patients: Patients) -> dict[str, tuple[str, list[Sample]]]:
-        """Return patient -> (its scanner group, its images from that group)."""
+        """Map each patient to their scanner group and their images from that group."""
         ...
 
 
 @dataclass(frozen=True)
 class ByScanner(PatientSplit):
-    """Feature skew: every twin has the patients of its own scanner.
+    """Feature skew: each twin gets the patients of one scanner or vendor.
 
-    A patient with images from several groups belongs to the group with most of them (at a tie, to
-    the rarer group). The other images are left out, so that a twin sees its own scanner only.
+    A patient with images from several scanner groups belongs to the group that has most of the
+    images. Ties go to the rarer group. The patient's other images are left out, so that a twin sees
+    only its scanner.
 
     Attributes:
-        by: grouping of the images: vendor ("SIEMENS") or scanner ("SIEMENS B70f"). Groups and twins
-            are matched in alphabetical order, one group per twin.
-        twins: replaces `by`: twin -> the name of its scanner, the first characters of its scanners'
-            names ("SIEMENS", "GE"), or a list of these. Twins with the same text share the
+        by: whether images are grouped by `vendor` ("SIEMENS") or by `scanner` ("SIEMENS B70f").
+            Groups and twins are matched in alphabetical order, one group per twin.
+        twins: explicit assignment that replaces `by`. Maps each twin to a scanner name, a prefix of
+            scanner names ("SIEMENS", "GE"), or a list of these. Twins with the same entry share the
             patients evenly.
     """
 
@@ -224,10 +242,11 @@ class ByScanner(PatientSplit):
         return assigned
 
     def group_by_scanner(self, patients: Patients) -> dict[str, tuple[str, list[Sample]]]:
-        """Return patient -> (its scanner group, its images from that group).
+        """Map each patient to their scanner group and their images from that group.
 
         Raises:
-            DataError: E303 if an image has no scanner, or its scanner belongs to no single twin
+            DataError: E303 if an image has no scanner, or its scanner does not match exactly one
+                entry of `twins`
         """
         origin = self._get_origin
         all_samples = [sample for samples in patients.values() for sample in samples]
@@ -244,7 +263,7 @@ class ByScanner(PatientSplit):
     def _get_origin(self, sample: Sample) -> str:
         return sample.scanner or sample.site
 
-    def _list_texts(self) -> dict[str, tuple[str, ...]]:
+    def _list_prefixes(self) -> dict[str, tuple[str, ...]]:
         given = (self.twins or {}).items()
         return {name: (own,) if isinstance(own, str) else own for name, own in given}
 
@@ -255,22 +274,24 @@ class ByScanner(PatientSplit):
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split", fix=fix)
         if self.twins is None:
             return scanner.split(" ")[0] if self.by == "vendor" else scanner
-        fitting = {own for own in self._list_texts().values() if scanner.startswith(own)}
-        exact = {own for own in fitting if scanner in own}  # CT10 is not one of CT1
+        fitting = {entry for entry in self._list_prefixes().values() if scanner.startswith(entry)}
+        # Prefer exact matches, so that scanner CT10 does not also fall under the prefix CT1.
+        exact = {entry for entry in fitting if scanner in entry}
         texts = sorted(map(", ".join, exact or fitting))
         if len(texts) != 1:
-            matches = f"several texts: {', '.join(texts)}" if texts else "no twin"
+            matches = f"several entries: {', '.join(texts)}" if texts else "no twin"
             problem = f"scanner {scanner} belongs to {matches}"
             fix = "scanners: " + ", ".join(scanners)
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
         return texts[0]
 
     def _match_twins(self, groups: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
-        """Return scanner group -> twins that share its patients; all `groups` have patients."""
+        """Map each scanner group to the twins that share its patients."""
         if self.twins is None:
             if len(groups) != len(names):
                 scanners = format_count(len(groups), "scanner")
-                problem = f"{scanners} ({', '.join(groups)}) for {format_count(len(names), 'twin')}"
+                twins = format_count(len(names), "twin")
+                problem = f"the data have {scanners} ({', '.join(groups)}) for {twins}"
                 raise DataError(
                     codes.SCANNER_MISMATCH,
                     problem,
@@ -279,6 +300,7 @@ class ByScanner(PatientSplit):
                     " split.twins",
                 )
             return {group: [name] for group, name in zip(groups, names, strict=True)}
+        # An explicit assignment must name exactly the twins, and each entry needs patients.
         for name in sorted(set(self.twins) ^ set(names)):
             if name in names:
                 problem = f"twin {name} has no scanner"
@@ -287,7 +309,7 @@ class ByScanner(PatientSplit):
                 problem = f"{name} is not a twin"
                 fix = suggest_name(name, names)
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
-        texts = {name: ", ".join(own) for name, own in self._list_texts().items()}
+        texts = {name: ", ".join(own) for name, own in self._list_prefixes().items()}
         for name, text in sorted(texts.items()):
             if text not in groups:
                 problem = f"no patient belongs to scanner {text} of twin {name}"
@@ -305,8 +327,8 @@ class BySite(ByScanner):
     """Natural partition: every twin has the patients of its own site.
 
     Attributes:
-        twins: twin -> the name of its site, the first characters of its sites' names, or a list of
-            these. Default: sites and twins are matched in alphabetical order, one site per twin.
+        twins: maps each twin to a site name, a prefix of site names, or a list of these. By
+            default, sites and twins are matched in alphabetical order, one site per twin.
     """
 
     by: Literal["scanner"] = field(default="scanner", init=False)
@@ -320,7 +342,7 @@ def _check_patient_count(
 ) -> None:
     if len(patients) < min_patients * len(names):
         problem = (
-            f"{format_count(len(patients), 'patient')}{origin} for"
+            f"too few patients: {format_count(len(patients), 'patient')}{origin} for"
             f" {format_count(len(names), 'twin')} with at least {min_patients} each"
         )
         fix = "use more data or fewer twins, or lower split.min_patients or test"
@@ -336,7 +358,7 @@ def group_by_patient(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
 
 
 def majority_label(samples: Sequence[Sample]) -> int:
-    """Return the class of a patient: its most frequent label, at a tie the smallest."""
+    """Return the most frequent label of a patient's samples, or the smallest in a tie."""
     count = Counter(sample.label for sample in samples)
     return min(count, key=lambda label: (-count[label], label))
 
@@ -357,7 +379,7 @@ def interleave_classes(patients: Patients, seed: int, *purpose: str) -> list[str
     positions = []
     for label, keys in _group_by_class(patients).items():
         order = _shuffle(keys, seed, *purpose, label)
-        # else every run would begin with the first class
+        # Without a random offset, every chunk would begin with the first class.
         start = make_generator(seed, "split", *purpose, label, "start").random()
         positions += [((i + start) / len(order), label, key) for i, key in enumerate(order)]
     return [key for _, _, key in sorted(positions)]
@@ -366,7 +388,7 @@ def interleave_classes(patients: Patients, seed: int, *purpose: str) -> list[str
 def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share: int) -> list[int]:
     """Divide `count` in proportion to `weights` by the largest remainder method.
 
-    Shares below `min_share` are then raised, at the cost of the largest.
+    Counts below `min_share` are then raised at the expense of the largest count.
     """
     exact = count * weights / weights.sum()
     shares = np.floor(exact).astype(np.int64)
@@ -380,14 +402,14 @@ def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share:
 
 
 def _cut_evenly(order: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
-    """Cut `order` into one run per name, of the same length (+-1)."""
-    return _cut_into_runs(order, _apportion_patients(len(order), np.ones(len(names)), 1), names)
+    """Split `order` into one consecutive chunk per name, of equal length (+-1)."""
+    return _cut_into_chunks(order, _apportion_patients(len(order), np.ones(len(names)), 1), names)
 
 
-def _cut_into_runs(
+def _cut_into_chunks(
     order: Sequence[str], counts: Sequence[int] | npt.NDArray[np.int64], names: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Cut `order` into one run per name, of the lengths `counts`."""
+    """Split `order` into one consecutive chunk per name, with the lengths in `counts`."""
     ends = np.cumsum(counts)
     return {
         name: list(order[int(end) - int(n) : int(end)])

@@ -42,7 +42,7 @@ def test_daily_phantom_scan_reflects_temporary_switch_to_user_defined_kernel(tmp
         ("kernels: {a b: {group: bone}}", "E118.*16 letters"),
         ("kernels: {A: {group: bone, mtf: [[4.2, 0.5], [6.8, 0.1]]}}", "E118.*lp/cm"),
         ("kernels: {A: {group: bone, mtf: [[0.4, 0.5]]}}", "E118.*ends above"),
-        ("kernels: {A: {group: bone, mtf: [[0.4, 0.5], [0.4, 0.1]]}}", "E118.*do not rise"),
+        ("kernels: {A: {group: bone, mtf: [[0.4, 0.5], [0.4, 0.1]]}}", "E118.*strictly increasing"),
     ],
 )
 def test_scenario_rejects_invalid_ct_kernel_with_hint(tmp_path, text, message):

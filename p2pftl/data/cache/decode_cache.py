@@ -1,8 +1,11 @@
-"""Keep what a decoder makes of each file, and decode only the files that are new or changed.
+"""Cache decoded image files on disk, and decode only the files that are new or changed.
 
-Each result is one file, `decoded/DATA/DECODER/ITEM.SETTINGS` with hashes for names, and is replaced
-atomically. So processes need no lock. The heads of these files are the index: a later run lists its
-samples from them without opening the archive.
+Each cache entry is one file, `decoded/DATA/DECODER/ITEM.SETTINGS`, where DATA, ITEM and SETTINGS
+are hashes. Entries are replaced atomically, so processes need no lock.
+
+An entry consists of a header with metadata (`facts`) and of arrays. The headers serve as the index:
+a later run lists its samples from them without opening the source files. An entry becomes stale
+when a source file, the source code of `p2pftl.data` or the version of an imaging library changes.
 """
 
 from __future__ import annotations
@@ -41,19 +44,19 @@ from p2pftl.data.findings import Fault, NotASliceError, Reason
 from p2pftl.data.manifest import ManifestRow
 
 SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
-QUIET_SECONDS = 1.0  # without a progress bar, which would only flicker for a few files
-BATCH_SECONDS = 0.1  # of work that a process gets at once
-MEMORY_CAP = 2**20  # bytes of an array that `allocate` keeps in memory
-ABANDONED_SECONDS = 3600  # after which an unfinished entry is taken for that of a killed process
+QUIET_SECONDS = 1.0  # delay before a progress bar appears, so that it does not flicker
+BATCH_SECONDS = 0.1  # target duration of one batch in a worker process
+MEMORY_CAP = 2**20  # bytes; `allocate` memory-maps larger arrays
+ABANDONED_SECONDS = 3600  # an older unfinished entry is assumed to come from a killed process
 _LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy")
 
 
 class Located(Protocol):
-    """Interface of what is decoded: a file, or the files of a volume."""
+    """Protocol for an item to decode: a single file, or the files of a volume."""
 
     @property
     def where(self) -> str:
-        """Description of it, for error messages."""
+        """A description of the item's location, for error messages."""
         ...
 
 
@@ -63,10 +66,10 @@ Facts = TypeVar("Facts")
 
 @dataclass(frozen=True)
 class Decoded(Generic[Facts]):
-    """The result of a decoder.
+    """The metadata and arrays that a decoder extracted from one file or volume.
 
     Attributes:
-        facts: what a listing needs to know: plain values, small arrays and `Decoder.types`
+        facts: metadata for listing the samples: plain values, small arrays and `Decoder.types`
         arrays: pixels and masks, by name; read-only when they come from the cache
     """
 
@@ -75,11 +78,14 @@ class Decoded(Generic[Facts]):
 
 
 class Decoder(ABC, Generic[Item, Facts]):
-    """Base of frozen dataclasses that decode files; their repr() must show all their settings.
+    """Base class of file decoders whose results are cached.
+
+    A decoder is a frozen dataclass. Its repr() is part of the cache key, so it must show all
+    settings.
 
     Attributes:
-        task: what the progress bar counts, in the plural
-        types: the dataclasses in the facts, besides `Reason` and `Fault`
+        task: plural noun for the items, shown in the progress bar
+        types: the dataclasses that occur in `Decoded.facts`, besides `Reason` and `Fault`
     """
 
     task: ClassVar[str] = "files"
@@ -91,14 +97,16 @@ class Decoder(ABC, Generic[Item, Facts]):
 
     @abstractmethod
     def decode(self, item: Item) -> Decoded[Facts]:
-        """Read an item, maybe in another process. Only a NotASliceError is kept as its result.
+        """Decode an item, possibly in a worker process.
+
+        A NotASliceError is cached as the item's result. Other errors are not cached.
 
         Raises:
             DataError: E3xx
         """
 
     def describe_item(self, item: Item) -> str:
-        """Return whatever else the result depends on, besides the files and the settings."""
+        """Return extra cache-key text for inputs other than the files and the settings."""
         return ""
 
 
@@ -107,8 +115,8 @@ class ListedFile:
     """A file to decode.
 
     Attributes:
-        path: the file; it can lie in a zip file
-        row: the line of the table that names it or a folder around it
+        path: path of the file, which can be inside a zip file
+        row: the manifest row that names the file or one of its parent folders
     """
 
     path: Path = field(repr=False)
@@ -125,11 +133,11 @@ class FileDecoder(Decoder[ListedFile, Facts]):
 
 @dataclass(frozen=True)
 class DecodeCache:
-    """The decoded files of one data set.
+    """The on-disk cache of the decoded files of one data set.
 
     Attributes:
-        data: path of the data set; None to store nothing, so that each use decodes again
-        folder: the cache; "" for that of `get_cache_folder`
+        data: path of the data set, or None to disable caching and decode on every use
+        folder: cache folder, or "" for the default from `get_cache_folder`
     """
 
     data: str | None = None
@@ -138,24 +146,26 @@ class DecodeCache:
     def index(
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
     ) -> list[Facts | DataError]:
-        """Return the facts or the error of each item; decode and store those that are new.
+        """Return the metadata or the error of each item, decoding and caching new items.
 
-        Entries of files that are gone are deleted, so pass all items of a decoder at once.
+        Cache entries of files that no longer exist are deleted, so pass all items of a decoder in
+        one call.
 
         Raises:
             DataError: E307 or E509 if the cache cannot be written
             UsageError: E610 if a process dies
         """
-        shelf = _Shelf(self, decoder)
-        slots = [shelf.locate(item) for item in items]
-        shelf.delete_orphans({slot.name for slot in slots})
-        results = [shelf.read_facts(slot) for slot in slots]
+        store = _EntryStore(self, decoder)
+        slots = [store.locate(item) for item in items]
+        store.delete_orphans({slot.name for slot in slots})
+        results = [store.read_facts(slot) for slot in slots]
         missing = [row for row, result in enumerate(results) if result is _MISSING]
+        # Decode the items that have no valid cache entry.
         started = time.monotonic()
-        with closing(shelf.build_all([slots[row] for row in missing])) as built:
+        with closing(store.build_all([slots[row] for row in missing])) as built:
             for done, (row, result) in enumerate(zip(missing, built, strict=True), 1):
                 if not isinstance(result, DataError):  # unpacked as in any later run
-                    result = shelf.unpack_facts(entry_file.unpack_head(result), items[row])
+                    result = store.unpack_facts(entry_file.unpack_head(result), items[row])
                 results[row] = result
                 if time.monotonic() - started > QUIET_SECONDS:
                     report_progress(f"reading {decoder.task}", done, len(missing))
@@ -164,24 +174,24 @@ class DecodeCache:
     def load(
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
     ) -> Iterator[Decoded[Facts]]:
-        """Yield the result for each item; one that is missing, stale or damaged is decoded again.
+        """Yield each decoded item, decoding again if its entry is missing, stale or damaged.
 
         Large arrays are memory-mapped.
 
         Raises:
             DataError: the errors of the decoder; E307 or E509 if the cache cannot be written
         """
-        shelf = _Shelf(self, decoder)
+        store = _EntryStore(self, decoder)
         for item in items:
-            slot = shelf.locate(item)
-            if (stored := shelf.read_entry(slot)) is None:
+            slot = store.locate(item)
+            if (stored := store.read_entry(slot)) is None:
                 decoded = decoder.decode(item)
-                shelf.write(slot, decoded)
-                stored = shelf.read_entry(slot)  # so that the arrays leave the memory
+                store.write(slot, decoded)
+                stored = store.read_entry(slot)  # read back, to memory-map large arrays
             yield stored or decoded
 
     def allocate(self, shape: Sequence[int], dtype: npt.DTypeLike) -> Array:
-        """Return an array of zeros; a large one is memory-mapped from a file without a name.
+        """Return an array of zeros, memory-mapped from a temporary file if it is large.
 
         Raises:
             DataError: E307 or E509 if the cache cannot be written
@@ -198,11 +208,11 @@ _MISSING: Any = object()
 
 @dataclass(frozen=True, slots=True)
 class _Slot(Generic[Item]):
-    """The place of an item's entry.
+    """The name and the staleness stamp of one item's cache entry.
 
     Attributes:
-        name: hash of its paths
-        stamp: hash of all that makes the entry stale, taken before the files are read
+        name: hash of the item's paths and of `Decoder.describe_item`
+        stamp: hash of the file stamps and the reader code, taken before the files are read
     """
 
     item: Item
@@ -210,8 +220,8 @@ class _Slot(Generic[Item]):
     stamp: str
 
 
-class _Shelf(Generic[Item, Facts]):
-    """The entries of one decoder for one data set."""
+class _EntryStore(Generic[Item, Facts]):
+    """The cache entries of one decoder for one data set."""
 
     def __init__(self, cache: DecodeCache, decoder: Decoder[Item, Facts]) -> None:
         self.cache = cache
@@ -244,19 +254,21 @@ class _Shelf(Generic[Item, Facts]):
         return facts.to_error(item.where) if isinstance(facts, Fault) else facts
 
     def build_all(self, slots: Sequence[_Slot[Item]]) -> Generator[bytes | DataError]:
-        """Build the entries here, and in other processes once it is clear that they pay."""
+        """Build cache entries, switching to worker processes if there is enough work."""
         started = time.monotonic()
         for done, slot in enumerate(slots):
             seconds = time.monotonic() - started
             each = seconds / max(done, 1)
             left = len(slots) - done
+            # Go parallel once decoding has taken as long as starting a process, and the remaining
+            # items would take at least three times as long.
             if done and left > 1 and min(seconds, each * left / 3) >= SERIAL_SECONDS:
                 yield from map_in_processes(self.build, slots[done:], int(BATCH_SECONDS / each) + 1)
                 return
             yield self.build(slot)
 
     def build(self, slot: _Slot[Item]) -> bytes | DataError:
-        """Decode and store an item, and return the head of its entry."""
+        """Decode and cache an item, and return the packed entry header or the error."""
         try:
             decoded = self.decoder.decode(slot.item)
         except NotASliceError as error:
@@ -267,24 +279,27 @@ class _Shelf(Generic[Item, Facts]):
 
     def write(self, slot: _Slot[Item], decoded: Decoded[Any]) -> bytes:
         files = [os.fsencode(os.path.abspath(f)) for f in self.decoder.list_files(slot.item)]
-        # packed twice, so that `_is_orphan` can read the head without the types of its decoder
+        # The facts are packed separately, so that `_is_orphan` can read the header without knowing
+        # the decoder's types.
         head = {"stamp": slot.stamp, "files": files, "facts": b"".join(pack_state(decoded.facts))}
         pieces = entry_file.pack_entry(head, decoded.arrays if self._is_stored else {})
+        if not self._is_stored:
+            return bytes(pieces[0])
         with translate_cache_errors(self.cache.folder):
-            for attempts_left in (2, 1, 0) if self._is_stored else ():
+            for attempts_left in (2, 1, 0):
                 try:
                     self._make_folder()
                     write_atomically(Path(self._get_path(slot)), pieces, mode=0o600)
                     break
-                except FileNotFoundError:  # `p2pftl cache clear` has come between
+                except FileNotFoundError:  # `p2pftl cache clear` removed the folder meanwhile
                     if not attempts_left:
                         raise
         return bytes(pieces[0])
 
     def delete_orphans(self, used: Set[str]) -> None:
-        """Delete the entries of files that are gone, so that a deleted patient leaves no copy."""
+        """Delete the cache entries of removed files, so that no patient data stay behind."""
         if self._is_stored and _delete_orphans(self._folder, used):
-            for other in self._folder.parent.glob("*/"):  # of other decoders
+            for other in self._folder.parent.glob("*/"):  # other decoders may hold the same files
                 _delete_orphans(other, used if other == self._folder else set())
 
     def _make_folder(self) -> None:
@@ -304,7 +319,7 @@ class _Shelf(Generic[Item, Facts]):
 
 
 def _delete_orphans(folder: Path, used: Set[str]) -> bool:
-    """Delete the stale entries that are not `used`, and return whether there were any."""
+    """Delete the stale cache entries not in `used`, and return whether there were any."""
     found = False
     with suppress(OSError):
         for name in os.listdir(folder):
@@ -333,7 +348,10 @@ def _hash_text(*texts: str) -> str:
 
 @cache
 def _hash_code() -> str:
-    """Return what changes with the readers and their libraries, even without a new release."""
+    """Hash the source code of the data readers and the versions of their libraries.
+
+    Any change to them invalidates the cache, even without a new version of p2pftl.
+    """
     texts = [file.read_text("utf-8") for file in sorted(Path(__file__).parents[1].rglob("*.py"))]
     for library in _LIBRARIES:
         with suppress(metadata.PackageNotFoundError):

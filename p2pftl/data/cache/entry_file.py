@@ -1,7 +1,7 @@
-"""Write and read one entry of the cache: a head with facts, and raw arrays.
+"""Write and read one cache entry, which consists of a metadata header and raw arrays.
 
-Format: length of the head (u32), head (`pack_state`, which has a checksum), and the arrays, each
-at a multiple of ALIGNMENT. The head has the CRC-32 of each array.
+The file holds the length of the header (u32), the header (from `pack_state`, with a checksum), and
+the arrays. Each array starts at a multiple of ALIGNMENT. The header holds the CRC-32 of each array.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SPARE_FILES = 16
 
 
 def pack_entry(head: Mapping[str, object], arrays: Mapping[str, Array]) -> list[bytes | memoryview]:
-    """Return the pieces of an entry; the first is what `unpack_head` reads."""
+    """Serialise a cache entry into byte chunks, the first of which is the header."""
     body: list[bytes | memoryview] = []
     places = {}
     size = 0
@@ -49,21 +49,24 @@ def pack_entry(head: Mapping[str, object], arrays: Mapping[str, Array]) -> list[
 
 
 def unpack_head(start: bytes | memoryview) -> dict[str, Any]:
-    """Return the head in the first piece of `pack_entry`."""
+    """Parse the header of a cache entry from the first chunk that `pack_entry` returns."""
     length = int.from_bytes(start[:_LENGTH_BYTES], "little")
     head: dict[str, Any] = unpack_state(start[_LENGTH_BYTES : _LENGTH_BYTES + length])
     return head
 
 
 def read_head(path: str) -> dict[str, Any] | None:
-    """Return the head of an entry without reading its arrays; None if it is missing or torn."""
+    """Read only the header of a cache entry, or return None if it is missing or damaged."""
     with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
         return _read_head(file)
     return None
 
 
 def read_entry(path: str) -> tuple[dict[str, Any], dict[str, Array]] | None:
-    """Return the head and the read-only arrays of an entry; None if it is missing or damaged."""
+    """Read the header and the read-only arrays of a cache entry.
+
+    Return None if the entry is missing or damaged.
+    """
     with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
         head = _read_head(file)
         if head["bytes"] < MAPPED_FROM:
@@ -80,21 +83,22 @@ def read_entry(path: str) -> tuple[dict[str, Any], dict[str, Array]] | None:
 
 
 def map_temporary(shape: Sequence[int], dtype: npt.DTypeLike, folder: Path | None = None) -> Array:
-    """Return zeros that are memory-mapped from a file without a name.
+    """Return an array of zeros that is memory-mapped from an unnamed temporary file.
 
     Raises:
-        OSError: there is no room in `folder`, by default that for temporary files
+        OSError: there is not enough space in `folder`, by default the system's temporary folder
     """
     with tempfile.TemporaryFile(dir=folder) as file:
-        # Without room reserved, a full disk would end the process by SIGBUS.
+        # Reserve the space now. Otherwise a full disk would kill the process with SIGBUS.
         os.posix_fallocate(file.fileno(), 0, math.prod(shape) * np.dtype(dtype).itemsize)
         return np.ndarray(shape, dtype, _map_file(file, mmap.ACCESS_WRITE))
 
 
 def _map_file(file: BinaryIO, access: int) -> mmap.mmap:
-    """Map a whole file. The mapping outlives the file, even if that is closed and deleted."""
-    if file.fileno() > _allow_many_open_files() - _SPARE_FILES:  # the lowest free number is given
-        problem = "each volume needs an open file, and too few are allowed"
+    """Memory-map a whole file. The mapping stays valid after the file is closed or deleted."""
+    # The system assigns the lowest free descriptor, so a high number means that few are left.
+    if file.fileno() > _allow_many_open_files() - _SPARE_FILES:
+        problem = "the limit on open files is too low, because each volume needs an open file"
         fix = "raise ulimit -Hn"
         raise UsageError(codes.FILE_NOT_ACCESSIBLE, problem, fix=fix)
     return mmap.mmap(file.fileno(), 0, access=access)
@@ -102,20 +106,23 @@ def _map_file(file: BinaryIO, access: int) -> mmap.mmap:
 
 @cache
 def _allow_many_open_files() -> int:
-    """Lift the limit of open files and return it: each mapping holds one until Python 3.13."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    """Raise the soft limit on open files to the hard limit, and return the new limit.
+
+    Before Python 3.13, each memory map keeps a file descriptor open.
+    """
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def _read_head(file: BinaryIO) -> dict[str, Any]:
-    """Read the head, and leave the file at the first array."""
+    """Read a cache entry's header, and leave the file positioned at the first array."""
     size = os.fstat(file.fileno()).st_size
     prefix = file.read(_LENGTH_BYTES)
     length = int.from_bytes(prefix, "little")
     length += -(_LENGTH_BYTES + length) % ALIGNMENT
     head = unpack_head(prefix + file.read(min(length, size)))
     if size != _LENGTH_BYTES + length + head["bytes"]:
-        raise ValueError("the entry is cut short")
+        raise ValueError("the cache entry is truncated")
     return head

@@ -1,4 +1,4 @@
-"""List and delete what the cache holds."""
+"""List and delete the contents of the cache."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from p2pftl.core.utils.cache_folder import (
     translate_cache_errors,
 )
 
-# The cache may have been placed in a folder that has other `datasets` or `features`.
+# Match only names that p2pftl creates: the cache may share its folder with unrelated `datasets` or
+# `features` folders.
 _OWN_NAME = re.compile(r"[0-9a-f]{16,}|\.p2pftl-.*")
 
 
@@ -27,7 +28,7 @@ class CacheItem:
     """Folders of the cache that are listed and deleted together.
 
     Attributes:
-        origin: path of the data set whose decoded files they hold, "" in the other parts
+        origin: path of the source data set for decoded files, or "" in other cache sections
         size: bytes on the disk
         written: time of the last change, in seconds since 1970
     """
@@ -40,13 +41,13 @@ class CacheItem:
 
 
 def list_cache(folder: str = "") -> list[CacheItem]:
-    """Return an item for each decoded data set, and for each other part that is not empty.
+    """List one item per decoded data set, and one per other non-empty cache section.
 
     Args:
-        folder: the cache; "" for that of `get_cache_folder`
+        folder: cache folder, or "" for the default from `get_cache_folder`
 
     Raises:
-        DataError: E307 if it belongs to another user
+        DataError: E307 if the cache belongs to another user
     """
     groups: dict[tuple[str, str], list[Path]] = {}
     for part in get_args(Part):
@@ -64,15 +65,15 @@ def list_cache(folder: str = "") -> list[CacheItem]:
 
 
 def delete_item(item: CacheItem, folder: str = "") -> None:
-    """Delete an item of `list_cache`; a run that still needs it makes it again.
+    """Delete a cache item returned by `list_cache`. A run that needs the item rebuilds it.
 
     Raises:
-        DataError: E307 if that is not permitted
+        DataError: E307 if permission is denied
     """
     for path in item.paths:
         with translate_cache_errors(folder, "cleared"), suppress(FileNotFoundError):
             if path.is_dir() and not path.is_symlink():
-                # renamed first, so that a run that is decoding adds no more files to it
+                # Rename the folder first, so that a concurrent run cannot add files to it.
                 shutil.rmtree(path.rename(path.with_name(f".p2pftl-{os.urandom(8).hex()}")))
             else:
                 path.unlink()

@@ -1,4 +1,4 @@
-"""Report the progress of decoding to whatever the command shows, through any data source."""
+"""Report decoding progress from any data source to the command's progress display."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _show: ContextVar[ShowProgress | None] = ContextVar("show_progress", default=Non
 
 @contextmanager
 def watch_progress(show: ShowProgress) -> Iterator[None]:
-    """Pass the progress of all decoding within the block, in this thread, to `show`."""
+    """Send decoding progress to the `show` callback within this context and thread."""
     token = _show.set(show)
     try:
         yield
@@ -23,6 +23,6 @@ def watch_progress(show: ShowProgress) -> Iterator[None]:
 
 
 def report_progress(task: str, done: int, total: int) -> None:
-    """Tell the innermost `watch_progress`, if there is one."""
+    """Send a progress update to the innermost `watch_progress` callback, if any."""
     if show := _show.get():
         show(task, done, total)

@@ -1,8 +1,8 @@
-"""Apply a function to many items in one process for each core.
+"""Apply a function to many items in parallel, with one worker process per core.
 
-The pools of the standard library either fork, which is unsafe with threads, or run the user's
-script again in each process; and their processes outlive a parent that is killed. These end when
-their socket is closed.
+The pools of the standard library are not used. They either fork, which is unsafe with threads, or
+run the user's script again in each process. Their processes also outlive a parent that is killed.
+The workers of this module exit when their socket is closed.
 """
 
 from __future__ import annotations
@@ -30,21 +30,24 @@ from p2pftl.core.utils.resources import count_usable_cores
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-BATCHES_AHEAD = 2  # for each process, so that none waits while the caller uses a result
+BATCHES_AHEAD = 2  # queued per worker, so that no worker idles while the caller uses a result
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-# Else glibc releases the arrays of each image, and page faults take a fifth of the time.
+# Without these settings glibc returns the memory of each image to the system, and page faults take
+# a fifth of the time.
 _KEEP_MEMORY = {"MALLOC_TRIM_THRESHOLD_": str(64 << 20), "MALLOC_MMAP_THRESHOLD_": str(16 << 20)}
 
 
 def map_in_processes(
     function: Callable[[Item], Result], items: Sequence[Item], batch: int = 1
 ) -> Generator[Result]:
-    """Yield the result for each item, in order. Closing the iterator ends the processes.
+    """Apply `function` to each item in worker processes, and yield the results in order.
 
-    Each process has one thread, so that an item gives the same bytes on any number of cores.
+    Closing the iterator stops the workers. Each worker is single-threaded, so that an item gives
+    the same bytes on any number of cores.
 
     Args:
-        function: can be pickled, as can the items and the results; what it raises is raised here
+        function: must be picklable, like the items and the results. Its exceptions are re-raised in
+            the caller.
 
     Raises:
         UsageError: E610 if a process dies, for example for lack of memory
@@ -62,9 +65,11 @@ def map_in_processes(
         finally:
             idle.put(worker)
 
+    # One thread waits for each worker. The threads block signals, leaving them to the caller.
     block_signals = partial(signal.pthread_sigmask, signal.SIG_BLOCK, signal.valid_signals())
     threads = ThreadPoolExecutor(max(1, len(workers)), initializer=block_signals)
     try:
+        # Keep a bounded number of batches in flight: submit one for each batch that is consumed.
         submitted = (threads.submit(apply, part) for part in batches)
         pending = deque(islice(submitted, BATCHES_AHEAD * len(workers)))
         while pending:
@@ -81,13 +86,16 @@ def map_in_processes(
 
 @contextmanager
 def open_process(*modules: str) -> Iterator[Callable[[Callable[[], Any]], Any]]:
-    """Start a process that imports `modules` meanwhile; yield what calls a function in it."""
+    """Start a worker process, and yield a callable that runs a function in the worker.
+
+    The worker imports `modules` in the background.
+    """
     with closing(_Worker(*modules)) as worker:
         yield lambda function: worker.apply(call, [function])[0]
 
 
 class _Worker:
-    """A process that runs this module, and imports some others at once."""
+    """A worker subprocess that preloads the given modules and runs functions on request."""
 
     def __init__(self, *modules: str) -> None:
         self.connection, theirs = Pipe()
@@ -104,15 +112,15 @@ class _Worker:
     def apply(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         try:
             self.connection.send((function, items))
-            answer: list[Result] | Exception = self.connection.recv()
+            reply: list[Result] | Exception = self.connection.recv()
         except (EOFError, OSError):
             self.process.kill()
-            problem = f"a worker process ended with {self.process.wait()}"
+            problem = f"a worker process ended with exit code {self.process.wait()}"
             fix = "free some memory and run again"
             raise UsageError(codes.PROCESS_DIED, problem, fix=fix) from None
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
     def close(self) -> None:
         self.process.kill()
@@ -123,12 +131,12 @@ class _Worker:
 def _serve(connection: Connection) -> None:
     while True:
         function, items = connection.recv()
-        answer: Any
+        reply: Any
         try:
-            answer = [function(item) for item in items]
+            reply = [function(item) for item in items]
         except Exception as error:
-            answer = error
-        connection.send(answer)
+            reply = error
+        connection.send(reply)
 
 
 if __name__ == "__main__":

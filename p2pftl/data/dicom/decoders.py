@@ -1,4 +1,4 @@
-"""Decoders of DICOM files for the cache: signature, headers and pixels."""
+"""Cached decoders for the signature, headers and pixels of DICOM files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from p2pftl.data.slice_geometry import fit_into_square
 
 @dataclass(frozen=True)
 class SignatureDecoder(FileDecoder[bool]):
-    """Tell by its first bytes whether a file is DICOM."""
+    """Decoder that detects from the first bytes whether a file is DICOM."""
 
     def decode(self, item: ListedFile) -> Decoded[bool]:
         try:
@@ -52,7 +52,13 @@ class HeaderDecoder(FileDecoder[list[SliceHeader]]):
 
 @dataclass(frozen=True)
 class SliceFacts:
-    """A slice's `fingerprint_slice`, what was changed in it, and its longer side (0: unknown)."""
+    """Metadata found while decoding the pixels of one CT slice.
+
+    Attributes:
+        fingerprint: result of `fingerprint_slice`
+        reasons: warnings about changed or suspicious pixel values
+        side_mm: length of the slice's longer side in mm, 0 if unknown
+    """
 
     fingerprint: bytes
     reasons: tuple[Reason, ...]
@@ -77,7 +83,7 @@ class SliceDecoder(FileDecoder[list[SliceFacts | Fault]]):
                 except DataError as error:
                     if len(headers) == 1:
                         raise
-                    facts.append(Fault.from_error(error))  # the other frames may be sound
+                    facts.append(Fault.from_error(error))  # the other frames may be valid
                     continue
                 side_mm = max(header.extent) if header.spacing else 0.0
                 facts.append(
@@ -88,12 +94,16 @@ class SliceDecoder(FileDecoder[list[SliceFacts | Fault]]):
 
 
 def measure_pixel_mm(facts: Iterable[SliceFacts], size: int) -> float:
-    """Return the median side in mm of a pixel of slices resampled to `size`, 0 if unknown."""
+    """Return the median pixel size in mm after resampling to `size`, or 0 if unknown."""
     sides = [own.side_mm / size for own in facts if own.side_mm]
     return float(np.median(sides)) if sides else 0.0
 
 
 def fingerprint_slice(hu: npt.NDArray[np.float32], header: SliceHeader, file: Path) -> bytes:
-    """Return what a slice shares with its copies only; a plain one, only if the UID is the same."""
+    """Return a fingerprint for detecting duplicate slices.
+
+    Slices with little detail can be equal by chance, so their fingerprint also includes the UID,
+    frame and patient.
+    """
     name = f"{header.instance or file} {header.frame} {header.patient}"
     return hash_pixels(hu) + (b"" if is_distinctive(hu) else os.fsencode(name))

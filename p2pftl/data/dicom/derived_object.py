@@ -1,7 +1,7 @@
 """Headers of the DICOM objects that p2pftl derives from a series, such as a SEG or an SR.
 
-They take from the series only what files them in its study and places them on its images. Real
-headers lack required elements or have invalid values; these are repaired.
+A derived object copies only the elements that attach it to the source's study and align it with the
+images. Real headers often lack required elements or have invalid values, which are repaired here.
 """
 
 from __future__ import annotations
@@ -30,26 +30,29 @@ from p2pftl.data.dicom.file_kinds import CT_STORAGE
 
 MANUFACTURER = "p2pftl"
 UTF_8 = "ISO_IR 192"
-SHORT_TEXT, LONG_TEXT, COMMENT = 16, 64, 10_240  # most bytes of the VRs SH, LO and LT
+# Maximum lengths in bytes of the value representations SH, LO and LT.
+SHORT_TEXT = 16
+LONG_TEXT = 64
+COMMENT = 10_240
 
-# A PACS finds the patient by these, so they are kept even if they are invalid.
+# A PACS finds the patient by these elements, so they are kept even if they are invalid.
 _IDENTITY = ("PatientID", "PatientName", "IssuerOfPatientID")
 _TEXTS = (*_IDENTITY, "StudyID", "AccessionNumber", "StudyDescription", "ReferringPhysicianName")
-_DEFAULT_SET = "ISO_IR 6"  # a common mistake for declaring none
-_BACKSLASH = "\ue05c"  # stands in for this byte, which in Shift JIS or GBK is part of a letter
+_DEFAULT_SET = "ISO_IR 6"  # often written by mistake instead of declaring no character set
+_BACKSLASH = "\ue05c"  # placeholder for byte 0x5C, which can be part of a Shift JIS or GBK letter
 _REFERENCES = ("SOPClassUID", "SOPInstanceUID", "StudyInstanceUID", "SeriesInstanceUID")
 
 
 @dataclass(frozen=True)
 class ObjectLabel:
-    """Identity and description of a derived object.
+    """The UIDs and description of a derived DICOM object, such as a SEG or an SR.
 
     Attributes:
-        instance, series: its UIDs
-        description: name of its series, at most 64 characters
-        model: hash of the model that made it, "" if unknown
-        remarks: sentences for those who read it
-        number: of its series
+        instance, series: SOPInstanceUID and SeriesInstanceUID
+        description: SeriesDescription, at most 64 characters
+        model: hash of the model that produced the object, "" if unknown
+        remarks: sentences shown to the reader of the object
+        number: SeriesNumber
     """
 
     instance: str = field(default_factory=generate_uid)
@@ -73,18 +76,18 @@ class ObjectLabel:
             "device_serial_number": self.model or "none",
             "content_qualification": "RESEARCH",
             "specific_character_set": UTF_8,
-            "transfer_syntax_uid": ImplicitVRLittleEndian,  # the one that every PACS must accept
+            "transfer_syntax_uid": ImplicitVRLittleEndian,  # every PACS must accept this syntax
         }
 
 
 def read_source(path: Path, where: str, keywords: Sequence[str] = ()) -> Dataset:
-    """Read patient, study and UIDs of an image, and repair them. Use within `silence_pydicom`.
+    """Read and repair the patient, study and UID elements of a source DICOM image.
 
-    Texts whose character set is not declared, or does not fit, keep their bytes; see
-    `encode_object`.
+    Call this function inside `silence_pydicom`. Texts keep their raw bytes if their character set
+    is undeclared or wrong, see `encode_object`.
 
     Args:
-        keywords: further elements to read, as they are
+        keywords: additional elements to read, which are not repaired
 
     Raises:
         DataError: as `open_dicom_file`
@@ -94,9 +97,11 @@ def read_source(path: Path, where: str, keywords: Sequence[str] = ()) -> Dataset
         source = dcmread(stream, stop_before_pixels=True, force=True, specific_tags=tags)
     raw = Elements.from_dataset(source).raw
     texts = {keyword: _read_text(source, keyword) for keyword in (*_IDENTITY, *_REPAIRS)}
+    # The texts are opaque if no character set is declared, or if decoding with it failed.
     is_undeclared = (source.get("SpecificCharacterSet") or _DEFAULT_SET) == _DEFAULT_SET
     if is_opaque := is_undeclared or any("\ufffd" in text for text in texts.values()):
         source.pop("SpecificCharacterSet", None)
+    # Keep opaque non-ASCII text byte for byte, and repair all other values.
     for keyword, text in texts.items():
         source.pop(keyword, None)
         kept = raw(keyword).rstrip(b" \0").decode("latin-1")  # a character for each byte
@@ -109,11 +114,14 @@ def read_source(path: Path, where: str, keywords: Sequence[str] = ()) -> Dataset
 
 
 def encode_object(derived: Dataset, source: Dataset, texts: Sequence[str]) -> bytes:
-    """Return the file of a derived object.
+    """Serialise a derived DICOM object in a character set that the PACS can read.
 
-    It has the character set of its source, which the PACS is known to read, if that is valid and
-    the object's own `texts` are ASCII; else UTF-8. If the source needs one and declares none, the
-    PACS has a default that we do not know: it gets the same bytes, and our own texts in ASCII.
+    The source's character set is used if it is valid and the added `texts` are ASCII, because the
+    PACS is known to read it. Otherwise UTF-8 is used.
+
+    If the source has non-ASCII text but declares no character set, the PACS uses a default that is
+    unknown here. The source's text is then copied byte for byte, and the added texts are reduced to
+    ASCII.
     """
     declared = source.get("SpecificCharacterSet")
     terms = [declared] if isinstance(declared, str) else list(declared or ())
@@ -131,7 +139,7 @@ def encode_object(derived: Dataset, source: Dataset, texts: Sequence[str]) -> by
 
 
 def fit_text(text: str, limit: int = LONG_TEXT) -> str:
-    """Return a text as one DICOM value of at most `limit` bytes."""
+    """Sanitise and truncate a text to a single DICOM value of at most `limit` bytes."""
     plain = re.sub(r"[\x00-\x1f\x7f]", " ", text).replace("\\", "/")
     return plain.encode()[:limit].decode(errors="ignore")
 
@@ -142,7 +150,7 @@ def _read_text(source: Dataset, keyword: str) -> str:
 
 
 def _is_plain(text: str) -> bool:
-    """Return whether a text is the same in all character sets; ESC switches between them."""
+    """Return whether a text is ASCII without ESC, which would switch the character set."""
     return text.isascii() and "\x1b" not in text
 
 
@@ -154,7 +162,9 @@ def _spell_in_ascii(_: Dataset, element: DataElement) -> None:
         element.value = plain.encode("ascii", "replace").decode()
 
 
-def _repair_moment(parse: Callable[[str], object], separators: str) -> Callable[[str], str]:
+def _make_date_time_repairer(
+    parse: Callable[[str], object], separators: str
+) -> Callable[[str], str]:
     def repair(text: str) -> str:
         digits = re.sub(separators, "", text)
         with suppress(ValueError):
@@ -166,15 +176,18 @@ def _repair_moment(parse: Callable[[str], object], separators: str) -> Callable[
 
 
 def _drop_if_invalid(text: str) -> str:
-    """Return an identifier, or none: a part of it might be that of another study."""
+    """Return the identifier if it is a valid DICOM short string, else "".
+
+    A truncated identifier might match another study.
+    """
     return text if len(text) <= SHORT_TEXT and text.isprintable() and "\\" not in text else ""
 
 
 _REPAIRS: dict[str, Callable[[str], str]] = {
-    "PatientBirthDate": _repair_moment(DA, "[-./ ]"),
+    "PatientBirthDate": _make_date_time_repairer(DA, "[-./ ]"),
     "PatientSex": lambda text: text.upper() if text.upper() in ("M", "F", "O") else "",
-    "StudyDate": _repair_moment(DA, "[-./ ]"),
-    "StudyTime": _repair_moment(TM, r"[: ]|(?<=\.\d{6})\d+"),
+    "StudyDate": _make_date_time_repairer(DA, "[-./ ]"),
+    "StudyTime": _make_date_time_repairer(TM, r"[: ]|(?<=\.\d{6})\d+"),
     "StudyID": _drop_if_invalid,
     "AccessionNumber": _drop_if_invalid,
     "StudyDescription": fit_text,

@@ -1,4 +1,4 @@
-"""Open any DICOM file and read its header, within limits: pydicom finds the elements."""
+"""Open any DICOM file and read its header with pydicom, enforcing size limits."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ _BULK_DATA = frozenset({PIXEL_DATA, *_FLOAT_PIXEL_DATA, _DIRECTORY_RECORDS})
 
 @dataclass(frozen=True)
 class BulkData:
-    """The element at which a header ends; of an image, its pixels.
+    """The location of the element that follows a DICOM header, usually the pixel data.
 
     Attributes:
-        offset: byte offset of its value
-        length: length of its value in bytes, as the file gives it
+        offset: byte offset of the element's value
+        length: length of the value in bytes, as declared in the file
         remaining: bytes from `offset` to the end of the file
     """
 
@@ -55,11 +55,12 @@ class BulkData:
 
 @dataclass(frozen=True)
 class FileMeta:
-    """The file meta information (PS3.10 7.1), or what stands in for it.
+    """The DICOM file meta information (PS3.10 7.1), guessed if the file has none.
 
     Attributes:
         syntax, sop_class: UIDs of transfer syntax and SOP class, "" if unknown
-        guessed: whether the file has none, so that `syntax` is guessed from its first bytes
+        guessed: whether the meta information is missing, so that `syntax` was guessed from the
+            first bytes
     """
 
     syntax: str
@@ -69,11 +70,12 @@ class FileMeta:
 
 @dataclass(frozen=True)
 class DicomHeader:
-    """What stands before the pixels of a DICOM file.
+    """The elements that precede the pixel data of a DICOM file.
 
     Attributes:
-        bulk: the element that follows, None at the end of the file
-        data: the file to which its offset refers; the inflated data set of a deflated file
+        bulk: the element that follows the header, or None at the end of the file
+        data: the stream that `bulk.offset` refers to. For a deflated file this is the decompressed
+            data set.
     """
 
     elements: Elements
@@ -82,13 +84,14 @@ class DicomHeader:
 
     @property
     def kind(self) -> Kind:
+        """The kind of DICOM object, such as "image", "report" or "scout"."""
         is_index = self.bulk is not None and self.bulk.tag == _DIRECTORY_RECORDS
         return "index" if is_index else classify_elements(self.elements)
 
 
 @contextmanager
 def open_dicom_file(path: Path, where: str, cap: int | None = None) -> Iterator[BinaryIO]:
-    """Open a file of at most `cap` bytes (None: FILE_CAP), and silence pydicom meanwhile.
+    """Open a DICOM file of at most `cap` bytes (default FILE_CAP), with pydicom silenced.
 
     Raises:
         DataError: E301, E307, E308, E315 or E330
@@ -101,8 +104,8 @@ def read_elements(path: Path, where: str, *keywords: str) -> Elements:
     """Read the elements before the pixels of any DICOM file: an image, RTSTRUCT, SEG or report.
 
     Args:
-        keywords: the top-level elements to read; none for all. Reading ends after the last of
-            them, so that long contours further on do not count towards HEADER_CAP.
+        keywords: the top-level elements to read, by default all. Reading stops after the last
+            requested element, so that long contours further on do not count towards HEADER_CAP.
 
     Raises:
         DataError: as `open_dicom_file` and `read_dicom_header`
@@ -112,11 +115,11 @@ def read_elements(path: Path, where: str, *keywords: str) -> Elements:
 
 
 def read_dicom_header(file: BinaryIO, where: str) -> DicomHeader:
-    """Read the header of a file from `open_dicom_file`, with a preamble or without.
+    """Read the header of a file opened by `open_dicom_file`, with or without a preamble.
 
     Raises:
-        DataError: E310 if it is not DICOM; E311 if it is cut short, damaged or too long; E323, E324
-            if it would exhaust the memory
+        DataError: E310 if the file is not DICOM; E311 if the header is truncated, damaged or too
+            long; E323 or E324 if reading it would exhaust the memory
     """
     header = read_data_set(file, read_file_meta(file, where), where)
     if header.bulk is None and not len(header.elements):  # the file is still being written
@@ -125,7 +128,7 @@ def read_dicom_header(file: BinaryIO, where: str) -> DicomHeader:
 
 
 def begins_like_dicom(start: bytes) -> bool:
-    """Return whether the first PREAMBLE_BYTES of a file are DICOM, with a preamble or without."""
+    """Return whether a file's first bytes look like DICOM, with or without a preamble."""
     if start[128:] == b"DICM":
         return True
     if len(start) < PREAMBLE_BYTES:
@@ -142,18 +145,18 @@ def _has_vr(element: bytes) -> bool:
 
 
 def read_file_meta(file: BinaryIO, where: str) -> FileMeta:
-    """Do the first half of `read_dicom_header`, and leave the file at the data set."""
+    """Read the DICOM file meta information, and leave the file at the start of the data set."""
     file.seek(0)
     start = file.read(PREAMBLE_BYTES)
     if not begins_like_dicom(start):
-        fix = "remove it or give it another suffix"
-        raise DataError(codes.NOT_DICOM, "is not a DICOM file", where=where, fix=fix)
+        fix = "remove the file or give it another suffix"
+        raise DataError(codes.NOT_DICOM, "the file is not a DICOM file", where=where, fix=fix)
     if start[128:] != b"DICM":
         file.seek(0)
-        if start[0] != 2:  # a bare data set, as old archives store what came over the network
+        if start[0] != 2:  # no meta group: old archives store the data set as they received it
             syntax = EXPLICIT_LITTLE_ENDIAN if _has_vr(start) else IMPLICIT_LITTLE_ENDIAN
             return FileMeta(syntax, guessed=True)
-    # some receivers store the command, group 0, too
+    # Some receivers also store the network command (group 0).
     meta = _LimitedReader(file, where).read_until(lambda tag: tag >> 16 not in (0, 2))[0]
     return FileMeta(meta.text("TransferSyntaxUID"), meta.text("MediaStorageSOPClassUID"))
 
@@ -161,7 +164,10 @@ def read_file_meta(file: BinaryIO, where: str) -> FileMeta:
 def read_data_set(
     file: BinaryIO, meta: FileMeta, where: str, keywords: tuple[str, ...] = ()
 ) -> DicomHeader:
-    """Do the second half of `read_dicom_header`; `keywords` are as in `read_elements`."""
+    """Read the DICOM elements between the file meta information and the pixel data.
+
+    See `read_elements` for `keywords`.
+    """
     data = _inflate(file, where) if meta.syntax == DEFLATED else file
     tags = [get_tag(keyword) for keyword in keywords]
     last = max(tags, default=0xFFFFFFFF)
@@ -177,17 +183,19 @@ def _inflate(file: BinaryIO, where: str) -> BinaryIO:
         data = zlib.decompressobj(-zlib.MAX_WBITS).decompress(file.read(), INFLATED_CAP + 1)
         if len(data) <= INFLATED_CAP:
             return io.BytesIO(data)
-        problem = f"inflates to more than {INFLATED_CAP >> 20} MB"
-        fix = "store it uncompressed"
+        problem = f"the DICOM file decompresses to more than {INFLATED_CAP >> 20} MB"
+        fix = "store the file uncompressed"
         raise DataError(codes.INVALID_COMPRESSED_DATA, problem, where=where, fix=fix)
     raise make_header_error(where)
 
 
 class _LimitedReader:
-    """A file wrapper that protects against memory bombs and notices a file that is cut short."""
+    """A file wrapper that limits the number of bytes read and detects truncated files."""
 
     def __init__(self, file: BinaryIO, where: str) -> None:
-        self.seek, self.tell, self._read = file.seek, file.tell, file.read
+        self.seek = file.seek
+        self.tell = file.tell
+        self._read = file.read
         self._where = where
         self._allowed = HEADER_CAP
         self._ended_early = False
@@ -198,11 +206,12 @@ class _LimitedReader:
     def read(self, count: int) -> bytes:
         self._allowed -= count
         if self._allowed < 0:
-            problem = f"has more than {HEADER_CAP >> 20} MB of header"
+            problem = f"the DICOM file has more than {HEADER_CAP >> 20} MB of header"
             fix = "export the file again"
             raise DataError(codes.MALFORMED_HEADER, problem, where=self._where, fix=fix)
         data = self._read(count)
-        # at the end of a whole file pydicom asks for the 8 bytes of one more tag, and gets none
+        # An empty read of 8 bytes is normal: at the end of an intact file pydicom tries to read one
+        # more tag.
         if len(data) < count and (data or count != 8):
             self._ended_early = True
         return data
@@ -210,7 +219,10 @@ class _LimitedReader:
     def read_until(
         self, is_end: Callable[[int], bool], syntax: str = "", tags: Sequence[int] = ()
     ) -> tuple[Elements, BulkData | None]:
-        """Read the elements with `tags`, or all, before the first whose tag `is_end`."""
+        """Read DICOM elements up to the first tag for which `is_end` is true.
+
+        If `tags` is not empty, only those elements are kept.
+        """
         ends: list[BulkData] = []
 
         def stop(tag: int, vr: str | None, length: int) -> bool:
@@ -226,6 +238,7 @@ class _LimitedReader:
                 stop_when=stop,
                 specific_tags=list(tags),
             )
+            # The header is complete if the end tag was reached or the file ended cleanly.
             if ends or not (self._ended_early or self.tell() > self._end):
                 return Elements.from_dataset(dataset), ends[0] if ends else None
             error = make_header_error(self._where)

@@ -1,7 +1,7 @@
 """Values of DICOM elements, parsed from their raw bytes.
 
 pydicom's own conversions put header text, which can identify a patient, into exceptions and
-warnings. It is used here only to open sequences and to decode character sets, in silence.
+warnings. Here pydicom only opens sequences and decodes character sets, with its output silenced.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 
 Key = str | int
-"""The keyword of an element, such as "Modality", or the tag of a private one."""
+"""The keyword of an element, such as "Modality", or the tag of a private element."""
 
 _FUNCTIONAL_GROUPS = (
     "CTAcquisitionDetailsSequence",
@@ -48,11 +48,12 @@ _FUNCTIONAL_GROUPS = (
 
 @contextmanager
 def silence_pydicom() -> Iterator[None]:
-    """Silence pydicom's warnings and log messages inside the context: they quote header values."""
+    """Suppress pydicom's warnings and log messages, which can quote header values."""
     loggers = [logging.getLogger(name) for name in ("pydicom", "pylibjpeg", "highdicom")]
     previous = [(logger.propagate, logger.handlers[:]) for logger in loggers]
     for logger in loggers:
-        logger.propagate, logger.handlers = False, [logging.NullHandler()]
+        logger.propagate = False
+        logger.handlers = [logging.NullHandler()]
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -64,12 +65,12 @@ def silence_pydicom() -> Iterator[None]:
 
 
 def get_tag(key: Key) -> int:
-    """Return the tag of an element; a misspelt keyword raises a KeyError."""
+    """Return the numeric DICOM tag for a keyword. An unknown keyword raises KeyError."""
     return keyword_dict[key] if isinstance(key, str) else key
 
 
 def parse_decimal(text: str) -> float | None:
-    """Parse one DS or IS value, None if it is not a finite number."""
+    """Parse a DICOM decimal or integer string, or return None if it is not a finite number."""
     try:
         number = float(text.strip(" \0"))
     except ValueError:
@@ -79,22 +80,22 @@ def parse_decimal(text: str) -> float | None:
 
 
 def make_header_error(where: str, failure: BaseException | None = None) -> DataError:
-    """Return E311 or E324 for what pydicom has raised, without its text."""
+    """Build the error for a malformed DICOM header (E311 or E324), omitting pydicom's text."""
     code = codes.MALFORMED_HEADER
-    problem = "the header is cut short or not well formed"
-    # pydicom turns a RecursionError into an OSError if the stack ends at the tag of an item
+    problem = "the DICOM header is truncated or not well formed"
+    # pydicom turns a RecursionError into an OSError if the stack overflows at an item's tag.
     if failure and RecursionError in (type(failure), type(failure.__context__)):
         code = codes.SEQUENCES_TOO_DEEP
-        problem = "sequences are nested too deeply"
+        problem = "DICOM sequences are nested too deeply"
     return DataError(code, problem, where=where, fix="copy or export the file again")
 
 
 class Elements:
-    """The elements of a data set, or of an item of a sequence.
+    """The raw elements of a DICOM data set or of one sequence item.
 
     Args:
-        found: tag -> element as pydicom found it
-        parent: the elements whose character set applies if these name none
+        found: pydicom's raw elements, by tag
+        parent: the enclosing elements, whose character set applies if none is declared here
     """
 
     def __init__(self, found: dict[int, Any], parent: Elements | None = None) -> None:
@@ -106,7 +107,7 @@ class Elements:
 
     @classmethod
     def from_dataset(cls, dataset: Dataset, parent: Elements | None = None) -> Elements:
-        """Wrap a data set that pydicom has read, and of which no value was looked up yet."""
+        """Wrap a freshly read pydicom data set whose values have not been accessed yet."""
         return cls({int(tag): element for tag, element in dataset.items()}, parent)
 
     def __len__(self) -> int:
@@ -122,7 +123,7 @@ class Elements:
         return value if isinstance(value, bytes) else b""
 
     def text(self, key: Key) -> str:
-        """Return the text of an element without filling, "" if it is missing."""
+        """Return the text of an element without padding, or "" if the element is missing."""
         raw = self.raw(key).strip(b" \0")
         if b"\x1b" not in raw:
             try:  # UTF-8 is often written without being declared; little else is valid UTF-8
@@ -132,24 +133,24 @@ class Elements:
         with suppress(Exception), silence_pydicom():
             names = [name.strip(" \0") for name in self._charset.decode().split("\\")]
             text = decode_bytes(raw, convert_encodings(names), set())
-            if "\ufffd" not in text:  # else two different ids could become one
+            if "\ufffd" not in text:  # lossy decoding could make two different ids equal
                 return str(text)
         return raw.decode("latin-1")
 
     def numbers(
         self, key: Key, count: int = 0, low: float = -math.inf, high: float = math.inf
     ) -> tuple[float, ...] | None:
-        """Return the values of a DS or IS element; None unless all are numbers within low..high.
+        """Parse a numeric element (DS or IS), or return None if a value is not in low..high.
 
         Args:
-            count: number of values that it must have, 0 for any
+            count: required number of values, or 0 for any number
         """
         parts = self.text(key).split("\\", count or -1)
         numbers = tuple(n for n in map(parse_decimal, parts) if n is not None and low <= n <= high)
         return numbers if len(numbers) == len(parts) and count in (0, len(parts)) else None
 
     def unpack(self, key: Key, layout: str) -> Any:
-        """Return the first value of a binary element by its `struct` layout, None if unreadable."""
+        """Unpack the first value of a binary element with a `struct` format, or return None."""
         raw = self.raw(key)
         if not raw or len(raw) % struct.calcsize(layout):
             return None
@@ -157,16 +158,19 @@ class Elements:
         return struct.unpack_from(order + layout, raw)[0]
 
     def items(self, key: Key) -> list[Elements]:
-        """Return the items of a sequence; none if it is missing, or damaged (then it has `raw`)."""
+        """Return the items of a sequence, or an empty list if it is missing or damaged.
+
+        For a damaged sequence, `raw` still returns bytes.
+        """
         with suppress(Exception):
             return self._open_sequence(get_tag(key))
         return []
 
     def split_frames(self, where: str) -> list[Elements]:
-        """Return the elements of each frame of an image; a classic image has one.
+        """Return the DICOM elements of each frame of a single-frame or multi-frame image.
 
-        An element stands in the frame's own functional groups, in the shared ones, or in the data
-        set itself (PS3.3 C.7.6.16); the first of these that has a value counts.
+        An element is looked up in the per-frame functional groups, then in the shared groups, then
+        in the data set itself (PS3.3 C.7.6.16). The first non-empty value is used.
 
         Raises:
             DataError: E311 or E324 if a functional group is damaged
@@ -184,7 +188,7 @@ class Elements:
     def _add_groups(self, groups: Elements) -> Elements:
         found = dict(self._found)
         for keyword in reversed(_FUNCTIONAL_GROUPS):
-            # with two X-ray sources the first item is that of the first source
+            # With two X-ray sources, the first item describes the first source.
             for item in groups._open_sequence(get_tag(keyword))[:1]:
                 found |= {tag: element for tag, element in item._found.items() if element.value}
         return Elements(found, self)

@@ -1,4 +1,4 @@
-"""Tell CT slices from the other files that a scanner or PACS writes."""
+"""Distinguish CT slices from the other files that a scanner or PACS writes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ Kind = Literal["image", "report", "document", "scout", "screenshot", "index", "f
 
 CT_STORAGE = "1.2.840.10008.5.1.4.1.1.2"
 CT_IMAGE_CLASSES = (CT_STORAGE, f"{CT_STORAGE}.1", f"{CT_STORAGE}.2")  # enhanced, legacy converted
-# X-ray radiation dose SR; enhanced SR (GE) and comprehensive SR, which may hold the same
+# X-ray radiation dose SR, then enhanced SR (GE) and comprehensive SR, which may hold dose reports.
 DOSE_REPORT_CLASSES = tuple(f"1.2.840.10008.5.1.4.1.1.88.{end}" for end in (67, 22, 33))
 _OTHER_CLASSES: dict[str, Kind] = {
     r"1\.2\.840\.10008\.1\.3\.10": "index",
     r"1\.2\.840\.10008\.5\.1\.4\.1\.1\.7(\.\d)?": "screenshot",
     r"1\.2\.840\.10008\.5\.1\.4\.1\.1\.(88|104)\.\d+": "document",
 }
-# values of ImageType (0008,0008) that vendors give to such images, though their class is CT
+# ImageType (0008,0008) values that mark scouts and screenshots stored under the CT SOP class.
 _SCOUT_TYPE = re.compile(r"LOCALIZER|SCOUT|TOPOGRAM")
 _SCREENSHOT_TYPE = re.compile(r"SCREEN SAVE|DOSE[ _-]?(INFO|REPORT)|CT_SOM\d PROT")
 _NAMES: dict[Kind, str] = {
@@ -33,7 +33,7 @@ _NAMES: dict[Kind, str] = {
 
 
 def classify_sop_class(uid: str) -> Kind:
-    """Return what a file of this SOP class is; one without a class may be an image."""
+    """Return the file kind for a SOP class UID. An empty UID counts as an image."""
     if uid in ("", *CT_IMAGE_CLASSES):
         return "image"
     if uid in DOSE_REPORT_CLASSES:
@@ -44,7 +44,7 @@ def classify_sop_class(uid: str) -> Kind:
 
 
 def classify_elements(elements: Elements) -> Kind:
-    """Return what a file, or one of its frames, is."""
+    """Classify a DICOM file or frame as a CT image, scout, screenshot, report and so on."""
     kind = classify_sop_class(elements.text("SOPClassUID"))
     image_type = read_image_type(elements)
     if kind in ("report", "document"):
@@ -57,12 +57,12 @@ def classify_elements(elements: Elements) -> Kind:
 
 
 def read_image_type(elements: Elements) -> set[str]:
-    """Return the values of FrameType, or else of ImageType, in capitals."""
+    """Return the upper-case values of FrameType, falling back to ImageType."""
     values = elements.text("FrameType") or elements.text("ImageType")
     return {value.strip() for value in values.upper().split("\\")}
 
 
 def require_image(kind: Kind, where: str) -> None:
-    """Raise E319, a NotASliceError that names the kind, unless it is "image"."""
+    """Raise NotASliceError (E319) unless the file kind is "image"."""
     if kind != "image":
         raise make_not_a_slice_error(_NAMES[kind], where)

@@ -1,6 +1,6 @@
 """List the usable CT slices in a PACS export.
 
-Each step returns the slices that go on, and notes why the others do not.
+Each step returns the slices that pass, and records why the others were skipped.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ COPY = Reason(codes.DUPLICATE_IMAGE, "left out: copies of other slices")
 _SHARED_ACCESSION = Reason(
     codes.INVALID_MANIFEST, "left out: several patients have their accession number"
 )
-_BURNT_IN = Reason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: look at them")
+_BURNT_IN = Reason(codes.BURNED_IN_TEXT, "are derived and may have text burnt in: inspect them")
 _UNSPECIFIED = Reason(
-    codes.NOT_HOUNSFIELD, "are taken for HU, as assume_hu says; their header names no unit"
+    codes.NOT_HOUNSFIELD, "are treated as HU because assume_hu is set; their header names no unit"
 )
 
 
 @dataclass(slots=True)
 class ListedSlice:
-    """A CT slice, its line of the table, and the `SliceFacts` that are known so far."""
+    """A CT slice found in a folder, with its header, manifest row and warnings so far."""
 
     file: ListedFile
     header: SliceHeader
@@ -59,10 +59,10 @@ class ListedSlice:
 
 @dataclass
 class FolderReader:
-    """Read a DICOM folder step by step; `notes` records why files and slices are skipped.
+    """A step-by-step reader of a DICOM folder that records why files and slices are skipped.
 
-    With `broken` "refuse" a step raises the DataError (E3xx) of a bad file. `DicomSource` describes
-    the settings; by default nothing is kept in a cache.
+    The reasons are collected in `notes`. If `broken` is "refuse", a bad file raises DataError
+    (E3xx) instead. See `DicomSource` for the settings. By default nothing is cached.
     """
 
     broken: str = "refuse"
@@ -75,7 +75,7 @@ class FolderReader:
         self.notes = Notes(self.broken)
 
     def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
-        """Return the files below `root` that claim to be DICOM, and that the table names.
+        """List the DICOM files under `root`, restricted to the manifest's paths if it has any.
 
         Raises:
             DataError: E301, E307, E308
@@ -88,6 +88,7 @@ class FolderReader:
         def find_row(folder: Path) -> ManifestRow | None:
             return next((rows[p] for p in (folder, *folder.parents) if p in rows), None)
 
+        # Match each file to its manifest row, or to the row of its nearest parent folder.
         claims: dict[Path, ManifestRow | None] = {}
         for path in paths:
             row = (rows.get(path) or find_row(path.parent)) if rows else None
@@ -101,7 +102,8 @@ class FolderReader:
             ListedFile(path, _name_file(root, path, row, number, len(claims)), row)
             for number, (path, row) in enumerate(claims.items(), 1)
         ]
-        if rows:  # a line that has matched nothing is read as a file, which tells what is wrong
+        # A row that matched nothing is listed as a file, so that reading it reports the cause.
+        if rows:
             folders = {path.parent for path in claims}
             matched = {*claims, *folders, *(place for path in folders for place in path.parents)}
             for path, row in rows.items():
@@ -110,22 +112,22 @@ class FolderReader:
                 elif path not in matched and self.broken == "refuse":
                     raise _make_no_file_error(row.where, "remove the line, or set broken: skip")
         if not files:
-            fix = "files end in .dcm, or hold DICM at byte 128; unpack archives other than zip"
+            fix = "files must end in .dcm or have DICM at byte 128; unpack archives other than zip"
             raise _make_no_file_error(root, fix)
         self.notes.totals["files"] = len(files) + len(self.notes.reasons["files"])
         return files
 
     def find_other_formats(self, paths: Sequence[Path]) -> set[Path]:
-        """Return the files of which neither suffix nor first bytes say that they are DICOM.
+        """Return the files that are not DICOM according to both their suffix and first bytes.
 
-        A file that cannot be read is not among them: `read_headers` tells what is wrong.
+        Unreadable files are not included, because `read_headers` reports their errors.
         """
         unclear = [ListedFile(path, "") for path in paths if path.suffix.lower() not in SUFFIXES]
         claims = self.cache.index(SignatureDecoder(), unclear)
         return {file.path for file, claim in zip(unclear, claims, strict=True) if claim is False}
 
     def read_headers(self, files: Sequence[ListedFile]) -> list[ListedSlice]:
-        """Return the CT slices of patients in the files."""
+        """Read the DICOM headers, and return the CT slices that show patients."""
         slices: list[ListedSlice] = []
         for file, headers in zip(files, self._index_headers(files), strict=True):
             with self.notes.skipping("files"):
@@ -138,13 +140,14 @@ class FolderReader:
     def match_ids(
         self, slices: Sequence[ListedSlice], manifest: Manifest, *, independent: bool = False
     ) -> list[ListedSlice]:
-        """Return the slices whose id is in a table of ids, each with its line.
+        """Match slices to manifest rows by DICOM id, and return the slices that have a row.
 
         With `independent`, an accession number of several patients is an error even under
         `broken: skip`, because skipping would let one patient exclude another.
 
         Raises:
-            DataError: E334 for a line whose id no slice has, or whose accession number is ambiguous
+            DataError: E334 for a row whose id matches no slice, or whose accession number is
+                ambiguous
         """
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
@@ -155,17 +158,16 @@ class FolderReader:
         present = set(ids)
         for row in manifest.rows:
             if row.id not in present and self.broken == "refuse":
-                fix = "has a spreadsheet dropped zeros? Else remove the line, or set broken: skip"
-                raise DataError(
-                    codes.INVALID_MANIFEST, "no CT slice has this id", where=row.where, fix=fix
-                )
+                problem = "no CT slice has the id given in this line of the table"
+                fix = "check for dropped leading zeros, remove the line, or set broken: skip"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
         for entry, key in zip(slices, ids, strict=True):
             entry.row = choose_issuer_line(rows[key], entry.header.issuer)
         self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
         return [entry for entry in slices if entry.row]
 
     def choose_series(self, slices: Sequence[ListedSlice]) -> list[ListedSlice]:
-        """Return the slices of the series that `choice` wants."""
+        """Return the slices of the series that pass the series filter `choice`."""
         groups = group_by_series(slices)
         verdicts = self.choice.judge_series([[entry.header for entry in own] for own in groups])
         chosen: list[ListedSlice] = []
@@ -180,7 +182,7 @@ class FolderReader:
         return chosen
 
     def check_pixels(self, slices: Sequence[ListedSlice], size: int) -> list[ListedSlice]:
-        """Return the slices that `accept_pixels` accepts; the cache keeps them at `size` pixels."""
+        """Decode and cache the slices at `size` pixels, and return those with valid pixels."""
         files = {entry.file.path: entry.file for entry in slices}
         results = self.cache.index(SliceDecoder(size), [*files.values()])
         by_path = dict(zip(files, results, strict=True))
@@ -189,10 +191,14 @@ class FolderReader:
     def accept_pixels(
         self, entry: ListedSlice, frames: Sequence[SliceFacts | Fault] | DataError
     ) -> SliceFacts | None:
-        """Complete a slice from what decoding its file has shown; None if it is bad or blank."""
+        """Store the decoding result in a slice's entry, and return the slice's metadata.
+
+        Return None if the slice is skipped as damaged or blank.
+        """
         facts = frames if isinstance(frames, DataError) else frames[entry.header.frame]
         if isinstance(facts, SliceFacts):
-            entry.fingerprint, entry.reasons = facts.fingerprint, entry.reasons + facts.reasons
+            entry.fingerprint = facts.fingerprint
+            entry.reasons += facts.reasons
             return facts
         error = facts.to_error(entry.file.where) if isinstance(facts, Fault) else facts
         self.notes.leave_out("slices", error)
@@ -201,7 +207,7 @@ class FolderReader:
     def _drop_shared_accessions(
         self, slices: Sequence[ListedSlice], manifest: Manifest, independent: bool
     ) -> list[ListedSlice]:
-        """Leave out the slices whose accession number would give its label to several patients."""
+        """Drop the slices whose accession number in the manifest matches several patients."""
         patients: dict[str, set[str]] = defaultdict(set)
         for entry in slices:
             patients[entry.header.accession].add(entry.header.patient)
@@ -232,7 +238,7 @@ class FolderReader:
                 codes.NOT_HOUNSFIELD,
                 "RescaleType (0028,1054) is not HU, but unspecified",
                 where=where,
-                fix="if you know that the values are HU, set assume_hu: true; else broken: skip",
+                fix="set assume_hu: true if you know that the values are HU, or set broken: skip",
             )
 
 
@@ -244,11 +250,14 @@ class DicomSource(SiteSource):
     """Base of the data sources that read DICOM files.
 
     Attributes:
-        series: which series of a study are used; null: all
-        kernels: name in DICOM headers -> group, for kernels that are not known or not grouped right
-        broken: refuse the folder if one file is bad, or skip bad files and count them. Sound files
-            of another kind, such as scouts, are always left out and counted.
-        assume_hu: take values for HU whose header says that their unit is unspecified
+        series: filter that selects which series of a study are used. null uses all series.
+        kernels: maps a kernel name in the DICOM headers to soft, standard, lung or bone. Use it for
+            kernels that are unknown or wrongly grouped.
+        broken: how to handle bad files. `refuse` stops with an error, and `skip` leaves them out
+            and counts them. Valid files of another kind, such as scouts, are always left out and
+            counted.
+        assume_hu: whether to treat pixel values as HU if the header declares their unit as
+            unspecified
     """
 
     series: SeriesChoice | None = None
@@ -269,7 +278,10 @@ class DicomSource(SiteSource):
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:
-    """Return the slices of each series; anonymizers give one UID to series of several studies."""
+    """Group slices by patient, study and series.
+
+    The series UID alone is not enough, because anonymisers can reuse it in several studies.
+    """
     groups: dict[tuple[str, ...], list[ListedSlice]] = defaultdict(list)
     for entry in slices:
         groups[entry.header.patient, entry.header.study, entry.header.series].append(entry)
@@ -281,8 +293,12 @@ def _make_no_file_error(where: str, fix: str) -> DataError:
 
 
 def _explain_header(header: SliceHeader) -> tuple[Reason, ...]:
-    doubts = [_UNSPECIFIED] * header.unit_unspecified + [_BURNT_IN] * header.burned_in_unclear
-    return (*header.oddities, *doubts)
+    reasons = list(header.oddities)
+    if header.unit_unspecified:
+        reasons.append(_UNSPECIFIED)
+    if header.burned_in_unclear:
+        reasons.append(_BURNT_IN)
+    return tuple(reasons)
 
 
 def _name_file(root: str, path: Path, row: ManifestRow | None, number: int, of: int) -> str:
@@ -290,7 +306,10 @@ def _name_file(root: str, path: Path, row: ManifestRow | None, number: int, of: 
 
 
 def choose_issuer_line(lines: dict[str, ManifestRow], issuer: str) -> ManifestRow | None:
-    """Return the line for the issuer in a header, among the lines of one id by their issuers."""
+    """Select the manifest row that matches a slice's IssuerOfPatientID, or return None.
+
+    `lines` holds the rows of one id, keyed by issuer.
+    """
     issuer = simplify_issuer(issuer)
     if len(lines) == 1 and not issuer:
         return next(iter(lines.values()))

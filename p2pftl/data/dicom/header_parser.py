@@ -1,4 +1,4 @@
-"""Parser and checks for the elements in the header of one CT slice."""
+"""Parse and validate the DICOM header of one CT slice."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SIDE_CAP = 4096  # pixels; the largest CT matrix on the market is 2048
 _OTHER_QUANTITIES = frozenset(
     {"MAT_SPECIFIC", "MAT_FRACTIONAL", "MAT_VALUE_BASED", "EFF_ATOMIC_NUM", "ELECTRON_DENSITY"}
 )
-# RescaleType (PS3.3 C.11.1.1.2) in capitals without other signs; without one it is HU.
-# GE's workstations write Houndsfield.
+# Spellings of HU in RescaleType (PS3.3 C.11.1.1.2), in upper case without punctuation. An empty
+# value means HU. GE's workstations write "Houndsfield".
 _HU = re.compile(r"|HU|HOUND?S?FIELD(UNITS?)?(HU)?|CT(NUMBER|VALUE)S?")
 _UNSPECIFIED = ("US", "UNSPECIFIED")
 _NO_AGENT = ("", "NO", "NONE", "N/A")
@@ -36,22 +36,23 @@ _NO_META = Reason(
 
 
 class HeaderParser:
-    """Parser and checks for the elements of one header."""
+    """A parser that validates the DICOM elements of one CT slice."""
 
     def __init__(self, elements: Elements, where: str) -> None:
         self._elements = elements
         self._where = where
-        self._text, self._numbers = elements.text, elements.numbers
+        self._text = elements.text
+        self._numbers = elements.numbers
         self._image_type = read_image_type(elements)
         self._unit = re.sub(r"[^A-Z0-9%]", "", elements.text("RescaleType").upper())
 
     def parse(
         self, meta: FileMeta, pixels: BulkData | None, frame: int, frames: int
     ) -> SliceHeader:
-        """Return the checked header.
+        """Validate the DICOM elements and return them as a `SliceHeader`.
 
         Args:
-            pixels: place of the pixels, None if the file has none
+            pixels: location of the pixel data, or None if the file has none
             frame: number of the slice in its file, from 0
             frames: number of slices that the file describes
 
@@ -60,8 +61,8 @@ class HeaderParser:
         """
         require_image(classify_elements(self._elements), self._where)
         if pixels is None:
-            problem = "there is no PixelData (7FE0,0010)"
-            self._refuse(codes.NO_PIXEL_DATA, problem, "remove it or set broken: skip")
+            problem = "the file has no PixelData (7FE0,0010)"
+            self._refuse(codes.NO_PIXEL_DATA, problem, "remove the file or set broken: skip")
         rows, columns = self._parse_size(frames)
         stored, signed = self._parse_bits()
         slope, intercept = self._parse_rescale()
@@ -74,6 +75,11 @@ class HeaderParser:
         number = self._numbers("InstanceNumber", 1)
         needed = rows * columns * 2
         length = self._check_pixel_length(pixels, meta.syntax, needed, frames)
+        oddities = []
+        if meta.guessed:
+            oddities.append(_NO_META)
+        if length > frames * needed:
+            oddities.append(_TRAILING_BYTES)
         return SliceHeader(
             rows=rows,
             columns=columns,
@@ -112,7 +118,7 @@ class HeaderParser:
             unit_unspecified=self._unit in _UNSPECIFIED,
             frame=frame,
             frames=frames,
-            oddities=(_NO_META,) * meta.guessed + (_TRAILING_BYTES,) * (length > frames * needed),
+            oddities=tuple(oddities),
         )
 
     def _names_contrast_agent(self) -> bool:
@@ -120,7 +126,7 @@ class HeaderParser:
         return self._text("ContrastBolusAgentAdministered") == "YES" or agent not in _NO_AGENT
 
     def _parse_size(self, frames: int) -> tuple[int, int]:
-        """Return (rows, columns) of a single grey image."""
+        """Return (rows, columns) after validating the size, frame count and colour format."""
         rows = self._integer("Rows")
         columns = self._integer("Columns")
         if rows is None or columns is None:
@@ -137,13 +143,13 @@ class HeaderParser:
             self._refuse(
                 codes.FRAME_COUNT_MISMATCH,
                 "NumberOfFrames (0028,0008) is not the number of slices that the header describes",
-                "export it again, as enhanced CT or with one file per slice",
+                "export the series again, as enhanced CT or with one file per slice",
             )
         is_grey = self._text("PhotometricInterpretation") in ("MONOCHROME1", "MONOCHROME2")
         if not is_grey or self._integer("SamplesPerPixel") not in (None, 1):
             self._refuse(
                 codes.NOT_MONOCHROME,
-                "pixels are not one grey value (0028,0002/0004); allowed: MONOCHROME1, MONOCHROME2",
+                "the image is not greyscale (0028,0002/0004); allowed: MONOCHROME1, MONOCHROME2",
             )
         return rows, columns
 
@@ -155,13 +161,13 @@ class HeaderParser:
         if not fits or self._integer("HighBit") not in (None, stored - 1) or signed not in (0, 1):
             self._refuse(
                 codes.UNSUPPORTED_BIT_LAYOUT,
-                "bit layout (0028,0100..0103) is not that of CT; allowed: 16 allocated, 8..16"
+                "the bit layout (0028,0100..0103) is not valid for CT; allowed: 16 allocated, 8..16"
                 " stored, lowest bits first",
             )
         return stored, signed == 1
 
     def _parse_rescale(self) -> tuple[float, float]:
-        """Return (slope, intercept) from stored values to HU."""
+        """Return the (slope, intercept) that converts stored values to HU."""
         if not self._text("RescaleSlope") or not self._text("RescaleIntercept"):
             self._refuse(
                 codes.NOT_HOUNSFIELD,
@@ -183,25 +189,32 @@ class HeaderParser:
         return slope[0], intercept[0]
 
     def _check_burned_in_text(self) -> bool:
-        """Refuse images with burnt-in text; return whether a derived image leaves it open."""
+        """Reject an image with burnt-in text, and return whether such text is still possible.
+
+        It is possible in a derived image whose header does not rule it out.
+        """
         burned_in = self._text("BurnedInAnnotation")
         if burned_in == "YES":
-            problem = "BurnedInAnnotation (0028,0301) is YES: text in the pixels can identify"
-            self._refuse(codes.BURNED_IN_TEXT, problem, "remove it or set broken: skip")
+            problem = "BurnedInAnnotation (0028,0301) is YES: burnt-in text can identify a patient"
+            self._refuse(codes.BURNED_IN_TEXT, problem, "remove the file or set broken: skip")
         return burned_in != "NO" and bool(self._image_type & {"DERIVED", "SECONDARY"})
 
     def _parse_padding(self, signed: bool) -> tuple[int, int] | None:
-        """Return (lowest, highest) padding value; the limit can lie on either side."""
+        """Return the (lowest, highest) stored value that marks padding, or None."""
         value = self._integer("PixelPaddingValue", signed)
         if value is None:
             return None
         limit = self._integer("PixelPaddingRangeLimit", signed)
+        # The range limit can be above or below the padding value.
         return (value, value) if limit is None else (min(value, limit), max(value, limit))
 
     def _check_pixel_length(
         self, pixels: BulkData, syntax: str, per_slice: int, frames: int
     ) -> int:
-        """Return the bytes of the pixels, -1 if encapsulated; a raw slice has `per_slice` bytes."""
+        """Validate and return the length of PixelData in bytes, or -1 if it is compressed.
+
+        `per_slice` is the size of one uncompressed slice in bytes.
+        """
         if pixels.tag != PIXEL_DATA:
             problem = "pixels are floating point (7FE0,0008/0009); allowed: 16-bit integers"
             self._refuse(codes.UNSUPPORTED_BIT_LAYOUT, problem)
@@ -212,21 +225,25 @@ class HeaderParser:
         needed = per_slice * frames
         if encapsulated:
             if pixels.remaining > 2 * needed + 2**16:
-                problem = f"compressed pixels are too long: {pixels.remaining} bytes for {needed}"
+                problem = (
+                    f"compressed pixels are too long: {pixels.remaining} bytes for an image of"
+                    f" {needed} bytes"
+                )
                 self._refuse(codes.FRAME_COUNT_MISMATCH, problem)
             return -1
-        if pixels.length >= needed + per_slice:  # less is filling, which PS3.5 8.1.1 allows
+        if pixels.length >= needed + per_slice:  # a smaller excess is padding (PS3.5 8.1.1)
             self._refuse(
                 codes.FRAME_COUNT_MISMATCH,
-                f"PixelData has more slices than the header: {pixels.length} bytes for {needed}",
-                "export it again, as enhanced CT or with one file per slice",
+                f"PixelData has more slices than the header: {pixels.length} bytes instead of"
+                f" {needed}",
+                "export the series again, as enhanced CT or with one file per slice",
             )
         available = min(pixels.length, pixels.remaining)
         if available < needed:
             code = codes.LAST_BYTE_MISSING if available == needed - 1 else codes.DAMAGED_PIXEL_DATA
             self._refuse(
                 code,
-                f"PixelData is cut short: {available} of {needed} bytes",
+                f"PixelData is truncated: {available} of {needed} bytes",
                 "copy or export the file again",
             )
         return available
@@ -244,7 +261,7 @@ class HeaderParser:
 def read_plane(
     elements: Elements,
 ) -> tuple[tuple[float, ...] | None, tuple[float, ...] | None, float | None]:
-    """Return `orientation`, `corner` and `position` of a slice, as `SliceHeader` has them."""
+    """Return a slice's `orientation`, `corner` and `position`, as defined in `SliceHeader`."""
     orientation = elements.numbers("ImageOrientationPatient", 6)
     corner = elements.numbers("ImagePositionPatient", 3, -1e5, 1e5)
     if orientation and not _is_orthonormal(orientation):

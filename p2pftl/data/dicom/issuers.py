@@ -1,4 +1,4 @@
-"""Compare the names of those who give out PatientIDs."""
+"""Normalise the names of the institutions that issue PatientIDs."""
 
 from __future__ import annotations
 
@@ -6,5 +6,8 @@ import re
 
 
 def simplify_issuer(name: str) -> str:
-    """Return the letters and digits of an issuer or institution, which is typed at each scanner."""
+    """Reduce an issuer or institution name to lower-case letters and digits.
+
+    The name is typed in at each scanner, so its spelling varies.
+    """
     return re.sub(r"[\W_]", "", name.casefold())

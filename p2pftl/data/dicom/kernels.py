@@ -1,4 +1,4 @@
-"""Translation of manufacturer and reconstruction kernel texts into a closed vocabulary."""
+"""Map DICOM manufacturer and reconstruction kernel names to a fixed vocabulary."""
 
 from __future__ import annotations
 
@@ -82,19 +82,19 @@ def parse_kernel(vendor: Vendor, text: str) -> tuple[str, KernelGroup]:
 def find_added_kernel(
     text: str, added: Mapping[str, KernelGroup]
 ) -> tuple[str, KernelGroup] | None:
-    """Return (name, group) of the kernel that a header's text names, None if it was not added.
+    """Return the (name, group) of the user-defined kernel named in a header, or None.
 
-    The name is spelt as the user wrote it, so that no text of a header leaves the reader.
+    The name is returned in the user's spelling, so that no header text leaves the reader.
 
     Args:
         text: first value of ConvolutionKernel (0018,1210)
-        added: name -> group of the kernels that a user has added
+        added: group of each user-defined kernel, by name
     """
     return next((entry for entry in added.items() if is_same_kernel(entry[0], text)), None)
 
 
 def is_same_kernel(name: str, text: str) -> bool:
-    """Return whether two names of kernels are equal but for case and spaces."""
+    """Return whether two kernel names are equal, ignoring case and spaces."""
     return bool(text) and name.replace(" ", "").lower() == text.replace(" ", "").lower()
 
 

@@ -6,16 +6,17 @@ import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
-UNMEASURED_HU = -2000.0  # vendors pad with -2000, -2048 or -3024; noise does not get there
+UNMEASURED_HU = -2000.0  # vendors pad with -2000, -2048 or -3024; noise is never this low
 _PATCH = 5  # pixels per side; noise reaches any value, but not in whole patches
 
 
 def find_padding(hu: npt.NDArray[np.floating]) -> npt.NDArray[np.bool_]:
-    """Return the padding of an image [n, m] in HU, widened by two pixels as its edge is ragged.
+    """Return a mask of the padding pixels of an image [n, m] in HU.
 
-    Padding is what is NaN (see `read_marked_hounsfield`) or at most UNMEASURED_HU, and every area
-    of one single value that reaches the border: the outside of a reconstruction circle of any size
-    and place, and air that is clipped at the lowest value throughout.
+    A pixel is padding if it is NaN (see `read_marked_hounsfield`), is at most UNMEASURED_HU, or
+    lies in a constant area that touches the border. Such areas are the outside of a reconstruction
+    circle of any size and position, and air that is clipped to the lowest value. The mask is
+    dilated by two pixels, because its edge is ragged.
     """
     padding = ~(hu > UNMEASURED_HU)
     corners = hu[[0, 0, -1, -1], [0, -1, 0, -1]]
@@ -25,7 +26,7 @@ def find_padding(hu: npt.NDArray[np.floating]) -> npt.NDArray[np.bool_]:
 
 
 def _find_outer_patches(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-    """Return the patches of `mask` that reach the border, with the slivers in which they end."""
+    """Return the solid regions of `mask` that touch the border, including their thin tips."""
     labels, _ = ndimage.label(ndimage.grey_opening(mask, _PATCH, mode="nearest"))
     border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
     patches = np.isin(labels, border[border > 0])

@@ -1,4 +1,12 @@
-"""Assign DICOM slices to patients, also where PatientID is missing, shared or reused."""
+"""Assign DICOM slices to patients, even if PatientID is missing, shared or reused.
+
+A split must keep each patient's images together, so every slice needs a patient key:
+
+- A patient named in the manifest overrides the header.
+- If PatientID is empty or a placeholder such as ANONYMOUS, each study counts as one patient.
+- The same PatientID at two institutions counts as two patients, unless the birth dates match.
+- Otherwise PatientID identifies the patient.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +20,9 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
 from p2pftl.data.patients import merge_keys
 
-MANY_STUDIES = 20  # under one id; more than follow-up of one patient usually brings
-# what de-identification writes for everybody; with a number or other letters it is a pseudonym
+MANY_STUDIES = 20  # per PatientID; more than the follow-up of one patient usually produces
+# Placeholders that de-identification writes for every patient. An id with further digits or letters
+# is a pseudonym.
 _PLACEHOLDER = re.compile(
     r"(anon(ym(e|ous|i[sz]ed?|isiert)?)?|unknown|none|null|n/?a|no ?id|removed|de-?identified"
     r"|patient|id|[0x\W_])+",
@@ -27,21 +36,22 @@ _ONE_ID = Reason(
 )
 _MANY = Reason(
     codes.PATIENT_IDENTITY,
-    f"are of a patient with {MANY_STUDIES} studies or more: is the PatientID shared?",
+    f"belong to a patient with {MANY_STUDIES} studies or more: is the PatientID shared?",
 )
 SHARED_ID = Reason(
     codes.PATIENT_IDENTITY,
-    f"have a PatientID that another institution uses too: counted as other people; {_NAME_THEM}",
+    "have a PatientID that another institution uses too: counted as different patients;"
+    f" {_NAME_THEM}",
 )
 
 
 def identify_patients(
     headers: Sequence[SliceHeader], names: Sequence[str], *, independent: bool = False
 ) -> tuple[list[str], list[Reason]]:
-    """Return a key of the patient of each slice, and what was guessed, once for each slice.
+    """Return the patient key of each slice, and a warning for each uncertain assignment.
 
     Args:
-        names: patient of each slice as the user's table names it, "" if it does not
+        names: patient of each slice according to the manifest, or "" if not given
         independent: whether to decide that an id is a placeholder without regard to the other ids
     """
     by_id: dict[str, list[SliceHeader]] = defaultdict(list)
@@ -49,50 +59,59 @@ def identify_patients(
         by_id[header.patient].append(header)
     people = {}
     for key, group in by_id.items():
-        is_placeholder = names_nobody(key) if independent else _is_for_everybody(key, by_id)
-        people[key] = _tell_people_apart(group, is_placeholder)
+        is_placeholder = (
+            names_nobody(key) if independent else _is_shared_by_all_patients(key, by_id)
+        )
+        people[key] = _assign_studies_to_patients(group, is_placeholder)
     keys = []
     reasons = []
     for header, name in zip(headers, names, strict=True):
         by_study, reason = people[header.patient]
         keys.append(f"1{name}" if name else by_study[header.study or header.series])
-        reasons += [reason] if reason and not name else []
+        if reason and not name:
+            reasons.append(reason)
     return keys, reasons
 
 
 def drop_institution(key: str) -> str:
-    """Return a key of `identify_patients` without what it gains if its id turns up elsewhere."""
+    """Remove the institution suffix from a patient key.
+
+    `identify_patients` adds the suffix when two institutions use the same PatientID.
+    """
     return key.partition("\0")[0]
 
 
 def names_nobody(patient: str) -> bool:
-    """Return whether a PatientID, seen alone, is empty or a placeholder such as ANONYMOUS."""
+    """Return whether a PatientID is empty or a placeholder such as ANONYMOUS."""
     return not patient or (bool(_PLACEHOLDER.fullmatch(patient)) and "0" not in patient)
 
 
-def _is_for_everybody(patient: str, ids: Collection[str]) -> bool:
-    """Return whether a PatientID is the only one of `ids`, or a placeholder."""
-    is_numbered = patient.endswith("0") and f"{patient[:-1]}1" in ids  # pseudonyms from 0
+def _is_shared_by_all_patients(patient: str, ids: Collection[str]) -> bool:
+    """Return whether a PatientID is a placeholder or the only id in the data set."""
+    # An id such as "patient0" is a pseudonym if "patient1" exists too.
+    is_numbered = patient.endswith("0") and f"{patient[:-1]}1" in ids
     return len(ids) == 1 or (bool(_PLACEHOLDER.fullmatch(patient)) and not is_numbered)
 
 
-def _tell_people_apart(
+def _assign_studies_to_patients(
     headers: Sequence[SliceHeader], is_for_everybody: bool
 ) -> tuple[dict[str, str], Reason | None]:
-    """Return study -> key of its patient, for slices with one PatientID; and what was guessed.
+    """Map each study under one PatientID to a patient key, with a warning if uncertain.
 
-    The first digit of a key keeps patients and studies apart.
+    Keys made from a PatientID start with 1, and keys made from a study UID with 2, so they cannot
+    collide.
     """
     patient = headers[0].patient
     studies = {header.study or header.series: header for header in headers}
     if (is_for_everybody and len(studies) > 1) or not patient:
         return {study: f"2{study}" for study in studies}, _ONE_ID if patient else _NO_ID
+    # Compare issuers if every study has one, otherwise institutions if every study has one.
     has_issuers = all(header.issuer for header in studies.values())
     origins = [h.issuer if has_issuers else h.institution for h in studies.values()]
     origins = [*map(simplify_issuer, origins)]
     if not all(origins):
         origins = [""] * len(origins)
-    # the same id and birthday at two institutions are one person who went to both
+    # The same id and birth date at two institutions mean one person who visited both.
     origins = merge_keys(origins, [header.birth_date for header in studies.values()])
     if len(set(origins)) > 1:
         return {s: f"1{patient}\0{o}" for s, o in zip(studies, origins, strict=True)}, SHARED_ID

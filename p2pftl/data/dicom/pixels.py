@@ -28,11 +28,11 @@ Stored = npt.NDArray[np.integer[Any]]
 UNCOMPRESSED_SYNTAXES = (EXPLICIT_LITTLE_ENDIAN, IMPLICIT_LITTLE_ENDIAN, DEFLATED, BIG_ENDIAN)
 _RLE = "1.2.840.10008.1.2.5"
 _JPEG_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC} | {0xF7}  # SOF0..SOF15 and JPEG-LS
-PADDING_HU = -1024  # for pixels without a measurement; also the lowest value of all others
+PADDING_HU = -1024  # value of unmeasured pixels, and the lower limit of all other pixels
 _HIGHEST_AIR_HU = -900.0
 _USUAL_MAX_HU = 8192.0
-_MAX_HU = 32767.0  # of int16
-_WRAPPED = 2**16 - 4096  # from here on, unsigned values are what -4096..-1 look like
+_MAX_HU = 32767.0  # maximum of int16
+_WRAPPED = 2**16 - 4096  # -4096..-1 wrap around to this value and above if read as unsigned
 
 _TURNED = Reason(
     codes.IMAGE_CONVERTED, "turned or mirrored: the patient lay prone, on the side or feet first"
@@ -42,7 +42,7 @@ _PADDED = Reason(
 )
 _WRAPPED_PADDING = Reason(
     codes.IMPLAUSIBLE_HU,
-    "filled: values above 32767 HU are taken for padding and shown as air; look at them",
+    "filled: values above 32767 HU are treated as padding and shown as air; inspect the images",
 )
 _TOO_DENSE = Reason(
     codes.IMPLAUSIBLE_HU, f"in doubt: values above {_USUAL_MAX_HU:.0f} HU, metal or a bad scale"
@@ -65,15 +65,16 @@ def can_decode(syntax: str) -> bool:
 def read_hounsfield(
     header: SliceHeader, data: BinaryIO, where: str
 ) -> tuple[npt.NDArray[np.float32], list[Reason]]:
-    """Read the pixels of a slice in HU, an axial one in patient order (see `SliceOrientation`).
+    """Read a slice in HU, and bring an axial slice into the standard orientation.
 
-    HU = slope x stored + intercept (PS3.3 C.11.1), at least PADDING_HU, which padding gets too.
+    HU = slope x stored + intercept (PS3.3 C.11.1). Padding and all values below PADDING_HU are set
+    to PADDING_HU. See `SliceOrientation` for the orientation.
 
     Args:
         data: file to which the pixel offset of `header` refers
 
     Returns:
-        The image, [rows, columns] float32, and what was changed in it or is in doubt.
+        The image, [rows, columns] float32, and warnings about changed or suspicious values.
 
     Raises:
         DataError: E312, E323; E332, a NotASliceError, if the slice is blank
@@ -83,7 +84,10 @@ def read_hounsfield(
         np.copyto(hu, PADDING_HU, where=padding)
     lowest = hu.min()
     highest = hu.max()
-    reasons += [_TOO_DENSE] * bool(highest > _USUAL_MAX_HU) + [_NO_AIR] * bool(lowest >= 0)
+    if highest > _USUAL_MAX_HU:
+        reasons.append(_TOO_DENSE)
+    if lowest >= 0:
+        reasons.append(_NO_AIR)
     if lowest < PADDING_HU or highest > _MAX_HU:
         np.clip(hu, PADDING_HU, _MAX_HU, out=hu)
     return np.ascontiguousarray(header.turn.turn_image(hu)), reasons
@@ -92,10 +96,10 @@ def read_hounsfield(
 def read_marked_hounsfield(
     header: SliceHeader, data: BinaryIO, where: str
 ) -> npt.NDArray[np.float32]:
-    """Read a slice for measuring: as `read_hounsfield`, but not clipped, and NaN for padding.
+    """Read a slice in HU for measurements, without clipping and with NaN for padding.
 
-    Padding that is not marked, or is marked with a value that the noise of air takes too, stays:
-    `padding.find_padding` knows it by its shape.
+    Padding is left unchanged if the header does not mark it, or marks it with a value that noisy
+    air can also take. `padding.find_padding` detects such padding by its shape.
     """
     hu, padding, _ = _rescale(header, data, where)
     if padding is not None:
@@ -106,14 +110,14 @@ def read_marked_hounsfield(
 def _rescale(
     header: SliceHeader, data: BinaryIO, where: str
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.bool_] | None, list[Reason]]:
-    """Return the HU as they are stored, the mask of known padding or None, and the reasons."""
+    """Return a slice's unclipped HU, the mask of known padding (or None), and warnings."""
     read = _read_uncompressed if header.pixel_length >= 0 else _decode_compressed
     stored = read(header, data, where)
     values = _drop_unused_bits(header, stored)
     highest = values.max()
     if values.min() == highest:
         problem = "every pixel has the same value"
-        raise NotASliceError(codes.CONSTANT_IMAGE, problem, where=where, fix="remove it")
+        raise NotASliceError(codes.CONSTANT_IMAGE, problem, where=where, fix="remove the file")
     hu = values.astype(np.float32)
     if header.slope != 1:
         hu *= header.slope
@@ -122,12 +126,14 @@ def _rescale(
     padding = None
     if header.padding is not None:
         padding = (stored >= header.padding[0]) & (stored <= header.padding[1])
-        if (padding & (hu > PADDING_HU)).any():  # below, all is shown alike anyway
+        if (padding & (hu > PADDING_HU)).any():  # lower values are clipped to PADDING_HU anyway
             reasons.append(_PADDED)
+    # Negative padding stored as unsigned integers wraps around to very high values.
     if highest >= _WRAPPED:
         marked = np.zeros(hu.shape, np.bool_) if padding is None else padding
         padding = marked | ((hu > _MAX_HU) & (values >= _WRAPPED))
-        reasons += [_WRAPPED_PADDING] * bool((padding != marked).any())
+        if (padding != marked).any():
+            reasons.append(_WRAPPED_PADDING)
     return hu, padding, reasons
 
 
@@ -136,8 +142,8 @@ def _read_uncompressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
     data.seek(header.pixel_offset + header.frame * length)
     raw = data.read(length)
     if len(raw) < length:
-        problem = f"PixelData is cut short: {len(raw)} of {length} bytes"
-        fix = "copy or export it again"
+        problem = f"PixelData is truncated: {len(raw)} of {length} bytes"
+        fix = "copy or export the file again"
         raise DataError(codes.DAMAGED_PIXEL_DATA, problem, where=where, fix=fix)
     byte_order = ">" if header.transfer_syntax == BIG_ENDIAN else "<"
     dtype = byte_order + ("i2" if header.signed else "u2")
@@ -149,12 +155,14 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
     stream = b""
     with suppress(Exception):
         stream = get_frame(data, header.frame, number_of_frames=header.frames)
-    # checked before decoding, which allocates memory for the size in the stream; RLE has none
+    # Check the size first, because the decoder allocates memory for the size that the stream
+    # declares. An RLE stream declares no size.
     claimed = None if header.transfer_syntax == _RLE else read_stream_size(stream)
     shape = header.rows, header.columns
     if claimed not in (None, shape):
-        problem = "the compressed pixels have another image size than the header"
-        raise DataError(codes.INVALID_COMPRESSED_DATA, problem, where=where, fix="export it again")
+        problem = "the image size of the compressed pixels differs from the size in the header"
+        fix = "export the file again"
+        raise DataError(codes.INVALID_COMPRESSED_DATA, problem, where=where, fix=fix)
     layout: dict[str, Any] = {
         "rows": header.rows,
         "columns": header.columns,
@@ -172,7 +180,7 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
         pixels, _ = decoder.as_array(encapsulate([stream]), raw=True, index=0, **layout)
     if pixels is None or pixels.shape != shape or pixels.dtype.kind not in "iu":
         problem = "the compressed pixels are damaged"
-        fix = "copy or export it again"
+        fix = "copy or export the file again"
         raise DataError(codes.DAMAGED_PIXEL_DATA, problem, where=where, fix=fix)
     return pixels
 
@@ -187,7 +195,7 @@ def read_stream_size(stream: bytes) -> tuple[int, int] | None:
     def read_number(offset: int, size: int) -> int:
         return int.from_bytes(stream[offset : offset + size], "big")
 
-    # the first marker counts: the other one can occur among the coded pixels
+    # Use the first marker found, because the other format's marker can occur in the pixel data.
     marker = re.search(rb"\xff\x4f\xff\x51|\xff\xd8\xff", stream)
     if marker is None:
         return None

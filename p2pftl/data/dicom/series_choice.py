@@ -29,8 +29,9 @@ _COMPARISONS: dict[str, Callable[[float, float], bool]] = {
     ">": operator.gt,
     "=": lambda a, b: abs(a - b) < 0.01,
 }
-# Words in SeriesDescription, in English, German and French. DICOM has no element for the phase that
-# classic CT images fill. The first that matches counts: "late arterial" is arterial.
+# Words in SeriesDescription, in English, German and French. Classic CT images do not record the
+# contrast phase in a DICOM element. The first phase that matches is used, so "late arterial" is
+# arterial.
 _PHASE_WORDS: dict[Phase, str] = {
     "native": r"nativ\w*|plain|unenhanced|(non|pre|without|w ?o|no) ?(iv )?(contrast|con|enhanced)"
     r"|(ohne|o) (km|kontrast\w*)|sans (iv|injection|contraste)",
@@ -46,16 +47,18 @@ class SeriesChoice:
     """Filter for DICOM series. A series must meet all conditions that are given.
 
     Attributes:
-        kernel: group (soft, standard, lung, bone) or name (B40f) of the kernel, or a list of them
+        kernel: group (soft, standard, lung, bone) or name (B40f) of the reconstruction kernel, or a
+            list of groups and names
         thickness: slice thickness in mm: a number, or conditions such as "<=3" or ">=1, <3"
-        phase: native, contrast (any), arterial, venous or delayed; guessed from the description
-        plane: axial, coronal or sagittal
-        description: regular expression that SeriesDescription contains, in any case
-        body_part: BodyPartExamined in any case, such as CHEST, or a list of them; "" in the list
-            also takes series that name none
-        pick: of the series of a study that meet the conditions: all, the thinnest, or the best:
-            axial before other planes, original before derived, then of those that cover at least
-            90 % of the longest the thinnest
+        phase: contrast phase: native, contrast (any phase with contrast agent), arterial, venous or
+            delayed. The phase is guessed from SeriesDescription.
+        plane: image plane: axial, coronal or sagittal
+        description: regular expression to search for in SeriesDescription, ignoring case
+        body_part: value of BodyPartExamined, such as CHEST, or a list of values, ignoring case.
+            Include "" in the list to also accept series without a body part.
+        pick: which matching series of each study to use: `all`, the `thinnest` or the `best`.
+            `best` prefers axial series, then original over derived series. It then takes the
+            thinnest slices among the series that cover at least 90 % of the longest series.
     """
 
     kernel: str | tuple[str, ...] | None = None
@@ -73,15 +76,16 @@ class SeriesChoice:
         try:
             re.compile(self.description or "")
         except re.error:
-            problem = "series.description is no regular expression"
+            problem = "series.description is not a valid regular expression"
             raise DataError(
                 codes.SERIES_SELECTION, problem, fix=r"put \ before ( ) [ ] + * ?"
             ) from None
 
     def judge_series(self, candidates: Sequence[Series]) -> list[Reason | None]:
-        """Return why each series is left out, None for one that is used."""
+        """Return the reason for excluding each series, or None for a series that is used."""
         candidates = [_put_typical_first(series) for series in candidates]
         verdicts = [self._check_conditions(series[0]) for series in candidates]
+        # Unless `pick` is "all", keep only one of the matching series of each study.
         studies: dict[tuple[str, str], list[int]] = defaultdict(list)
         for number, (first, *_) in enumerate(candidates):
             if self.pick != "all" and verdicts[number] is None:
@@ -90,12 +94,15 @@ class SeriesChoice:
             winner = self._pick_one([candidates[number] for number in numbers])
             for number in numbers[:winner] + numbers[winner + 1 :]:
                 verdicts[number] = Reason(
-                    codes.SERIES_SELECTION, f"left out: not the {self.pick} of their study"
+                    codes.SERIES_SELECTION, f"left out: not the {self.pick} series of their study"
                 )
         return verdicts
 
     def rules_out(self, description: str, body_part: str) -> bool:
-        """Return whether these values alone leave a series out; "" stands for an unknown one."""
+        """Return whether the description or body part alone excludes a series.
+
+        Pass "" for an unknown value.
+        """
         phase = _read_phase(description)
         return bool(
             (description and not self._takes_description(description))
@@ -104,15 +111,16 @@ class SeriesChoice:
         )
 
     def explain_guess(self, header: SliceHeader) -> list[Reason]:
-        """Return what was guessed to choose the series of this slice."""
+        """Return a warning that the contrast phase was guessed, if the filter uses the phase."""
         if self.phase is None:
             return []
         has_words = _read_phase(header.description)
         basis = "words in their description" if has_words else "ContrastBolusAgent alone"
-        guess = f"are taken for phase {self.phase}, guessed from {basis}"
+        guess = f"are treated as phase {self.phase}, guessed from {basis}"
         return [Reason(codes.SERIES_SELECTION, guess)]
 
     def _check_conditions(self, header: SliceHeader) -> Reason | None:
+        """Return the first filter condition that a slice fails, or None if it meets all."""
         kernels = (self.kernel,) if isinstance(self.kernel, str) else self.kernel or ()
         names = (header.kernel, header.kernel_group, header.kernel_text)
         phase = _read_phase(header.description) or ("contrast" if header.contrast else "native")
@@ -120,7 +128,7 @@ class SeriesChoice:
         if kernels and not any(is_same_kernel(own, name) for own in kernels for name in names):
             found = f"kernel {header.kernel} ({header.kernel_group})"
             if header.kernel_group == "unknown":
-                found = "kernel missing or not known; data.kernels adds one"
+                found = "kernel missing or not known; declare it in data.kernels"
         elif not all(_meets(header.thickness, text) for text in self._thickness_conditions()):
             found = f"thickness {header.thickness:g} mm" if header.thickness else "no thickness"
         elif not self._takes_phase(phase):
@@ -149,7 +157,8 @@ class SeriesChoice:
         return [] if self.thickness is None else str(self.thickness).split(",")
 
     def _pick_one(self, candidates: Sequence[Series]) -> int:
-        """Return the position of the series to use. The order of the files never decides."""
+        """Return the index of the preferred series of a study, independent of file order."""
+        # False sorts first, so axial and original series have the lowest rank.
         kinds = [(find_plane(s[0].orientation) != "axial", s[0].derived) for s in candidates]
         lengths = [_measure_length(series) for series in candidates]
         longest = max(mm for mm, kind in zip(lengths, kinds, strict=True) if kind == min(kinds))
@@ -158,14 +167,19 @@ class SeriesChoice:
             first = candidates[number][0]
             quality = kinds[number], lengths[number] < 0.9 * longest
             thickness = first.thickness or math.inf
-            order = (quality, thickness) if self.pick == "best" else (thickness, quality)
-            return *order, -len(candidates[number]), first.series
+            tie_breakers = -len(candidates[number]), first.series
+            if self.pick == "best":
+                return quality, thickness, *tie_breakers
+            return thickness, quality, *tie_breakers
 
         return min(range(len(candidates)), key=rank)
 
 
 def _put_typical_first(series: Series) -> Series:
-    """Sort the slices so that the first speaks for most; a reformat can begin with an overview."""
+    """Sort a series so that its first slice has the most common plane, kernel and thickness.
+
+    A reformatted series can begin with an atypical overview image.
+    """
     kinds = [(find_plane(h.orientation), h.kernel, h.thickness or 0, h.derived) for h in series]
     counts = Counter(kinds)
     order = sorted(range(len(series)), key=lambda k: (-counts[kinds[k]], kinds[k]))
@@ -182,7 +196,8 @@ def _meets(thickness: float | None, condition: str) -> bool:
 def _read_phase(description: str) -> Phase | None:
     plain = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFKD", description))
     text = re.sub(r"[\W_]+", " ", plain.lower())
-    text = re.sub(r"\b(w|with) (and )?(w ?o|without) \w+", "", text)  # of the exam, not the series
+    # "With and without contrast" describes the whole exam, not this series.
+    text = re.sub(r"\b(w|with) (and )?(w ?o|without) \w+", "", text)
     phases = (phase for phase, words in _PHASE_WORDS.items() if re.search(rf"\b({words})\b", text))
     return next(phases, None)
 

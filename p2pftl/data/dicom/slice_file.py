@@ -25,7 +25,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 
 @contextmanager
 def open_slices(path: Path, where: str) -> Iterator[tuple[list[SliceHeader], BinaryIO]]:
-    """Open a file with one slice or many, and yield what `parse_headers` returns.
+    """Open a CT file, and yield its slice headers and the stream that holds the pixels.
 
     Raises:
         DataError: E301, E307, E308, E310..E326, E330
@@ -35,14 +35,14 @@ def open_slices(path: Path, where: str) -> Iterator[tuple[list[SliceHeader], Bin
 
 
 def parse_headers(file: BinaryIO, where: str) -> tuple[list[SliceHeader], BinaryIO]:
-    """Read and check the header of an open file.
+    """Read and validate the slice headers of an open DICOM file.
 
     Returns:
-        A header for each slice, of which enhanced CT has many, and the file to which their
+        One header per slice (an enhanced CT file has many), and the stream to which their
         `pixel_offset` refers: `file`, or the inflated data set if the file is deflated.
 
     Raises:
-        DataError: E310..E326; a NotASliceError for a sound file of another kind
+        DataError: E310..E326; NotASliceError for a valid file that is not a CT slice
     """
     meta = read_file_meta(file, where)
     if not meta.syntax:

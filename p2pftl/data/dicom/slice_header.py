@@ -13,7 +13,7 @@ from p2pftl.data.slice_geometry import SliceOrientation
 class SliceHeader:
     """The values that p2pftl reads from the header of one CT slice.
 
-    They stay with the twin; repr() leaves out the identifiers.
+    The values never leave the twin, and repr() omits the identifiers.
 
     Attributes:
         rows, columns: size of the image in pixels
@@ -22,27 +22,28 @@ class SliceHeader:
         padding: (lowest, highest) stored value that means "no measurement", or None
         transfer_syntax: UID of the encoding
         kernel: name of the reconstruction kernel, or "unknown"
-        kernel_text: the kernel as the header spells it; only to be compared
+        kernel_text: kernel name as spelt in the header, used only for comparisons
         thickness: slice thickness in mm, None if unknown
         spacing: distance (between rows, between columns) in mm, None if unknown
         orientation: six direction cosines of rows and columns, None if unknown
         position: position along the slice normal in mm, None if unknown
         corner: centre of the first pixel in mm (to the left, back and head), None if unknown
         instance_number: number of the slice in its series, None if unknown
-        burned_in_unclear: whether a derived image does not say if text is burnt in
+        burned_in_unclear: whether the image is derived and its header does not rule out burnt-in
+            text
         phantom: whether QualityControlImage (0028,0300) is YES
         pixel_offset: byte offset of PixelData
         pixel_length: length of PixelData in bytes, -1 if encapsulated
         patient: PatientID
         study, series, instance: UIDs of study, series and image
         accession: AccessionNumber of the study, "" if unknown
-        issuer, institution: who gave the PatientID and where the image was made, "" if unknown
-        birth_date: of the patient, "" if unknown
+        issuer, institution: IssuerOfPatientID and InstitutionName, "" if unknown
+        birth_date: PatientBirthDate, "" if unknown
         description, body_part: SeriesDescription and BodyPartExamined
-        derived: whether the image was computed from others, as a reformat is
-        unit_unspecified: whether RescaleType says that the unit of the values is not known
-        frame, frames: number of the slice in its file, from 0, and of all slices in it
-        oddities: what is unusual about the file, but no reason to refuse it
+        derived: whether the image was computed from other images, for example a reformat
+        unit_unspecified: whether RescaleType declares the unit of the values as unspecified
+        frame, frames: index of the slice in its file, from 0, and number of slices in the file
+        oddities: warnings about unusual but acceptable properties of the file
     """
 
     rows: int
@@ -86,12 +87,12 @@ class SliceHeader:
 
     @property
     def turn(self) -> SliceOrientation:
-        """What brings the slice into patient order."""
+        """The transposition and flips that bring the slice into the standard orientation."""
         return SliceOrientation.from_orientation(self.orientation)
 
     @property
     def extent(self) -> tuple[float, float]:
-        """Height and width of the slice in patient order: in mm, or in pixels without spacing."""
+        """Height and width of the reoriented slice in mm, or in pixels if spacing is unknown."""
         between_rows, between_columns = self.spacing or (1.0, 1.0)
         height = self.rows * between_rows
         width = self.columns * between_columns

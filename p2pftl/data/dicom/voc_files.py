@@ -13,13 +13,16 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files, name_file_by_rank, translate_os_error
 
 BoxKey = tuple[str, int | None]
-"""SOPInstanceUID, and the number of a frame from 1 if the name of the file has one."""
+"""SOPInstanceUID, and the frame number (from 1) if the file name includes one."""
 _XML_CAP = 2**20  # bytes
 
 
 def list_box_keys(header: SliceHeader) -> list[BoxKey]:
-    """Return the keys that the annotation of a slice can have."""
-    return [(header.instance, header.frame + 1), *[(header.instance, None)] * (header.frames == 1)]
+    """Return the (UID, frame) keys under which a slice's Pascal VOC file may be found."""
+    keys: list[BoxKey] = [(header.instance, header.frame + 1)]
+    if header.frames == 1:
+        keys.append((header.instance, None))
+    return keys
 
 
 def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> dict[BoxKey, Path]:
@@ -29,7 +32,7 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
         wanted: keys of the files to open; None for all
 
     Raises:
-        DataError: E301; E333 for a file that is no Pascal VOC file, or that names frame 0
+        DataError: E301; E333 for a file that is not Pascal VOC, or whose name refers to frame 0
     """
     paths = [path for path in list_files(folder) if path.suffix.lower() == ".xml"]
     boxed: dict[BoxKey, Path] = {}
@@ -37,9 +40,10 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
         where = name_file_by_rank(folder, number, len(paths))
         match = re.fullmatch(r"(.+)_(\d+)", path.stem)
         key = (match[1], int(match[2])) if match else (path.stem, None)
-        if key[1] == 0:  # then all others would lie on the neighbouring frame
+        if key[1] == 0:  # zero-based names would shift every box to the neighbouring frame
+            problem = "the name of the Pascal VOC file refers to frame 0"
             fix = "count frames from 1, as DICOM does, in the names of all files"
-            raise DataError(codes.INVALID_LABEL, "is named for frame 0", where=where, fix=fix)
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         if (wanted is None or key in wanted) and _has_voc_box(path, where):
             boxed[key] = path
     return boxed
@@ -47,7 +51,7 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
 
 def _has_voc_box(path: Path, where: str) -> bool:
     if check_regular_file(path, where) > _XML_CAP:
-        raise DataError(codes.INVALID_LABEL, "is larger than 1 MB", where=where)
+        raise DataError(codes.INVALID_LABEL, "the Pascal VOC file is larger than 1 MB", where=where)
     problem: DataError | None = None
     try:
         text = path.read_bytes()
@@ -59,5 +63,8 @@ def _has_voc_box(path: Path, where: str) -> bool:
         pass
     # raised outside `except`, so that no file name is chained to it
     raise problem or DataError(
-        codes.INVALID_LABEL, "is not a Pascal VOC file", where=where, fix="export the boxes again"
+        codes.INVALID_LABEL,
+        "the annotation file is not a Pascal VOC file",
+        where=where,
+        fix="export the boxes again",
     )

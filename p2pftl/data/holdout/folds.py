@@ -15,10 +15,12 @@ from p2pftl.data.split import Patients, interleave_classes, majority_label
 
 @dataclass(frozen=True)
 class Fold:
-    """Fold `number`, from 1, of `count` folds; with "sites", each site is a fold.
+    """One fold of a cross-validation over patients or sites.
 
     Attributes:
-        is_shuffled: False to deal the patients in their given order, whatever seed and sites are
+        count: number of folds, or "sites" to make each site a fold
+        number: number of this fold, from 1
+        is_shuffled: False to assign patients in their given order, ignoring the seed and the sites
     """
 
     count: int | Literal["sites"]
@@ -26,13 +28,13 @@ class Fold:
     is_shuffled: bool = True
 
     def find_site(self, twins: Sequence[str]) -> str:
-        """Return the twin whose site this fold leaves out; "" for a fold of patients."""
+        """Return the twin whose site this fold holds out, or "" if folds divide patients."""
         return sorted(twins)[self.number - 1] if self.count == "sites" else ""
 
     def select_patients(
         self, patients: Patients, sites: Mapping[str, Sequence[str]], seed: int
     ) -> set[str]:
-        """Return the test patients; each patient of `sites` is in exactly one fold.
+        """Return this fold's test patients. Each patient of `sites` is in exactly one fold.
 
         Raises:
             DataError: E304 if the fold is empty
@@ -42,19 +44,23 @@ class Fold:
         site_of = {key: site for site, keys in sites.items() for key in keys}
         known = {key: samples for key, samples in patients.items() if key in site_of}
         if self.is_shuffled:
-            folds = _deal_stratified(known, site_of, self.count, seed)
+            folds = _assign_folds_stratified(known, site_of, self.count, seed)
         else:
-            folds = _deal_in_order(known, self.count)
+            folds = _assign_folds_round_robin(known, self.count)
         if tested := {key for key, fold in folds.items() if fold == self.number - 1}:
             return tested
-        problem = f"{format_count(len(known), 'patient')} leave fold {self.number} empty"
+        problem = f"fold {self.number} is empty with only {format_count(len(known), 'patient')}"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.folds", fix="use fewer folds")
 
 
-def _deal_stratified(
+def _assign_folds_stratified(
     patients: Patients, site_of: Mapping[str, str], count: int, seed: int
 ) -> dict[str, int]:
-    """Give each patient the fold with the fewest like it: of its site and class, site, class."""
+    """Assign patients to folds, stratified by site and class.
+
+    Each patient goes to the fold with the fewest patients of the same site and class. Ties are
+    broken by the count for the site, then for the class, then by fold size.
+    """
     labels = {key: majority_label(samples) for key, samples in patients.items()}
     sizes = Counter(labels.values())
     folds = {}
@@ -71,8 +77,11 @@ def _deal_stratified(
     return folds
 
 
-def _deal_in_order(patients: Patients, count: int) -> dict[str, int]:
-    """Deal the patients of each class, which is their highest label, to the folds in turn."""
+def _assign_folds_round_robin(patients: Patients, count: int) -> dict[str, int]:
+    """Assign the patients of each class to the folds in round-robin order.
+
+    A patient's class is the highest label of their samples.
+    """
     dealt = Counter[int]()
     folds = {}
     for key, samples in patients.items():

@@ -33,19 +33,19 @@ def split_into_shards(
 ) -> dict[str, Shard]:
     """Divide a catalogue into a common test set and a training and validation set per twin.
 
-    Test patients are drawn class by class, or scanner by scanner if the split is by scanner. Each
-    belongs to the site of one twin, in proportion to the other patients of the site.
+    Test patients are stratified by class, or by scanner if the split is by scanner. Each test
+    patient is attributed to the site of one twin, in proportion to the site's other patients.
 
     Args:
         split: divides the patients that are not in the test set among the twins
-        test: fraction of the patients for the test set; ignored if the data source has a test part
-            of its own (Sample.split)
-        validation: fraction of each twin's patients for validation, at least one if the twin has
-            three or more; ignored for a twin with samples of the source's "val" part
-        left_out_sites: names of further sites that get patients like a twin. Nobody trains on
-            them: their shards have test samples only, which are in no other shard.
-        fold: replaces `test` and the source's test part. Patients have the same site in all folds.
-            The twin of a site that it leaves out gets no shard.
+        test: fraction of the patients for the test set. Ignored if the data source defines a test
+            set (Sample.split).
+        validation: fraction of each twin's patients for validation, at least one patient if the
+            twin has three or more. Ignored for a twin with samples that the source marks as "val".
+        left_out_sites: names of additional sites that receive patients like a twin but do not
+            train. Their shards hold only test samples, which are in no other shard.
+        fold: cross-validation fold that replaces `test` and the source's test set. A patient has
+            the same site in all folds. The twin of a held-out site gets no shard.
 
     Raises:
         DataError: E304 (too few patients or images), E306 (one patient in two parts), and the
@@ -53,6 +53,7 @@ def split_into_shards(
     """
     patients = group_by_patient(catalogue.samples)
     check_one_part_each(patients)
+    # Define the strata: scanners for a split by scanner, otherwise classes.
     by_scanner = split.group_by_scanner(patients) if isinstance(split, ScannerSplit) else None
     if by_scanner:
         strata = {key: group for key, (group, _) in by_scanner.items()}
@@ -60,6 +61,7 @@ def split_into_shards(
     else:
         strata = {key: str(majority_label(patients[key])) for key in patients}
         usable = patients
+    # Hold out the test patients. With cross-validation they are chosen below instead.
     in_test: list[str] = []
     if fold is None:
         in_test = [key for key, samples in patients.items() if samples[0].split == "test"]
@@ -67,11 +69,12 @@ def split_into_shards(
             patients, strata, test, seed, require_all_strata=by_scanner is not None
         )
     tested = set(in_test)
+    # Divide the remaining patients among the sites.
     rest = {key: samples for key, samples in usable.items() if key not in tested}
     sites = (*twins, *left_out_sites)
     assigned = split.assign_patients(rest, sites, len(catalogue.classes), seed)
     _check_assignment(assigned, rest, sites)
-    own_test = _share_test_patients(in_test, assigned, strata)
+    own_test = _assign_test_patients_to_sites(in_test, assigned, strata)
     if fold:
         tested = fold.select_patients(patients, {twin: assigned[twin] for twin in twins}, seed)
         own_test = {site: [key for key in assigned[site] if key in tested] for site in sites}
@@ -80,6 +83,7 @@ def split_into_shards(
     rank = {key: i for i, key in enumerate(patients)}
     common_test = [key for twin in twins for key in own_test[twin]]
     test_samples = _collect_samples(patients, common_test, rank)
+    # Split each twin's patients into training and validation.
     shards = {}
     tested_site = fold and fold.find_site(twins)
     for twin in (twin for twin in twins if twin != tested_site):
@@ -94,6 +98,7 @@ def split_into_shards(
         )
     sizes = {twin: len(keys) for twin, keys in assigned.items()}
     _check_shards(shards, catalogue, sizes, is_fold=fold is not None)
+    # All patients of a left-out site are test patients.
     for site in left_out_sites:
         keys = [*assigned[site], *own_test[site]]
         samples = _collect_samples(patients, keys, rank)
@@ -101,13 +106,14 @@ def split_into_shards(
     return shards
 
 
-def _share_test_patients(
+def _assign_test_patients_to_sites(
     test_patients: Sequence[str], assigned: Mapping[str, Sequence[str]], strata: Mapping[str, str]
 ) -> dict[str, list[str]]:
-    """Return the test patients of each site, which are like the patients `assigned` to it.
+    """Distribute the test patients so that each site's test set resembles its other data.
 
-    A patient goes to the site that lacks most patients of its stratum to have its share; of sites
-    that lack about as many, to one that lacks patients in all.
+    Each site has a quota per stratum, in proportion to its `assigned` patients. A patient goes to
+    the site that is furthest below its quota for the patient's stratum. Near-ties favour a site
+    that is also below its total quota.
     """
     sizes = {site: Counter(strata[key] for key in keys) for site, keys in assigned.items()}
     known = sum(sizes.values(), Counter[str]())
@@ -138,10 +144,10 @@ def _draw_test_patients(
     *,
     require_all_strata: bool,
 ) -> list[str]:
-    """Draw about `fraction` of each stratum's patients, from the least drawn class each time.
+    """Draw about `fraction` of each stratum's patients for the test set.
 
-    A stratum with two patients or more gives at least one. With `require_all_strata`, a smaller one
-    is an error.
+    Each draw takes the class with the smallest fraction drawn so far. A stratum with two or more
+    patients contributes at least one. With `require_all_strata`, a smaller stratum is an error.
     """
     groups: dict[str, dict[str, Sequence[Sample]]] = defaultdict(dict)
     for key, samples in patients.items():
@@ -177,9 +183,9 @@ def _draw_test_patients(
 def _draw_validation_patients(
     patients: Patients, fraction: float, seed: int, twin: str
 ) -> list[str]:
-    """Return the validation patients of one twin: those of the data source, else a random choice.
+    """Return a twin's validation patients, drawn at random unless the source defines them.
 
-    The choice leaves every class a training patient if possible.
+    If possible, every class keeps at least one training patient.
     """
     fixed = [key for key, samples in patients.items() if samples[0].split == "val"]
     if fixed or fraction <= 0 or len(patients) < 3:
@@ -199,6 +205,7 @@ def _draw_validation_patients(
 def _check_shards(
     shards: Mapping[str, Shard], catalogue: Catalogue, patients: Mapping[str, int], *, is_fold: bool
 ) -> None:
+    """Raise E304 if a twin has too few images, or the training or test set lacks a class."""
     for twin, shard in shards.items():
         if len(shard.train) < MIN_TRAINING_IMAGES:
             problem = (
@@ -214,8 +221,11 @@ def _check_shards(
     present = {sample.label for sample in catalogue.samples}
     test = next(iter(shards.values())).test if shards else ()
     train = [sample for shard in shards.values() for sample in shard.train]
-    # One fold may lack a class, since the folds are scored together.
-    for part, samples in [("test", test)] * (not is_fold) + [("training", train)]:
+    parts: dict[str, Sequence[Sample]] = {"test": test, "training": train}
+    if is_fold:
+        # One fold may lack a class, since the folds are scored together.
+        del parts["test"]
+    for part, samples in parts.items():
         absent = present - {sample.label for sample in samples}
         if missing := sorted(catalogue.classes[label] for label in absent):
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"
@@ -224,7 +234,7 @@ def _check_shards(
 
 
 def check_one_part_each(patients: Patients) -> None:
-    """Raise E306 if the data source puts one patient in two parts."""
+    """Raise E306 if a patient's samples are in more than one of train, val and test."""
     for samples in patients.values():
         parts = sorted({sample.split for sample in samples})
         if len(parts) > 1:
@@ -240,7 +250,7 @@ def _check_assignment(
     """Check that a split, which may come from a plugin, gave every patient to exactly one twin."""
     mismatched = sorted(set(assigned) ^ set(twins))
     if mismatched:
-        problem = f"the split returned other twins than it was given: {', '.join(mismatched)}"
+        problem = f"the split returned missing or unexpected twins: {', '.join(mismatched)}"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split")
     counts = Counter(key for keys in assigned.values() for key in keys)
     repeated = sum(n > 1 for n in counts.values())

@@ -1,4 +1,27 @@
-"""List and split the data of one site that does not see the data of the others."""
+"""List and split the data of one live site, without access to the other sites' data.
+
+A site's data grow between training runs. A fresh random split each time would move patients that a
+model has trained on into the test set. The split therefore persists:
+
+- A *part* is "train", "val" or "test".
+- A patient's *draw* is a number in [0, 1), derived from the patient's identifier and the site's
+  secret key. The draw selects the part of a new patient.
+- A *mark* is a keyed hash (HMAC) of a patient identifier or of an image fingerprint.
+- The *record* maps every mark seen so far to its part. The caller stores the record and passes it
+  to the next split.
+
+Example: with test = 0.2 and validation = 0.1, draws below 0.2 go to "test", and draws below 0.2 +
+0.8 x 0.1 = 0.28 go to "val". Three patients with the draws 0.05, 0.25 and 0.7 go to "test", "val"
+and "train". If the third patient's images reappear under a new id, their marks still keep them out
+of the test set.
+
+Invariants: an image that was used for training never enters the test set, and the record holds no
+identifier in plain text.
+
+`split_site` also adjusts the parts for small sites and class balance. `split_site_independently`
+does not, because differential privacy requires that no patient affects whether another patient is
+trained on.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +44,12 @@ _PARTS = ("train", "val", "test")
 
 @dataclass
 class _Group:
-    """Samples that must be in one part, as they share a patient or an image.
+    """Samples that share a patient or an image, and so must stay together in a split.
 
     Attributes:
-        rows: their positions in the catalogue
-        draw: keyed hash of their patient, in [0, 1)
-        is_new: whether none of them was in a part before
+        rows: indices of the samples in the catalogue
+        draw: keyed hash of the patient, in [0, 1)
+        is_new: whether none of the samples occurred in an earlier split
     """
 
     rows: list[int]
@@ -36,11 +59,11 @@ class _Group:
 
 
 def get_declared_classes(source: DataSource) -> tuple[str, ...]:
-    """Return what `Catalogue.classes` is at every site, without reading a file.
+    """Return the class names that the scenario declares for all sites, without reading files.
 
     Raises:
         ScenarioError: E128 if the source cannot be used at a site or declares too few classes, E124
-            if it declares one twice
+            if it declares a class twice
     """
     source = _require_site_source(source)
     classes = source.get_declared_classes()
@@ -53,14 +76,15 @@ def get_declared_classes(source: DataSource) -> tuple[str, ...]:
             fix=f"add {key}, the same for all sites",
         )
     if len(set(classes)) < len(classes):
-        raise ScenarioError(codes.DUPLICATE_NAME, "has a name twice", where=key, fix="keep one")
+        problem = "a class or target name is listed twice"
+        raise ScenarioError(codes.DUPLICATE_NAME, problem, where=key, fix="remove the duplicate")
     return classes
 
 
 def list_site_samples(source: DataSource, seed: int) -> Catalogue:
     """List the samples of one site, with labels numbered by the declared classes.
 
-    A declared class that the site lacks gives a note.
+    A warning is added if the site has no example of a declared class.
 
     Raises:
         ScenarioError: see `get_declared_classes`
@@ -70,15 +94,15 @@ def list_site_samples(source: DataSource, seed: int) -> Catalogue:
     source = replace(_require_site_source(source), at_site=True)
     catalogue = source.list_samples({}, seed)
     if catalogue.classes != declared:
-        problem = "the data source gives other classes than it declares, or another order"
+        problem = "the data source's classes differ from its declared classes in name or order"
         fix = f"expected: {', '.join(declared)}"
         raise DataError(codes.INVALID_LABEL, problem, where=f"data.{source.classes_key}", fix=fix)
     present = source.find_present_classes(catalogue.samples)
     if missing := [name for number, name in enumerate(declared) if number not in present]:
-        note = DataWarning(
+        warning = DataWarning(
             codes.TOO_FEW_CLASSES, f"this site has no example of {', '.join(missing)}"
         )
-        return replace(catalogue, notes=(*catalogue.notes, str(note)))
+        return replace(catalogue, notes=(*catalogue.notes, str(warning)))
     return catalogue
 
 
@@ -91,25 +115,25 @@ def split_site(
     *,
     is_stratified: bool = False,
 ) -> tuple[Shard, dict[str, str]]:
-    """Divide the samples of one site so that what was trained on never gets into the test set.
+    """Split a site's samples so that earlier training data never enter the test set.
 
-    A new patient gets a part by a keyed hash, and keeps it. One that would be in two parts goes to
-    training. `Sample.split` counts as in `split_into_shards`.
+    A new patient is assigned to a part by a keyed hash, and stays there. A patient who would be in
+    two parts goes to training. `Sample.split` is honoured as in `split_into_shards`.
 
     Args:
         catalogue: from `list_site_samples`
-        key: secret of the site
+        key: the site's secret key
         test: expected fraction of the patients for the test set
         validation: expected fraction of the other patients for validation
-        earlier: the record that the last call returned; empty at first
-        is_stratified: whether a first split follows the fractions in each class.
+        earlier: the record returned by the previous call, or empty for the first split
+        is_stratified: whether the first split applies the fractions within each class
 
     Returns:
-        The shard, and the record: keyed hash of each patient and image so far -> its part.
+        The shard, and the record that maps the keyed hash of each patient and image to its part.
 
     Raises:
-        DataError: E304 (too few patients or images), E306 (a patient in two parts, a trained image
-            marked as test, or the record of another key)
+        DataError: E304 (too few patients or images), E306 (a patient in two parts, a training image
+            marked as test, or a record made with another key)
     """
     samples = catalogue.samples
     identities = catalogue.identities
@@ -118,31 +142,38 @@ def split_site(
     patients = group_by_patient(samples)
     check_one_part_each(patients)
     record = _open_record(earlier, key)
+    # Compute the marks of each sample: keyed hashes of its patient and its images.
     images = [[_sign(key, b"image", image) for image in own.images] for own in identities]
     marks = [
         [*(_sign(key, b"patient", name) for name in own.patient), *hashes]
         for own, hashes in zip(identities, images, strict=True)
     ]
+    # If the data source defines a validation or test set, no patients are drawn for that part.
     parts = [sample.split if sample.split in ("val", "test") else "" for sample in samples]
     fixed = set(parts) - {""}
     record |= {
         m: "val" for own, part in zip(marks, parts, strict=True) if part == "val" for m in own
     }
-    test = test * ("test" not in fixed)
-    validation = validation * ("val" not in fixed)
+    if "test" in fixed:
+        test = 0.0
+    if "val" in fixed:
+        validation = 0.0
+    # Each group of linked samples keeps its recorded part, or draws a part if it is new.
     groups = []
     for rows in _link_rows([sample.patient for sample in samples], marks, parts):
-        # the least name, not the least draw, which would favour the test set
+        # Use the smallest name. Using the smallest draw would favour the test set.
         name = min((identities[row].patient or identities[row].images)[0] for row in rows)
         draw = _draw(key, name)
         drawn = _choose_part(draw, test, validation)
         known = {record[mark] for row in rows for mark in marks[row] if mark in record}
         part = next((p for p in _PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
         groups.append(_Group(rows, draw, part, not known))
+    # Balance the classes in a first split, and make sure that no part is too small.
     if is_stratified and all(group.is_new for group in groups):
         labels = [majority_label([samples[row] for row in group.rows]) for group in groups]
         _stratify(groups, labels, ((1 - test) * (1 - validation), (1 - test) * validation, test))
     _fill_parts(groups, test > 0, validation > 0)
+    # Record the result. A test flag from the data source never overwrites an earlier entry.
     for group in groups:
         for row in group.rows:
             parts[row] = group.part
@@ -158,7 +189,7 @@ def split_site(
     )
     shard = Shard(train, held_out, tested, own_test=tested)
     _check_sizes(shard, test > 0, bool(earlier))
-    return shard, dict(sorted(record.items()))  # so that the order tells nothing
+    return shard, dict(sorted(record.items()))  # sorted, so that the order reveals nothing
 
 
 def split_site_independently(
@@ -173,7 +204,7 @@ def split_site_independently(
     The arguments and the result are those of `split_site`.
 
     Raises:
-        DataError: E304 (no training patient), E306 (a patient in two parts, or the record of
+        DataError: E304 (no training patient), E306 (a patient in two parts, or a record made with
             another key)
     """
     patients = group_by_patient(catalogue.samples)
@@ -212,7 +243,10 @@ def split_site_independently(
 def _choose_own_part(
     given: str, known: Collection[str], draw: float, test: float, validation: float
 ) -> str:
-    """Return a patient's part from the table (`given`), earlier splits (`known`) or the draw."""
+    """Choose train, val or test for one patient, independently of all other patients.
+
+    The manifest (`given`) takes precedence over earlier splits (`known`), and these over the draw.
+    """
     if given in ("val", "test"):
         return given
     if given == "train":  # the table excludes this patient from the test set
@@ -255,7 +289,7 @@ def _sign(key: bytes, purpose: bytes, content: bytes) -> str:
 
 
 def _open_record(earlier: Mapping[str, str], key: bytes) -> dict[str, str]:
-    """Return a copy of the record, with an entry that tells whether it is of this key."""
+    """Copy the record of earlier splits, after checking that it was made with `key`."""
     proof = _sign(key, b"key", b"")
     if earlier and proof not in earlier:
         problem = "the record of the earlier split was made with another key"
@@ -267,7 +301,7 @@ def _open_record(earlier: Mapping[str, str], key: bytes) -> dict[str, str]:
 def _link_rows(
     patients: Sequence[str], marks: Sequence[Sequence[str]], parts: Sequence[str]
 ) -> list[list[int]]:
-    """Group the rows that have no part yet and are linked by a patient or a keyed hash."""
+    """Group the unassigned samples that share a patient or an image hash."""
     owners = [patient for patient, own in zip(patients, marks, strict=True) for _ in own]
     merged = merge_keys(owners, [mark for own in marks for mark in own])
     roots = dict(zip(owners, merged, strict=True))
@@ -279,7 +313,11 @@ def _link_rows(
 
 
 def _stratify(groups: Sequence[_Group], labels: Sequence[int], shares: Sequence[float]) -> None:
-    """Give the groups of each class, in random order, to the part that is most below its share."""
+    """Assign patient groups to train, val and test, stratified by class.
+
+    The groups of each class go, in random order, to the part that is furthest below its target
+    fraction.
+    """
     owed = dict.fromkeys(_PARTS, 0.0)
     for _, group in sorted(zip(labels, groups, strict=True), key=lambda one: (one[0], one[1].draw)):
         owed = {part: owed[part] + share for part, share in zip(_PARTS, shares, strict=True)}
@@ -288,19 +326,26 @@ def _stratify(groups: Sequence[_Group], labels: Sequence[int], shares: Sequence[
 
 
 def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bool) -> None:
-    """Move groups so that no part of a small site is too small. Only new ones are held out."""
+    """Move patient groups so that a small site has training, validation and test data.
+
+    Only new groups can be moved out of training.
+    """
     ordered = sorted(groups, key=lambda group: group.draw)
 
     def count_spare(parts: Collection[str]) -> int:
+        """Return by how many images `parts` exceed the minimum needed for training."""
         return sum(len(g.rows) for g in ordered if g.part in parts) - MIN_TRAINING_IMAGES
 
     def release(part: str, others: Collection[str]) -> None:
+        """Move groups from `part` to training while `others` have too few images."""
         spare = count_spare(others)
         for group in reversed(ordered):
             if spare < 0 and group.part == part and (group.is_new or part == "val"):
-                group.part, spare = "train", spare + len(group.rows)
+                group.part = "train"
+                spare += len(group.rows)
 
     def hold_out_one(part: str, others: Collection[str]) -> None:
+        """Move one new group from `others` to `part`, if `part` is empty."""
         spare = count_spare(others)
         free = [g for g in ordered if g.is_new and g.part in others and len(g.rows) <= spare]
         if free and all(group.part != part for group in ordered):
@@ -315,11 +360,11 @@ def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bo
 
 
 def _check_untrained(tested: Sequence[Sequence[str]], record: Mapping[str, str]) -> None:
-    """Check that the keyed hashes of the images of each test sample were in no other part."""
+    """Raise E306 if a test image was used for training or validation earlier."""
     if count := sum(any(record[image] != "test" for image in own) for own in tested):
         raise DataError(
             codes.PATIENT_IDENTITY,
-            f"the test set has {format_count(count, 'image')} of earlier training or validation",
+            f"the test set has {format_count(count, 'image')} from earlier training or validation",
             where="data",
             fix="undo the change of the column split or the fold; mark only new patients as test",
         )
@@ -327,13 +372,15 @@ def _check_untrained(tested: Sequence[Sequence[str]], record: Mapping[str, str])
 
 def _check_sizes(shard: Shard, needs_test: bool, was_split: bool) -> None:
     if len(shard.train) < MIN_TRAINING_IMAGES or (needs_test and not shard.test):
+        fix = "add patients"
+        if was_split:
+            fix += "; with data.block add whole blocks, or files that sort last"
         raise DataError(
             codes.TOO_FEW_PATIENTS,
             f"this site has {len(shard.train)} training and {len(shard.test)} test images; at least"
             f" {MIN_TRAINING_IMAGES} and {int(needs_test)} are needed",
             where="data",
-            fix="add patients"
-            + "; with data.block add whole blocks, or files that sort last" * was_split,
+            fix=fix,
         )
 
 

@@ -1,4 +1,4 @@
-"""Data sources for files: DICOM, pictures, MedMNIST archives, boxes and volumes.
+"""File-based data sources: DICOM, image files, MedMNIST archives, boxes and volumes.
 
 May import the rest of `data`.
 """

@@ -46,7 +46,7 @@ from p2pftl.data.sources.listing import (
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 _NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')
 _VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
-_CLIPPED = Reason(codes.INVALID_LABEL, "have a box that reaches beyond them, and is cut off there")
+_CLIPPED = Reason(codes.INVALID_LABEL, "have a box that reaches beyond the image and is clipped")
 _IGNORED = Reason(
     codes.INVALID_LABEL,
     "have crowd or ignored regions, which count neither as findings nor as false positives",
@@ -56,12 +56,12 @@ _STRETCHED = Reason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not squ
 
 @dataclass(frozen=True)
 class _BoxSource(SiteSource):
-    """Base of the data sources of images with boxes."""
+    """Base class of the data sources for images with bounding boxes."""
 
     has_boxes: ClassVar[bool] = True
 
     def _add_checksum(self, catalogue: Catalogue, contents: Sequence[object]) -> Catalogue:
-        """Return the catalogue with its checksum; `contents` are as for `hash_samples`."""
+        """Return the catalogue with a checksum of its samples, see `hash_samples`."""
         return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
 
 
@@ -73,12 +73,12 @@ class DicomBoxes(_BoxSource, DicomSource):
 
     Attributes:
         path: folder of the DICOM files
-        boxes: folder of the Pascal VOC files, named by SOPInstanceUID; for a frame of an enhanced
-            image by `UID_FRAME`, counted from 1
-        size: side of the images in pixels
-        block: number of neighbouring slice positions that the split keeps together; null: a
-            patient is never divided (see `dicom`)
-        window: (centre, width) in HU
+        boxes: folder of the Pascal VOC files. Each is named after the slice's SOPInstanceUID, or
+            `UID_FRAME` for a frame of an enhanced image, with frames counted from 1.
+        size: side length in pixels to which the images are resampled
+        block: number of neighbouring slice positions that the split keeps together. null keeps each
+            patient together (see `dicom`).
+        window: intensity window as (centre, width) in HU
         series, kernels, broken, assume_hu: see `dicom`
     """
 
@@ -96,7 +96,7 @@ class DicomBoxes(_BoxSource, DicomSource):
         return self._slices.get_declared_classes()
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """Read the headers below `path`.
+        """List the CT slices under `path`, and validate their boxes.
 
         Raises:
             DataError: E301..E327, E333
@@ -150,23 +150,23 @@ class DicomBoxes(_BoxSource, DicomSource):
 
 @dataclass(frozen=True)
 class CocoBoxes(_BoxSource):
-    """Image files with the boxes of a COCO file.
+    """Image files with bounding boxes from a COCO annotation file.
 
-    Images become 8-bit grey and are resampled (not cropped) to a square. If the entries of the
-    images have a "patient", a patient is never divided; else single images are split.
-    Identical images always stay together. Their "site" and "scanner" are for the splits
-    of these names, and a "split" fixes train, val or test.
-    Boxes with "iscrowd" or "ignore" are neither findings nor background.
+    Images are converted to 8-bit greyscale and resampled (not cropped) to a square. If the image
+    entries have a "patient" field, the split keeps each patient together. Otherwise single images
+    are split. Identical images always stay together. The fields "site" and "scanner" are used by
+    the splits of the same names, and "split" assigns an image to train, val or test. Boxes with
+    "iscrowd" or "ignore" count neither as findings nor as background.
 
     Attributes:
         path: folder of the images
-        annotations: the COCO file
-        classes: names of the categories to detect, in label order; default: all, in the order of
-            the file
-        size: side of the images in pixels
-        exif: what the boxes were drawn on, where a picture has an EXIF tag that turns it: the
-            upright picture, or the stored one. auto: tell it by width and height in the COCO file,
-            and refuse a picture of which they do not tell it.
+        annotations: path of the COCO file
+        classes: names of the categories to detect, in label order. By default all categories are
+            used, in the order of the file.
+        size: side length in pixels to which the images are resampled
+        exif: whether the boxes were drawn on the `upright` or the `stored` image, for images with
+            an EXIF orientation tag. `auto` infers this from the width and height in the COCO file,
+            and rejects an image if they are inconclusive.
         window, broken: see `images`
     """
 
@@ -187,18 +187,19 @@ class CocoBoxes(_BoxSource):
         return (NO_BOX_CLASS, *self.classes) if self.classes else ()
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
-        """Return the classes of all boxes, and 0: every image has background."""
+        """Return the classes of the samples' boxes, plus the background class 0."""
         images = read_coco_file(self.annotations, self.classes)[1]
         return {0, *(kind for sample in samples for kind in images[sample.index].findings)}
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the images of the COCO file, and check each.
+        """List and validate the images of the COCO file.
 
         Raises:
             DataError: E301, E307, E308, E330, E333
         """
         categories, listed = read_coco_file(self.annotations, self.classes)
         classes = self.classes or categories
+        # A single site may lack a declared category, but a complete data set may not.
         missing = [name for name in classes if name not in categories]
         if self.at_site:
             unused = [name for name in categories if name not in classes]
@@ -206,30 +207,32 @@ class CocoBoxes(_BoxSource):
         elif missing:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"there is no category {missing[0]}",
+                f"the COCO file has no category {missing[0]}",
                 where=self.annotations,
                 fix=suggest_name(missing[0], categories),
             )
+        # Decode each image, and check its boxes.
         files = self._list_files(listed, len(listed))
         notes = Notes(self.broken)
         notes.totals["files"] = len(files)
         items = []
         facts = []
-        results = self.open_cache().index(self._pictures.decoder, files)
+        results = self.open_cache().index(self._image_source.decoder, files)
         for image, file, result in zip(listed, files, results, strict=True):
             with notes.skipping("files"):
-                picture = unwrap(result)
+                image_facts = unwrap(result)
                 _check_boxes(image, file.where, notes)
-                turn = self._find_box_turn(image, picture, file.where)
-                if picture.turn != SliceOrientation() and image.kinds:
-                    notes.reasons["images"].append(self._explain_box_turn(turn))
-                items.append(_make_item(image, file, picture.fingerprint))
-                facts.append(picture)
+                orientation = self._find_box_orientation(image, image_facts, file.where)
+                if image_facts.turn != SliceOrientation() and image.kinds:
+                    notes.reasons["images"].append(self._explain_box_orientation(orientation))
+                items.append(_make_item(image, file, image_facts.fingerprint))
+                facts.append(image_facts)
         if not items:
             raise notes.make_empty_error("image", self.annotations)
-        self._pictures.check_images(facts, _STRETCHED, self.path, notes)
+        self._image_source.check_images(facts, _STRETCHED, self.path, notes)
         has_patients = any(listed[item.index].patient is not None for item in items)
-        notes.findings += [] if has_patients else [_NO_PATIENTS]
+        if not has_patients:
+            notes.findings.append(_NO_PATIENTS)
         pseudonymize_patients(items)
         group: Group = "patient" if has_patients else "image"
         catalogue = build_catalogue(items, (NO_BOX_CLASS, *classes), "grey", notes.format(), group)
@@ -244,14 +247,16 @@ class CocoBoxes(_BoxSource):
         listed = read_coco_file(self.annotations, self.classes)[1]
         images = [listed[sample.index] for sample in samples]
         files = self._list_files(images, len(listed))
-        pixels, facts = self._pictures.read_files(files)
+        pixels, facts = self._image_source.read_files(files)
         boxes = []
         ignored = []
         side = np.float32(self.size)
-        for image, file, picture in zip(images, files, facts, strict=True):
-            turn = self._find_box_turn(image, picture, file.where)
+        for image, file, image_facts in zip(images, files, facts, strict=True):
+            orientation = self._find_box_orientation(image, image_facts, file.where)
             edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
-            edges = edges if turn == SliceOrientation() else turn.turn_boxes(edges / side) * side
+            if orientation != SliceOrientation():
+                edges = orientation.turn_boxes(edges / side) * side
+            # A negative class marks an ignored region.
             signed = np.array(image.kinds, np.float32)
             boxes.append(edges[signed > 0])
             ignored.append(np.column_stack((edges, -signed))[signed < 0])
@@ -261,7 +266,7 @@ class CocoBoxes(_BoxSource):
         )
 
     def describe_preprocessing(self) -> dict[str, object]:
-        return {"deep_range": self._pictures.deep_range}
+        return {"deep_range": self._image_source.deep_range}
 
     def _list_files(self, images: Sequence[CocoImage], total: int) -> list[ListedFile]:
         folder = Path(self.path).expanduser()
@@ -271,55 +276,63 @@ class CocoBoxes(_BoxSource):
             for image in images
         ]
 
-    def _find_box_turn(self, image: CocoImage, picture: ImageFacts, where: str) -> SliceOrientation:
-        """Return what brings the boxes of an image onto its upright picture.
+    def _find_box_orientation(
+        self, image: CocoImage, facts: ImageFacts, where: str
+    ) -> SliceOrientation:
+        """Return the reorientation that aligns an image's boxes with the upright image.
 
-        COCO does not say whether boxes heed the EXIF tag, and tools differ.
+        COCO does not specify whether boxes follow the EXIF orientation, and tools differ.
 
         Raises:
-            DataError: E333 if that is not known, or if width and height do not fit the picture
+            DataError: E333 if the orientation is ambiguous, or if width and height do not match
+                the image
         """
         if not image.kinds:
             return SliceOrientation()
+        # Compare the aspect ratio in the COCO file with that of the upright image. This is
+        # conclusive only if the EXIF orientation swaps the sides of a non-square image.
         aspect = image.width / image.height
-        upright = picture.size[0] / picture.size[1]
-        is_swapped = not picture.is_square and math.isclose(aspect * upright, 1, rel_tol=0.005)
-        is_same = not picture.is_square and math.isclose(aspect, upright, rel_tol=0.005)
-        is_told = picture.turn.transpose and (is_same or is_swapped)
-        if self.exif == "auto" and picture.turn != SliceOrientation() and not is_told:
-            problem = "has an EXIF turn, and its boxes may be of the upright or the stored picture"
-            fix = (
-                "set exif: upright if the tool that drew them showed it upright, else exif: stored"
+        upright = facts.size[0] / facts.size[1]
+        is_swapped = not facts.is_square and math.isclose(aspect * upright, 1, rel_tol=0.005)
+        is_same = not facts.is_square and math.isclose(aspect, upright, rel_tol=0.005)
+        is_conclusive = facts.turn.transpose and (is_same or is_swapped)
+        if self.exif == "auto" and facts.turn != SliceOrientation() and not is_conclusive:
+            problem = (
+                "the image has an EXIF orientation, and its boxes may refer to the upright or the"
+                " stored image"
             )
+            fix = "set exif: upright if the annotation tool showed it upright, else exif: stored"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         is_stored = is_swapped if self.exif == "auto" else self.exif == "stored"
-        turn = picture.turn if is_stored else SliceOrientation()
-        if is_same if turn.transpose else is_swapped:
-            problem = "width and height in the COCO file are swapped against those of the picture"
-            fix = "use the pictures that the boxes were drawn on, or check the key exif"
+        orientation = facts.turn if is_stored else SliceOrientation()
+        is_mismatch = is_same if orientation.transpose else is_swapped
+        if is_mismatch:
+            problem = "width and height in the COCO file are swapped compared with the image"
+            fix = "use the images that the boxes were drawn on, or check the key exif"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-        return turn
+        return orientation
 
-    def _explain_box_turn(self, turn: SliceOrientation) -> Reason:
-        side = "upright" if turn == SliceOrientation() else "stored"
-        basis = "guessed from width and height" if self.exif == "auto" else "as exif says"
-        return Reason(
-            codes.IMAGE_CONVERTED, f"have an EXIF turn and boxes of the {side} picture, {basis}"
-        )
+    def _explain_box_orientation(self, orientation: SliceOrientation) -> Reason:
+        side = "upright" if orientation == SliceOrientation() else "stored"
+        basis = "guessed from width and height" if self.exif == "auto" else "as set by exif"
+        text = f"have an EXIF orientation and boxes drawn on the {side} image, {basis}"
+        return Reason(codes.IMAGE_CONVERTED, text)
 
     @property
-    def _pictures(self) -> Images:
+    def _image_source(self) -> Images:
         return Images(self.path, size=self.size, window=self.window, cache_folder=self.cache_folder)
 
 
 def _check_boxes(image: CocoImage, where: str, notes: Notes) -> None:
-    """Note what is done to the boxes of an image, or raise E333 if one cannot be used."""
+    """Record warnings for clipped or ignored boxes, and raise E333 for an unusable box."""
     if image.unusable:  # without that box, a finding would be learnt as background
-        problem = "has a box that is empty or outside its image"
+        problem = "a bounding box is empty or outside its image"
         fix = "write bbox as [left, top, width, height], or leave such images out by broken: skip"
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-    notes.reasons["images"] += [_CLIPPED] * bool(image.clipped)
-    notes.reasons["images"] += [_IGNORED] * (image.findings != image.kinds)
+    if image.clipped:
+        notes.reasons["images"].append(_CLIPPED)
+    if image.findings != image.kinds:
+        notes.reasons["images"].append(_IGNORED)
 
 
 def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> ListedItem:
@@ -340,7 +353,10 @@ def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> Listed
 
 
 def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> Boxes:
-    """Read a file that `find_boxed_slices` has checked; turn and scale boxes as their slice is."""
+    """Read the boxes of a Pascal VOC file, reoriented and scaled to match their slice.
+
+    The file must have been validated by `find_boxed_slices`.
+    """
     with suppress(OSError, ElementTree.ParseError, ValueError):
         found = ElementTree.fromstring(path.read_bytes()).findall("object/bndbox")
         corners = [[float(box.findtext(name) or "") for name in _VOC_EDGES] for box in found]
@@ -351,7 +367,10 @@ def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> 
         boxes = header.turn.turn_boxes(shares) * (columns, rows, columns, rows)
         return (boxes + (left, top) * 2).astype(np.float32)
     raise DataError(
-        codes.INVALID_LABEL, "is not a Pascal VOC file", where=folder, fix="export the boxes again"
+        codes.INVALID_LABEL,
+        "an annotation file is not a Pascal VOC file",
+        where=folder,
+        fix="export the boxes again",
     )
 
 
@@ -361,7 +380,7 @@ def _scale_boxes(
     size: int,
     where: str,
 ) -> Boxes:
-    """Clip boxes (left, top, right, bottom) to their image, and scale that to `size` pixels.
+    """Clip boxes (left, top, right, bottom) to their image, and scale them to `size` pixels.
 
     Raises:
         DataError: E333 if a box is empty or outside the image
@@ -371,9 +390,9 @@ def _scale_boxes(
     if not np.isfinite(boxes).all() or not (boxes[:, 2:] > boxes[:, :2]).all():
         raise DataError(
             codes.INVALID_LABEL,
-            "has a box that is empty or outside its image",
+            "a bounding box is empty or outside its image",
             where=where,
-            fix="correct it",
+            fix="correct the box",
         )
     boxes *= (size / width, size / height, size / width, size / height)
     return boxes.astype(np.float32)

@@ -22,7 +22,7 @@ class CocoImage:
         file: path relative to the folder of the images
         edges: left, top, right, bottom of each box, in pixels of `width` and `height`
         kinds: class of each box, from 1; negative for a region that is `iscrowd` or `ignore`
-        site, scanner, split: "" if its entry has no such key
+        site, scanner, split: values from the image's entry, or "" if the key is missing
         clipped: number of boxes that reached beyond the image by more than a pixel
         unusable: number of boxes without area inside the image, which are not in `edges`
     """
@@ -46,7 +46,7 @@ class CocoImage:
         return [kind for kind in self.kinds if kind > 0]
 
     def add_box(self, box: Sequence[float], kind: int) -> None:
-        """Add a box of left, top, width and height, or count it as unusable."""
+        """Add a box given as (left, top, width, height), or count it as unusable."""
         left, top, width, height = map(float, box)
         right = left + width
         bottom = top + height
@@ -60,19 +60,22 @@ class CocoImage:
 
 
 def read_coco_file(path: str, classes: Sequence[str]) -> tuple[tuple[str, ...], list[CocoImage]]:
-    """Return the names of the categories, and all images with their boxes of `classes` (or all).
+    """Read the category names and the images with their boxes from a COCO file.
+
+    Only boxes of `classes` are kept, or all boxes if `classes` is empty.
 
     Raises:
         DataError: E301, E307, E308, E333
     """
     document = read_json(Path(path).expanduser(), path, codes.INVALID_LABEL)
+    # Any missing key or malformed value ends in the single error below.
     with suppress(KeyError, TypeError, ValueError, AttributeError, OverflowError):
         names = {int(entry["id"]): str(entry["name"]) for entry in document["categories"]}
         classes = classes or tuple(names.values())
         kinds = {key: classes.index(name) + 1 for key, name in names.items() if name in classes}
         images = {int(own["id"]): _parse_image(own, k) for k, own in enumerate(document["images"])}
-        if len(images) < len(document["images"]):  # an id twice
-            raise ValueError
+        if len(images) < len(document["images"]):
+            raise ValueError("two images of the COCO file have the same id")
         for entry in document["annotations"]:
             image = images[int(entry["image_id"])]
             if kind := kinds.get(int(entry["category_id"])):
@@ -80,7 +83,10 @@ def read_coco_file(path: str, classes: Sequence[str]) -> tuple[tuple[str, ...], 
                 image.add_box(entry["bbox"], -kind if is_ignored else kind)
         return tuple(names.values()), list(images.values())
     raise DataError(
-        codes.INVALID_LABEL, "is not a COCO file of boxes", where=path, fix="export the boxes again"
+        codes.INVALID_LABEL,
+        "the annotation file is not a COCO file with valid boxes",
+        where=path,
+        fix="export the boxes again",
     )
 
 
@@ -89,7 +95,7 @@ def _parse_image(entry: Mapping[str, Any], index: int) -> CocoImage:
     width = float(entry["width"])
     height = float(entry["height"])
     if ".." in Path(file).parts or Path(file).is_absolute() or min(width, height) < 1:
-        raise ValueError
+        raise ValueError("an image of the COCO file has an unsafe path or an invalid size")
     patient = str(entry["patient"]) if "patient" in entry else None
     texts = (entry.get(key) for key in ("site", "scanner", "split"))
     site, scanner, split = ("" if text is None else str(text).strip() for text in texts)

@@ -49,7 +49,12 @@ from p2pftl.data.sources.listing import (
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
 _FOREIGN_COPY = Reason(COPY.code, f"{COPY.text} under another id; the two count as one patient")
-_LOST = Fault(codes.FRAME_COUNT_MISMATCH, "has lost slices", "run again", is_other_kind=False)
+_LOST = Fault(
+    codes.FRAME_COUNT_MISMATCH,
+    "the file has lost slices since it was listed",
+    "run again",
+    is_other_kind=False,
+)
 
 _Pair = tuple[ListedItem, ListedSlice]
 LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_group"]
@@ -57,27 +62,28 @@ LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_gro
 
 @dataclass(frozen=True)
 class Dicom(DicomSource):
-    """The CT slices under `path`, as Hounsfield units.
+    """CT slices from a folder of DICOM files, in Hounsfield units.
 
     Attributes:
         path: folder of the DICOM files; a zip file counts as a folder
-        size: side of the images in pixels, after antialiased resampling
+        size: side length in pixels to which the images are resampled, with antialiasing
         label: source of the class: `manifest`, `boxes` (lesion if the image has a box, else no
             lesion), or a header value (manufacturer, kernel, kernel_group). Default: manifest or
             boxes, whichever is given.
-        manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is a file or a folder,
-            or in its place stands PatientID, AccessionNumber, StudyInstanceUID, SeriesInstanceUID
-            or SOPInstanceUID. The slices of a line, or with one value in a column `study`, share
-            their label
-        classes: class names in label order; default: those found, in natural order
-        targets: columns of the manifest with numbers, instead of `label`: 0 or 1 for `task:
-            multilabel`, any for `task: regression`; an empty cell is an unknown value
-        boxes: folder of Pascal VOC files named by SOPInstanceUID, one per image with a lesion;
-            for a frame of an enhanced image by `UID_FRAME`, counted from 1
+        manifest: CSV table `file,label[,patient][,split][,scanner]`, where `file` is a file or a
+            folder. A column PatientID, AccessionNumber, StudyInstanceUID, SeriesInstanceUID or
+            SOPInstanceUID can replace `file`. Slices share one label if they match the same row, or
+            have the same value in a column `study`.
+        classes: class names in label order. By default, all classes found, in natural sort order.
+        targets: numeric manifest columns to predict instead of `label`: 0 or 1 for `task:
+            multilabel`, any number for `task: regression`. An empty cell is an unknown value.
+        boxes: folder with one Pascal VOC file per image with a lesion. Each is named after the
+            SOPInstanceUID, or `UID_FRAME` for a frame of an enhanced image, with frames counted
+            from 1.
         block: number of neighbouring slice positions that the split keeps together, for scanners
-            with a single patient. Neighbouring slices are alike, so scores become optimistic.
-            null: a patient is never divided.
-        window: (centre, width) in HU
+            with a single patient. Neighbouring slices are similar, so scores become optimistic.
+            null keeps each patient together.
+        window: intensity window as (centre, width) in HU
     """
 
     path: str
@@ -95,12 +101,12 @@ class Dicom(DicomSource):
         return self.path or self.manifest
 
     def get_declared_classes(self) -> tuple[str, ...]:
-        """Return the targets or classes; labels from boxes need no declaration."""
+        """Return the declared targets or classes, or the lesion classes for box labels."""
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)
         return super().get_declared_classes() or (LESION_CLASSES if by_boxes else ())
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """Check the headers and pixels below `path`.
+        """List the CT slices under `path`, validating their headers and pixels.
 
         Raises:
             DataError: E301..E334
@@ -117,13 +123,15 @@ class Dicom(DicomSource):
                 further=self.columns,
             )
         label = self._resolve_label_source()
+        # Read the headers, select the series, and decode their pixels.
         reader = self._make_reader(FolderReader)
         notes = reader.notes
         slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
-        slices.sort(key=_IDS)  # so that the names of files do not decide which of two copies stays
+        slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
         if manifest and manifest.id_field:
             slices = reader.match_ids(slices, manifest, independent=self.independent_patients)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
+        # Assign labels and patients, and drop duplicates.
         pairs = self._list_items(label, slices, manifest, notes)
         if label == "manifest":
             notes.findings += unify_labels([item for item, _ in pairs], self, "slices")
@@ -132,26 +140,28 @@ class Dicom(DicomSource):
         items = [item for item, _ in pairs]
         slices = [entry for _, entry in pairs]
         classes = number_labels(items, self, self.path)
-        self._note_series(slices, notes)
+        # Group the slices into blocks or bags, and collect the remaining warnings.
+        self._warn_about_series(slices, notes)
         if self.block:
             _divide_into_blocks(items, slices, self.block, notes)
         if manifest and label == "manifest":
             lines = [item.row.where for item in items]
             notes.findings += group_into_bags(items, manifest, lines, has_blocks=bool(self.block))
         if manifest:
-            _note_unused_lines(manifest, slices, notes)
+            _warn_about_unused_rows(manifest, slices, notes)
         if label == "boxes":
-            _note_unused_boxes(self.boxes or "", slices, notes)
+            _warn_about_unused_boxes(self.boxes or "", slices, notes)
         changes = [reason for entry in slices for reason in self._explain_slice(entry)]
         texts = notes.format(count_reasons(changes, notes.totals["slices"], "slices"))
         return build_catalogue(items, classes, "HU", texts, "block" if self.block else "patient")
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read pixels as [N, size, size] int16 HU; `pixel_mm` is the median over the slices.
+        """Read pixels as [N, size, size] int16 HU, with the median pixel size as `pixel_mm`.
 
         Raises:
             DataError: E3xx if a file has changed since `list_samples` checked it
         """
+        # Group the samples by file, so that a multi-frame file is loaded only once.
         rows_by_file: dict[str, list[int]] = defaultdict(list)
         for row, sample in enumerate(samples):
             rows_by_file[sample.file].append(row)
@@ -189,7 +199,7 @@ class Dicom(DicomSource):
         elif self.boxes:
             return "boxes"
         else:
-            problem = "the source of the classes is not given"
+            problem = "the source of the class labels is not given"
         raise DataError(
             codes.INVALID_LABEL,
             problem,
@@ -204,14 +214,14 @@ class Dicom(DicomSource):
         manifest: Manifest | None,
         notes: Notes,
     ) -> list[_Pair]:
-        """Return the slices that have a class or targets, each with its item."""
+        """Pair each slice that has a label or targets with a new catalogue item."""
         labelled = []
         for entry, name in zip(slices, self._read_labels(label, slices), strict=True):
             if name or self.targets:
                 labelled.append((entry, name))
                 continue
             other = "name its boxes UID_FRAME.xml" if label == "boxes" else "use a manifest"
-            problem = f"{label} gives no label"
+            problem = f"the label source {label} gives no label for the slice"
             fix = f"{other}, or set broken: skip"
             error = DataError(codes.INVALID_LABEL, problem, where=entry.file.where, fix=fix)
             notes.leave_out("slices", error)
@@ -228,7 +238,7 @@ class Dicom(DicomSource):
         if label == "boxes":
             boxed = find_boxed_slices(self.boxes or "")
             names = [LESION_CLASSES[any(key in boxed for key in list_box_keys(h))] for h in headers]
-            # an annotation without a number does not say which frame has the box
+            # For a multi-frame file, an annotation without a frame number is ambiguous.
             unclear = [h.frames > 1 and (h.instance, None) in boxed for h in headers]
             return ["" if doubt else name for name, doubt in zip(names, unclear, strict=True)]
         if label == "manufacturer":
@@ -239,16 +249,17 @@ class Dicom(DicomSource):
         return ["" if group == "unknown" else group for group in groups]
 
     def _explain_slice(self, entry: ListedSlice) -> Iterable[Reason]:
-        """Yield what is changed in a slice that is used, or is in doubt."""
+        """Yield the warnings about conversions and missing header values of a slice."""
         yield from entry.reasons
         header = entry.header
         if header.kernel == UNKNOWN_KERNEL:
             yield Reason(
-                codes.INCONSISTENT_SERIES, "have a missing or unknown kernel; data.kernels adds one"
+                codes.INCONSISTENT_SERIES,
+                "have a missing or unknown kernel; declare it in data.kernels",
             )
         if header.spacing is None:
             yield Reason(
-                codes.IMAGE_CONVERTED, "have no PixelSpacing: their pixels are taken for square"
+                codes.IMAGE_CONVERTED, "have no PixelSpacing: their pixels are assumed to be square"
             )
         elif abs(header.spacing[0] / header.spacing[1] - 1) > 0.01:
             yield Reason(codes.IMAGE_CONVERTED, "resampled: their pixels are not square")
@@ -257,8 +268,8 @@ class Dicom(DicomSource):
                 codes.IMAGE_CONVERTED, "filled: they are not square, and get a border of air"
             )
 
-    def _note_series(self, slices: Sequence[ListedSlice], notes: Notes) -> None:
-        """Note the faults of series, and studies of which several are used unasked."""
+    def _warn_about_series(self, slices: Sequence[ListedSlice], notes: Notes) -> None:
+        """Warn about inconsistent series, and about unfiltered studies with several series."""
         groups = [[entry.header for entry in group] for group in group_by_series(slices)]
         faults = [
             Reason(codes.INCONSISTENT_SERIES, fault)
@@ -292,10 +303,10 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
 def _find_patients(
     slices: Sequence[ListedSlice], manifest: Manifest | None, notes: Notes, independent: bool
 ) -> list[str]:
-    """Return a key of the patient of each slice, and note what was guessed.
+    """Return the patient key of each slice, and record warnings for uncertain keys.
 
     Raises:
-        DataError: E334 if a table of PatientIDs cannot say whom it means
+        DataError: E334 if the PatientIDs in the manifest are ambiguous
     """
     names = [entry.row.patient if entry.row else "" for entry in slices]
     headers = [entry.header for entry in slices]
@@ -303,7 +314,7 @@ def _find_patients(
     if manifest and manifest.id_field == "patient" and SHARED_ID in guesses:
         raise DataError(
             codes.INVALID_MANIFEST,
-            "names patients by PatientID, but several institutions use the same ids",
+            "the manifest names patients by PatientID, but several institutions use the same ids",
             where="data.manifest",
             fix="name folders (column file) or StudyInstanceUID; if they are the same people, add a"
             " column patient",
@@ -313,7 +324,7 @@ def _find_patients(
 
 
 def _drop_copies(pairs: Sequence[_Pair], notes: Notes, independent: bool) -> list[_Pair]:
-    """Return the slices that are no copy of an earlier one, with pseudonyms; count the others."""
+    """Drop and count duplicate slices, and pseudonymise the patient keys."""
     items = [item for item, _ in pairs]
     kept = []
     originals = find_originals(items, same_patient=False, within_patients=independent)
@@ -329,8 +340,10 @@ def _drop_copies(pairs: Sequence[_Pair], notes: Notes, independent: bool) -> lis
     return kept
 
 
-def _note_unused_lines(manifest: Manifest, slices: Sequence[ListedSlice], notes: Notes) -> None:
-    """Note what was guessed in reading the table, and how many patients or series it has lost."""
+def _warn_about_unused_rows(
+    manifest: Manifest, slices: Sequence[ListedSlice], notes: Notes
+) -> None:
+    """Record the manifest's warnings, and warn about rows that match no usable slice."""
     notes.findings += manifest.findings
     unused = len(manifest.rows) - len({entry.row for entry in slices})
     names_many = any(entry.row and entry.row.file != entry.file.path for entry in slices)
@@ -339,8 +352,11 @@ def _note_unused_lines(manifest: Manifest, slices: Sequence[ListedSlice], notes:
         notes.add_share(codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines")
 
 
-def _note_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: Notes) -> None:
-    """Note how many annotations are lost; after new UIDs their slices count as without lesion."""
+def _warn_about_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: Notes) -> None:
+    """Warn about box annotations that match no usable slice.
+
+    If the UIDs were changed after annotation, the annotated slices would count as free of lesions.
+    """
     boxed = find_boxed_slices(folder)
     unused = len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)})
     problem = "with boxes have no slice that is used"
@@ -348,6 +364,7 @@ def _note_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: Notes)
 
 
 def _find_series_faults(group: Sequence[SliceHeader]) -> Iterable[str]:
+    """Yield each inconsistency of a series, as text that follows "2 of 5 series"."""
     if len({(h.rows, h.columns) for h in group}) > 1:
         yield "mix image sizes"
     if len({h.spacing for h in group}) > 1:
@@ -379,7 +396,7 @@ def _slice_sort_key(header: SliceHeader) -> tuple[str, float, str, int]:
 def _divide_into_blocks(
     items: Sequence[ListedItem], slices: Sequence[ListedSlice], block: int, notes: Notes
 ) -> None:
-    """Make blocks of about `block` neighbouring slice positions the patients of the items.
+    """Divide each patient into pseudo-patients of about `block` neighbouring slice positions.
 
     Reconstructions of one position with different kernels stay in one block.
     """
@@ -388,9 +405,10 @@ def _divide_into_blocks(
         patients[item.patient][_slice_sort_key(entry.header)[:2]].append(item)
     for positions in patients.values():
         blocks = -(-len(positions) // block)
-        for k, own in enumerate(positions.values()):
+        for k, same_position in enumerate(positions.values()):
             suffix = f".{k * blocks // len(positions) + 1:03d}" if blocks > 1 else ""
-            for item in own:
-                item.patient, item.names = item.patient + suffix, ()  # divided on purpose
+            for item in same_position:
+                item.patient += suffix
+                item.names = ()  # the patient's names would link the blocks again
     problem = f"blocks of {block} slice positions are split, not patients: scores are optimistic"
     notes.findings.append(DataWarning(codes.PATIENT_IDENTITY, problem))

@@ -50,14 +50,15 @@ _DOMAIN_SEPARATOR = "/"  # between the name of the domain and the patient's loca
 
 @dataclass(frozen=True)
 class Domain:
-    """The data of one twin: a data source and the part of it that is used.
+    """The data of one twin: a data source, and the classes and patients to use from it.
 
     Attributes:
         source: the data source
-        keep_classes: classes to use, in label order; null: all
-        share: range [from, to] of the patients of each class, as fractions, in the order of the
-            source. Domains with ranges that do not overlap have no patient in common.
-        max_patients: number of patients per class to keep, chosen at random; null: all
+        keep_classes: classes to use, in label order. null uses all classes.
+        share: which patients of each class to use, as a range [from, to] of fractions in the order
+            of the source. Domains whose ranges do not overlap have no patient in common.
+        max_patients: maximum number of patients per class, chosen at random. null keeps all
+            patients.
     """
 
     source: DataSource
@@ -70,15 +71,15 @@ class Domain:
 class Domains(DataSource):
     """Domain shift: every twin has its own data source, label set and test set.
 
-    All images become grey; HU are scaled by the window of their source.
+    All images are converted to 8-bit greyscale. HU are scaled by the window of their source.
 
     Attributes:
-        domains: name -> a data source, with the optional keys `keep_classes`, `share` and
-            `max_patients`. Twins get the domain of their own name, or, if the names differ, the
-            domains in order.
-        left_out: domain that the encoder does not learn from: its twin sends nothing, and only
-            fits its head
-        size: side of the images in pixels
+        domains: maps each domain name to a data source, with the optional keys `keep_classes`,
+            `share` and `max_patients`. Twins and domains are matched by name or, if the names
+            differ, by order.
+        left_out: name of a domain that the encoder does not learn from. The twin of this domain
+            sends nothing and trains only its head.
+        size: side length in pixels to which the images are resampled
     """
 
     domains: dict[
@@ -89,7 +90,7 @@ class Domains(DataSource):
     size: Annotated[int, Interval(ge=16, le=512), MultipleOf(8)] = 64
 
     def __post_init__(self) -> None:
-        """Check the names and shares of the domains.
+        """Validate the names and patient ranges of the domains.
 
         Raises:
             DataError: E303 for an unknown domain in `left_out`, a name that is empty or contains
@@ -107,12 +108,14 @@ class Domains(DataSource):
             if _DOMAIN_SEPARATOR in name or not name:
                 raise DataError(
                     codes.SCANNER_MISMATCH,
-                    "the name of a domain is empty or has a /",
+                    "the name of a domain is empty or contains a /",
                     where="data.domains",
-                    fix="give it another name",
+                    fix="rename the domain",
                 )
             if not domain.share[0] < domain.share[1]:
-                problem = f"a share from {domain.share[0]:g} to {domain.share[1]:g} is empty"
+                problem = (
+                    f"the patient range from {domain.share[0]:g} to {domain.share[1]:g} is empty"
+                )
                 raise DataError(
                     codes.SCANNER_MISMATCH,
                     problem,
@@ -129,7 +132,7 @@ class Domains(DataSource):
         if set(twins) == set(self.domains):
             return {twin: twin for twin in twins}
         if len(twins) != len(self.domains):
-            problem = f"{len(self.domains)} domains for {len(twins)} twins"
+            problem = f"the scenario has {len(self.domains)} domains for {len(twins)} twins"
             raise DataError(
                 codes.SCANNER_MISMATCH,
                 problem,
@@ -139,7 +142,7 @@ class Domains(DataSource):
         return dict(zip(twins, self.domains, strict=True))
 
     def is_left_out(self, twin: str, twins: Collection[str]) -> bool:
-        """Return whether the domain of `twin` is the one that is only used for testing."""
+        """Return whether the domain of `twin` is left out of the encoder's training."""
         return self.left_out is not None and self.assign_domains(twins).get(twin) == self.left_out
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
@@ -161,6 +164,7 @@ class Domains(DataSource):
                     listed.append((domain.source, full))
             catalogues[twin] = _select_domain_samples(name, domain, full, domain_seed)
         _check_domains_disjoint(catalogues)
+        # Merge the catalogues. Label sets differ, so the common class names are placeholders.
         max_classes = max(len(catalogue.classes) for catalogue in catalogues.values())
         groups = {catalogue.group for catalogue in catalogues.values()}
         return Catalogue(
@@ -174,7 +178,7 @@ class Domains(DataSource):
             synthetic=all(catalogue.synthetic for catalogue in catalogues.values()),
             unit="grey",
             notes=tuple(
-                note.replace(" ", f" {twin}: ", 1)  # after its code
+                note.replace(" ", f" {twin}: ", 1)  # insert the twin after the error code
                 for twin, catalogue in catalogues.items()
                 for note in catalogue.notes
             ),
@@ -226,7 +230,7 @@ class Domains(DataSource):
         return prepared
 
     def find_origin(self, sample: Sample) -> tuple[DataSource, Sample]:
-        """Return the source of a sample's domain, and the sample as that source knows it."""
+        """Return the data source of a sample, and the sample without its domain prefix."""
         return self.domains[domain_of(sample)].source, _strip_domain_prefix(sample)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
@@ -244,7 +248,7 @@ class Domains(DataSource):
         return Cohort(np.concatenate(pixels), np.concatenate(labels), "grey")
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        """Yield the settings that do not work with one domain for each twin."""
+        """Yield the scenario settings that are incompatible with one domain per twin."""
         if not isinstance(scenario.data.split, Iid):
             problem = "every twin has its own domain, so there are no patients to distribute"
             yield Conflict("data.split", problem)
@@ -255,15 +259,16 @@ class Domains(DataSource):
             problem = "the twin of data.left_out sends no model, which this aggregator needs"
             yield Conflict("aggregator", problem, "use weighted_mean with its default settings")
         if scenario.data.folds == "sites":
-            problem = "every twin has a task of its own, which no other model can answer"
+            problem = "every twin has a different task, so other twins' models cannot predict it"
             yield Conflict("data.folds", problem, "use a number of folds, or data.left_out")
         if scenario.data.left_out_sites:
             path = ("data", "left_out_sites", 0)
-            yield Conflict(path, "every domain has a twin", "use data.left_out")
+            problem = "every domain has a twin, so no extra site can be left out"
+            yield Conflict(path, problem, "use data.left_out")
 
 
 def convert_to_grey(cohort: Cohort, size: int) -> npt.NDArray[np.uint8]:
-    """Return the images of a cohort as [N, size, size] uint8: resized, then windowed."""
+    """Resize and window the images of a cohort to [N, size, size] uint8."""
     resized = [
         np.rint(resize_to_square(image.astype(np.float32), size)).astype(cohort.pixels.dtype)
         for image in cohort.pixels
@@ -284,9 +289,10 @@ def make_twin_shards(
     left_out_sites: Sequence[str] = (),
     fold: Fold | None = None,
 ) -> dict[str, Shard]:
-    """Return a shard per twin: its own domain, or its part of a common source.
+    """Build each twin's shard, from the twin's domain or by splitting a common source.
 
-    The arguments are those of `split_into_shards`; `domains` uses no split and leaves out no site.
+    See `split_into_shards` for the arguments. The source `domains` ignores `split` and
+    `left_out_sites`.
 
     Raises:
         DataError: E304, E306
@@ -304,7 +310,7 @@ def make_twin_shards(
 
 
 def domain_of(sample: Sample) -> str:
-    """Return the name of the domain of a sample of `domains`."""
+    """Return the name of the domain that a sample belongs to."""
     return sample.patient.partition(_DOMAIN_SEPARATOR)[0]
 
 
@@ -322,10 +328,11 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
     if len(set(classes)) < 2 or len(set(classes)) < len(classes):
         raise DataError(
             codes.TOO_FEW_CLASSES,
-            f"domain {name} has fewer than two classes, or one class twice",
+            f"domain {name} has fewer than two classes, or lists a class twice",
             where="data.domains",
             fix="list at least two different classes in keep_classes",
         )
+    # Keep the selected classes and renumber them, then restrict the patients.
     new_labels = {full.classes.index(class_name): i for i, class_name in enumerate(classes)}
     samples = [
         replace(sample, label=new_labels[sample.label])
@@ -336,14 +343,14 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
         samples = list(_select_patient_share(samples, *domain.share))
         if len({sample.label for sample in samples}) < len(classes):
             problem = (
-                f"the share {domain.share[0]:g} to {domain.share[1]:g} of domain {name} has no"
-                " patient of some class"
+                f"the patient range {domain.share[0]:g} to {domain.share[1]:g} of domain {name} has"
+                " no patient of at least one class"
             )
             raise DataError(
                 codes.TOO_FEW_PATIENTS,
                 problem,
                 where=f"data.domains.{name}.share",
-                fix="make it wider",
+                fix="widen the range",
             )
     if domain.max_patients is not None:
         samples = list(_limit_patients(samples, domain.max_patients, seed))
@@ -351,7 +358,7 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
 
 
 def _select_patient_share(samples: Sequence[Sample], start: float, stop: float) -> Iterator[Sample]:
-    """Return the samples of the patients from `start` to `stop`, per class and part."""
+    """Keep the patients between the fractions `start` and `stop` of each class and split."""
     kept: set[str] = set()
     for patients in _group_by_part_and_class(samples).values():
         kept |= set(patients[round(start * len(patients)) : round(stop * len(patients))])
@@ -359,7 +366,7 @@ def _select_patient_share(samples: Sequence[Sample], start: float, stop: float) 
 
 
 def _limit_patients(samples: Sequence[Sample], max_patients: int, seed: int) -> Iterator[Sample]:
-    """Return the samples of at most `max_patients` random patients per class and part."""
+    """Return the samples of at most `max_patients` random patients per class and split."""
     kept: set[str] = set()
     for (part, label), patients in _group_by_part_and_class(samples).items():
         order = make_generator(seed, "most", part, label).permutation(len(patients))[:max_patients]
@@ -368,7 +375,7 @@ def _limit_patients(samples: Sequence[Sample], max_patients: int, seed: int) -> 
 
 
 def _group_by_part_and_class(samples: Sequence[Sample]) -> dict[tuple[str, int], list[str]]:
-    """Return (part, class) -> patients. The first image of a patient decides."""
+    """Group the patients by the (split, class) of their first image."""
     groups: dict[tuple[str, int], list[str]] = defaultdict(list)
     seen: set[str] = set()
     for sample in samples:
@@ -379,7 +386,7 @@ def _group_by_part_and_class(samples: Sequence[Sample]) -> dict[tuple[str, int],
 
 
 def _check_domains_disjoint(catalogues: Mapping[str, Catalogue]) -> None:
-    """Check that no image is in two domains, where one could train on it and the other test."""
+    """Check that no image is in two domains, which could leak it into a test set."""
     owner: dict[ImageLocation, str] = {}
     for twin, catalogue in catalogues.items():
         if catalogue.synthetic:  # every domain has its own seed
@@ -393,7 +400,7 @@ def _check_domains_disjoint(catalogues: Mapping[str, Catalogue]) -> None:
                     codes.PATIENT_IDENTITY,
                     problem,
                     where="data.domains",
-                    fix="separate them by keep_classes, or by shares that do not overlap",
+                    fix="separate the domains by keep_classes, or by non-overlapping share ranges",
                 )
 
 

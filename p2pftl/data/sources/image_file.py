@@ -1,4 +1,4 @@
-"""Reader for one ordinary image file, as 8-bit grey."""
+"""Read a PNG, JPEG or similar image file as 8-bit greyscale."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _GREY16_MODES = frozenset({"I", "I;16", "I;16B", "I;16L", "I;16N"})
 _OPAQUE_MODES = frozenset({"1", "L", "RGB"})
 _TRANSPARENT_MODES = frozenset({"LA", "La", "PA", "P", "RGBA", "RGBa"})
 _EXIF_ORIENTATION = 0x0112
-_EXIF_TURNS = {
+_ORIENTATION_BY_EXIF_VALUE = {
     2: SliceOrientation(flip_columns=True),
     3: SliceOrientation(flip_rows=True, flip_columns=True),
     4: SliceOrientation(flip_rows=True),
@@ -47,20 +47,20 @@ _EXIF_TURNS = {
     7: SliceOrientation(transpose=True, flip_rows=True, flip_columns=True),
     8: SliceOrientation(transpose=True, flip_rows=True),
 }
-_TURNED = Reason(codes.IMAGE_CONVERTED, "turned, as their EXIF tag says")
+_TURNED = Reason(codes.IMAGE_CONVERTED, "turned according to their EXIF orientation")
 _COLOURED = Reason(codes.IMAGE_CONVERTED, "have colours, which become grey")
 
 
 @dataclass(frozen=True)
 class ImageFacts:
-    """Properties of an image.
+    """Metadata found while decoding one image file.
 
     Attributes:
-        fingerprint: what it shares with its copies only
-        deep_range: lowest and highest stored value of a 16-bit image, None for others
-        reasons: what is changed in reading it
-        size: width and height in pixels after `turn`
-        turn: what its EXIF tag asks for
+        fingerprint: hash of the pixels, for detecting duplicates
+        deep_range: lowest and highest stored value of a 16-bit image, None for other images
+        reasons: warnings about conversions made while reading
+        size: width and height in pixels of the upright image
+        turn: the reorientation that the EXIF tag specifies
     """
 
     fingerprint: bytes
@@ -71,7 +71,7 @@ class ImageFacts:
 
     @property
     def is_square(self) -> bool:
-        """Whether it is as high as wide, to 1 %."""
+        """Whether the image's width and height are equal to within 1 %."""
         return min(self.size) >= 0.99 * max(self.size)
 
 
@@ -79,11 +79,11 @@ class ImageFacts:
 class PictureDecoder(FileDecoder[ImageFacts]):
     """Decode an image file to the array "grey", [size, size] uint8.
 
-    Its errors are E301, E307, E308, E315, E330 and E332.
+    Decoding can raise E301, E307, E308, E315, E330 and E332.
 
     Attributes:
         deep_range: the values of a 16-bit image that become black and white
-        stretch: whether an image that is not square is stretched, or gets a black border
+        stretch: True to stretch a non-square image, False to pad it with black
     """
 
     size: int
@@ -93,38 +93,51 @@ class PictureDecoder(FileDecoder[ImageFacts]):
     types: ClassVar[tuple[type, ...]] = (ImageFacts, SliceOrientation)
 
     def decode(self, item: ListedFile) -> Decoded[ImageFacts]:
-        stored, reasons, turn = _decode_image(item.path, item.where)
+        stored, reasons, orientation = _decode_image(item.path, item.where)
         height, width = stored.shape
         levels = stored.astype(np.float32)
-        own_range = None
+        value_range = None
         if stored.dtype != np.uint8:
-            own_range = (int(stored.min()), int(stored.max()))
+            value_range = (int(stored.min()), int(stored.max()))
             (black, white) = self.deep_range
             levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
         if self.stretch:
             levels = resize_to_square(levels, self.size)
         else:
             levels = fit_into_square(levels, (height, width), self.size, 0)
-        facts = ImageFacts(hash_pixels(stored), own_range, tuple(reasons), (width, height), turn)
+        facts = ImageFacts(
+            hash_pixels(stored), value_range, tuple(reasons), (width, height), orientation
+        )
         return Decoded(facts, {"grey": np.rint(np.clip(levels, 0, 255)).astype(np.uint8)})
 
 
 def _decode_image(
     path: Path, where: str
 ) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason], SliceOrientation]:
-    """Return the upright grey values (int32 if of 16 bits), what was changed, and the turn."""
+    """Return an image's upright grey values, conversion warnings and EXIF orientation.
+
+    The values are int32 for a 16-bit image, else uint8.
+    """
     stored = None
     with _open_image(path, where) as image, suppress(Exception):
-        turn = _EXIF_TURNS.get(image.getexif().get(_EXIF_ORIENTATION, 1), SliceOrientation())
+        orientation = _ORIENTATION_BY_EXIF_VALUE.get(
+            image.getexif().get(_EXIF_ORIENTATION, 1), SliceOrientation()
+        )
         stored, reasons = _to_grey_values(image)
     if stored is None:
         fix = "export the image again, or set broken: skip"
-        raise DataError(codes.UNREADABLE_IMAGE, "is damaged or cut short", where=where, fix=fix)
+        problem = "the image file is damaged or truncated"
+        raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
     if stored.min() == stored.max():
         raise NotASliceError(
-            codes.CONSTANT_IMAGE, "every pixel has the same value", where=where, fix="remove it"
+            codes.CONSTANT_IMAGE,
+            "every pixel has the same value",
+            where=where,
+            fix="remove the file",
         )
-    return stored, [_TURNED] * (turn != SliceOrientation()) + reasons, turn
+    if orientation != SliceOrientation():
+        reasons.insert(0, _TURNED)
+    return stored, reasons, orientation
 
 
 def _to_grey_values(image: Image.Image) -> tuple[npt.NDArray[np.uint8 | np.int32], list[Reason]]:
@@ -134,15 +147,17 @@ def _to_grey_values(image: Image.Image) -> tuple[npt.NDArray[np.uint8 | np.int32
         return np.asarray(upright).astype(np.int32), reasons
     if upright.mode in _TRANSPARENT_MODES:
         upright = _blend_with_black(upright.convert("RGBA"))
-    if upright.mode == "RGB":  # JPEG's errors give grey images a little colour
+    if upright.mode == "RGB":
         # One array for each channel: numpy is slow along a short last axis.
         channels = [np.asarray(channel) for channel in upright.reduce(4).split()]
-        reasons += [_COLOURED] * bool(np.ptp(channels, axis=0).max() > 32)
+        # JPEG artefacts give grey images a little colour, so small differences are ignored.
+        if np.ptp(channels, axis=0).max() > 32:
+            reasons.append(_COLOURED)
     return np.asarray(upright.convert("L")), reasons
 
 
 def _blend_with_black(image: Image.Image) -> Image.Image:
-    """Return an RGBA image as RGB; most are opaque, and need no blending."""
+    """Convert an RGBA image to RGB, blending any transparent pixels with black."""
     if np.asarray(image.getchannel("A")).min() < 255:
         image = Image.alpha_composite(Image.new("RGBA", image.size, (0, 0, 0, 255)), image)
     return image.convert("RGB")
@@ -150,7 +165,7 @@ def _blend_with_black(image: Image.Image) -> Image.Image:
 
 @contextmanager
 def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
-    """Open an image and check its format, size and mode; the pixels are not decoded yet.
+    """Open an image and validate its format, size and mode, without decoding the pixels.
 
     Pillow's warnings are off inside the context.
     """
@@ -164,9 +179,9 @@ def _open_image(path: Path, where: str) -> Iterator[Image.Image]:
 
 
 def _identify_image(file: BinaryIO, where: str) -> Image.Image:
-    """Return the image in a file, unless its format is unknown or it has too many pixels."""
-    problem = f"has more than {PIXEL_CAP >> 20} million pixels"
-    fix = "scale it down"
+    """Open an image with Pillow, or raise E330 for an unknown format or too many pixels."""
+    problem = f"the image has more than {PIXEL_CAP >> 20} million pixels"
+    fix = "scale the image down"
     try:
         image = Image.open(file, formats=sorted(set(FORMATS.values())))
         if image.width * image.height <= PIXEL_CAP:
@@ -174,21 +189,22 @@ def _identify_image(file: BinaryIO, where: str) -> Image.Image:
     except Image.DecompressionBombError:
         pass
     except Exception:
-        problem = "is not an image of a known format"
+        problem = "the file is not an image of a known format"
         fix = "allowed: " + ", ".join(sorted(FORMATS))
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
 
 
 def _check_image(image: Image.Image, where: str) -> None:
-    fix = "export it as 8-bit grey, or set broken: skip"
+    fix = "export the image as 8-bit grey, or set broken: skip"
     width, height = image.size
     if min(width, height) < 8:
-        problem = f"is {width} x {height} pixels; at least 8 x 8 are needed"
+        problem = f"the image is {width} x {height} pixels; at least 8 x 8 are needed"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
     if image.mode not in _GREY16_MODES | _OPAQUE_MODES | _TRANSPARENT_MODES:
         raise DataError(
             codes.UNREADABLE_IMAGE,
-            f"has colour mode {image.mode}; allowed: grey (8 or 16 bit), palette, RGB, alpha",
+            f"the image has colour mode {image.mode}; allowed: grey (8 or 16 bit), palette, RGB,"
+            " alpha",
             where=where,
             fix=fix,
         )
@@ -198,7 +214,7 @@ def _check_image(image: Image.Image, where: str) -> None:
     if animated:
         raise DataError(
             codes.UNREADABLE_IMAGE,
-            "has more than one image",
+            "the file has more than one image",
             where=where,
             fix="store one image per file",
         )

@@ -70,9 +70,9 @@ from p2pftl.data.sources.listing import (
     unify_labels,
 )
 
-MIN_GREY_LEVELS = 48  # of 256, that 16-bit images must be left with
-_OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: no image format that is read")
-_NO_CLASS = Reason(codes.INVALID_LABEL, "left out: in no class folder")
+MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
+_OTHER_FORMAT = Reason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
+_NO_CLASS = Reason(codes.INVALID_LABEL, "left out: not in a class folder")
 _COPY = Reason(codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split")
 _STRETCHED = Reason(
     codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
@@ -87,28 +87,30 @@ class Images(SiteSource):
     Colour becomes luma (ITU-R 601-2); transparent pixels are blended with black.
 
     Attributes:
-        path: folder of the images. Without `manifest` it has one folder per class, or with
-            `folders: scanner/class` one folder per scanner, each with the same class folders. A zip
-            file counts as a folder.
-        manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is an image or the
-            folder of one patient, relative to `path`, or to the folder of the table without it.
-            The images of a folder, or with one value in a column `study`, share their label
-        size: side of the images in pixels
-        folders: meaning of the folders below `path`: class, or scanner/class
+        path: folder of the images. Without `manifest`, it must contain one folder per class. With
+            `folders: scanner/class` it contains one folder per scanner, each with the same class
+            folders. A zip file counts as a folder.
+        manifest: CSV table `file,label[,patient][,split][,scanner]`. `file` is an image or the
+            folder of one patient, relative to `path` (by default, to the table's folder). Images
+            share one label if they are in the same listed folder, or have the same value in a
+            column `study`.
+        size: side length in pixels to which the images are resampled
+        folders: layout of the folders under `path`: `class` or `scanner/class`
         classes: class names in label order
-        targets: columns of the manifest with numbers, instead of `label`: 0 or 1 for `task:
-            multilabel`, any for `task: regression`; an empty cell is an unknown value
-        block: number of consecutive files of a class (in natural order of path) that the split
-            keeps together, where patients are not known. Without it and without a patient column
-            single images are split. Either way scores are optimistic if a patient is divided.
-            Identical images always stay together.
-        bits: bits in use in 16-bit files
-        window: instead of `bits`: (centre, width) of the stored values of 16-bit files that are
-            told apart; for lungs in files of HU + 32768 it is [32218, 1500]
-        stretch: whether images that are not square are stretched, or get a black border
-        broken: refuse the folder if one file is bad, or skip bad files and count them
-        dataset_range: set by `p2pftl.run` for its copy of datasets: the values that black and white
-            have there, for each channel
+        targets: numeric manifest columns to predict instead of `label`: 0 or 1 for `task:
+            multilabel`, any number for `task: regression`. An empty cell is an unknown value.
+        block: number of consecutive files of a class (in natural path order) that the split keeps
+            together, if patients are unknown. Without `block` or a patient column, single images
+            are split. In both cases scores are optimistic if a patient is divided. Identical images
+            always stay together.
+        bits: number of bits actually used in 16-bit files
+        window: intensity window as (centre, width) of the stored values of 16-bit files, instead of
+            `bits`. For lungs in files that store HU + 32768, use [32218, 1500].
+        stretch: true stretches non-square images to a square, and false pads them with black
+        broken: how to handle bad files. `refuse` stops with an error, and `skip` leaves them out
+            and counts them.
+        dataset_range: the values of black and white in each channel of the original dataset.
+            `p2pftl.run` sets this key when it copies a Python dataset to image files.
     """
 
     path: str | None = None
@@ -130,7 +132,7 @@ class Images(SiteSource):
         return self.path or self.manifest
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the images and check each.
+        """List and validate the image files.
 
         Raises:
             DataError: E301..E308, E330, E333, E334
@@ -146,6 +148,7 @@ class Images(SiteSource):
         rows, manifest = self._list_rows(root, notes)
         lines = {row.where: row.file for row in manifest.rows}
         notes.totals["files"] = len(rows) + len(notes.reasons["files"])
+        # Decode the files, and skip or reject those that are bad.
         results = self.open_cache().index(self.decoder, [ListedFile(r.file, r.where) for r in rows])
         facts: dict[Path, ImageFacts] = {}
         for row, result in zip(rows, results, strict=True):
@@ -155,7 +158,8 @@ class Images(SiteSource):
             raise notes.make_empty_error("image", root)
         self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
         rows.sort(key=lambda row: natural_sort_key(str(row.file)))
-        group, keys = self._assign_patients(rows)  # with those left out, so that no block moves
+        # Skipped files are included here, so that skipping a file does not shift the blocks.
+        group, keys = self._assign_patients(rows)
         items = [
             _make_item(row, facts[row.file], key, _name_patient(row, lines, root))
             for row, key in zip(rows, keys, strict=True)
@@ -163,7 +167,7 @@ class Images(SiteSource):
         ]
         notes.findings += unify_labels(items, self, "images")
         classes = number_labels(items, self, root)
-        find_originals(items, same_patient=True)
+        find_originals(items, same_patient=True)  # only to reject conflicting duplicates
         pseudonymize_patients(items)
         if self.manifest:
             places = _find_lines(items, manifest)
@@ -188,7 +192,7 @@ class Images(SiteSource):
     def read_files(
         self, files: Sequence[ListedFile]
     ) -> tuple[npt.NDArray[np.uint8], list[ImageFacts]]:
-        """Return the pixels of image files as [N, size, size], and the facts of each."""
+        """Return the pixels of image files as [N, size, size], and each file's metadata."""
         cache = self.open_cache()
         facts = []
         pixels = cache.allocate((len(files), self.size, self.size), np.uint8)
@@ -199,7 +203,7 @@ class Images(SiteSource):
 
     @property
     def decoder(self) -> PictureDecoder:
-        """What makes the network's input of a file."""
+        """The decoder that converts an image file to the network's input."""
         return PictureDecoder(self.size, self.deep_range, self.stretch)
 
     @property
@@ -211,7 +215,7 @@ class Images(SiteSource):
         return centre - width / 2, centre + width / 2
 
     def _list_rows(self, root: str, notes: Notes) -> tuple[list[ManifestRow], Manifest]:
-        """Return a row for each image, and the table; an empty one if there is none."""
+        """Return one row per image, and the manifest, which is empty if none is given."""
         if not self.manifest:
             return self._list_class_folders(root, notes), Manifest(())
         manifest = read_manifest(
@@ -219,7 +223,7 @@ class Images(SiteSource):
         )
         notes.findings += manifest.findings
         rows = _list_table_images(manifest.rows, notes)
-        if self.path is not None:  # a table's own folder can hold anything
+        if self.path is not None:  # the manifest's folder may hold unrelated files
             unlisted = {*list_table_paths(self.path)} - {row.file for row in rows}
             notes.reasons["files"] += [NOT_IN_TABLE for path in unlisted if _is_image(path)]
         return rows, manifest
@@ -229,15 +233,16 @@ class Images(SiteSource):
         base = Path(root).expanduser()
         depth = 2 if self.folders == "scanner/class" else 1
         if find_archive(base) and not is_folder(base):
-            open_file(base, root, FILE_CAP)  # tells what is wrong
+            open_file(base, root, FILE_CAP)  # raises the specific error for a bad zip file
         found = list_unfolded_files(root)
         if any(not path.suffix and path.is_symlink() and not path.exists() for path in found):
             raise DataError(
                 codes.DATA_NOT_FOUND,
-                "holds a link to a folder that is not there",
+                "the image folder has a link to a folder that does not exist",
                 where=root,
                 fix="remove the link, or restore the folder",
             )
+        # Keep the images that are nested deeply enough to have a class folder.
         images = select_images(found, root, notes)
         folders = {path: _list_named_folders(path.parent, base) for path in images}
         files = [path for path in images if len(folders[path]) >= depth]
@@ -253,7 +258,7 @@ class Images(SiteSource):
         for number, path in enumerate(files, 1):
             parts = [name for name, _ in folders[path]]
             where = name_file_by_rank(root, number, len(files))
-            scanner = parts[0] * (depth == 2)
+            scanner = parts[0] if depth == 2 else ""
             rows.append(ManifestRow(where, path, parts[depth - 1], scanner=scanner))
         if depth == 2:
             _check_same_classes(rows, dict(folders[path][0] for path in files), root)
@@ -262,13 +267,16 @@ class Images(SiteSource):
     def check_images(
         self, facts: Sequence[ImageFacts], not_square: Reason, root: str, notes: Notes
     ) -> None:
-        """Note what is changed in the images that are used; `not_square` for each that is not.
+        """Check the contrast of the images, and warn about conversions and duplicates.
+
+        `not_square` is the warning to record for each non-square image.
 
         Raises:
-            DataError: E330 for 16-bit images that would be cut off or lose their contrast
+            DataError: E330 for 16-bit images that would be clipped or lose their contrast
         """
         self._check_contrast(facts, root)
-        notes.totals["images"], reasons = len(facts), notes.reasons["images"]
+        notes.totals["images"] = len(facts)
+        reasons = notes.reasons["images"]
         reasons += [reason for image in facts for reason in image.reasons]
         reasons += [not_square for image in facts if not image.is_square]
         reasons += [_COPY] * (len(facts) - len({image.fingerprint for image in facts}))
@@ -282,21 +290,29 @@ class Images(SiteSource):
         if not len(ranges):
             return
         black, white = self.deep_range
-        low, high = np.median(ranges, axis=0)  # of a usual image: one with metal says little
+        low, high = np.median(ranges, axis=0)  # the median ignores outliers, such as metal
         levels = 255 * max(0, min(high, white) - max(low, black)) / (white - black)
         if self.window is None and (ranges.min() < 0 or ranges.max() > white):
             problem = f"have values from {ranges.min()} to {ranges.max()}, beyond {self.bits} bits"
         elif levels < MIN_GREY_LEVELS:
-            problem = f"have values from {low:.0f} to {high:.0f}, which leaves {levels:.0f} greys"
+            problem = (
+                f"have values from {low:.0f} to {high:.0f}, which leaves {levels:.0f} grey levels"
+            )
         else:
             return
-        fix = f"set data.window: [{(low + high) / 2:.0f}, {high - low:.0f}] to keep them all"
-        offset = 32768 if 28000 < low < 32768 else 0 if low < 0 else 1024
-        fix += f"; for lungs in files of HU + {offset} take [{offset - 550}, 1500]"
+        fix = f"set data.window: [{(low + high) / 2:.0f}, {high - low:.0f}] to keep all values"
+        # Guess from the lowest value which offset was added to the CT numbers.
+        if 28000 < low < 32768:
+            offset = 32768
+        elif low < 0:
+            offset = 0
+        else:
+            offset = 1024
+        fix += f"; for lungs in files of HU + {offset} use [{offset - 550}, 1500]"
         raise DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
 
     def _assign_patients(self, rows: Sequence[ManifestRow]) -> tuple[Group, list[str]]:
-        """Return what stands for a patient, and its key for each row."""
+        """Return the unit of splitting (patient, block or image), and the key of each row."""
         has_patients = any(row.patient for row in rows)
         if has_patients and self.block:
             raise DataError(
@@ -334,16 +350,16 @@ def _make_item(row: ManifestRow, image: ImageFacts, patient: str, name: str) -> 
 
 
 def _find_lines(items: Sequence[ListedItem], manifest: Manifest) -> list[str]:
-    """Return where the line of each image is: the one that names it, or the nearest folder."""
+    """Return the manifest line of each image, or that of its nearest listed folder."""
     lines = {row.file: row.where for row in manifest.rows}
     return [next(filter(None, map(lines.get, (i.file, *i.file.parents)))) for i in items]
 
 
 def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:
-    """Return a name of the patient of an image that does not depend on the other images.
+    """Return a stable name for an image's patient, independent of the other images.
 
     Args:
-        lines: place of each line of the table -> its file or folder
+        lines: the file or folder of each manifest line, keyed by the line's `where`
     """
     if row.patient in lines:  # the line names a folder, and no patient
         return name_by_path(lines[row.patient], root)
@@ -351,13 +367,13 @@ def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str
 
 
 def select_images(paths: Sequence[Path], where: str, notes: Notes) -> list[Path]:
-    """Return the images among the files of `list_unfolded_files`, and count the others.
+    """Return the paths that have an image suffix, and record the other files as skipped.
 
     Raises:
         DataError: E330 for a zip file that cannot be opened, unless `notes` skips it
     """
     for number, path in enumerate(paths, 1):
-        if find_archive(path) == path:  # it would have been unfolded
+        if find_archive(path) == path:  # a readable zip file would have been expanded
             with notes.skipping("files"):
                 open_file(path, name_file_by_rank(where, number, len(paths)), FILE_CAP)
         elif not _is_image(path):
@@ -370,10 +386,10 @@ def _is_image(path: Path) -> bool:
 
 
 def _list_named_folders(folder: Path, base: Path) -> list[tuple[str, Path]]:
-    """Return name and path of the folders from below `base` down to `folder`.
+    """Return the name and path of each folder between `base` (excluded) and `folder`.
 
-    A zip file is named without ".zip". A folder of that name in it is the same folder, as packing
-    a folder gives it.
+    A zip file is named without ".zip". Zipping a folder usually puts a folder of the same name
+    inside the zip file, so the two count as one level.
     """
     named = [(base.name, Path(os.path.normpath(base)))]
     for part in Path(os.path.relpath(folder, base)).parts:
@@ -389,13 +405,14 @@ def _name_folder(path: Path) -> str:
 
 
 def _list_table_images(rows: Sequence[ManifestRow], notes: Notes) -> list[ManifestRow]:
-    """Return a row for each image; the images of a line that names a folder are one patient.
+    """Expand manifest rows into one row per image, treating a listed folder as one patient.
 
     Raises:
         DataError: E301 for a folder without images
     """
     named = {row.file: row for row in rows if not is_folder(row.file)}
-    for row in sorted(rows, key=lambda row: -len(row.file.parts)):  # the nearest line counts
+    # Visit the deepest paths first, so that the most specific row wins.
+    for row in sorted(rows, key=lambda row: -len(row.file.parts)):
         if row.file in named:
             continue
         found = list_unfolded_files(row.file, row.where)
@@ -403,7 +420,7 @@ def _list_table_images(rows: Sequence[ManifestRow], notes: Notes) -> list[Manife
         if not files:
             raise DataError(
                 codes.DATA_NOT_FOUND,
-                "no image in this folder",
+                "the folder named in the manifest has no image",
                 where=row.where,
                 fix="remove the line",
             )
@@ -431,7 +448,7 @@ def _check_same_classes(
                     codes.SCANNER_MISMATCH,
                     f"scanner folder {scanner} has no class {name}{guess}",
                     where=root,
-                    fix="name it alike everywhere, or add an empty folder if there is no such case",
+                    fix="use the same folder name for all scanners, or add an empty class folder",
                 )
 
 

@@ -31,7 +31,7 @@ from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_box, resamp
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFacts, VolumeFiles, read_volume
 
-AIR_HU = -500.0  # what is darker does not count for where the patient lies
+AIR_HU = -500.0  # darker voxels are ignored when locating the patient
 _OTHER_NIFTI = Reason(
     codes.NOT_A_CT_SLICE, "left out: NIfTI masks, or files not called ct, image or volume"
 )
@@ -39,12 +39,13 @@ _OTHER_NIFTI = Reason(
 
 @dataclass(frozen=True)
 class BoxDecoder(VolumeDecoder[VolumeFacts]):
-    """Decode a volume to the array "hu": the box around the middle of the patient, int16 HU.
+    """Decode a volume to the array "hu", a fixed-size int16 crop centred on the patient.
 
     Attributes:
-        shape: slices, rows and columns of the box
-        spacing: distance of its voxels in mm
-        window: (centre, width) in HU; the box is filled up with what it shows black
+        shape: slices, rows and columns of the crop
+        spacing: voxel spacing of the crop in mm
+        window: (centre, width) in HU. The crop is padded with the window's lower limit, but not
+            below -1000 HU.
     """
 
     shape: tuple[int, int, int]
@@ -57,7 +58,7 @@ class BoxDecoder(VolumeDecoder[VolumeFacts]):
         return Decoded(facts, {"hu": self.fit_box(hu, facts.geometry)})
 
     def fit_box(self, hu: Array, geometry: Geometry) -> Array:
-        """Return the box of a volume from `read_volume`."""
+        """Resample a volume, and crop or pad it to `shape` around the patient's centre."""
         black = self.window[0] - self.window[1] / 2
         body = find_box(hu, max(black, AIR_HU))
         grid = choose_grid(geometry, body, self.spacing)
@@ -68,21 +69,22 @@ class BoxDecoder(VolumeDecoder[VolumeFacts]):
 
 @dataclass(frozen=True)
 class LabelledVolumes(VolumeSource):
-    """CT volumes in NIfTI or DICOM files with one class or set of values per volume.
+    """CT volumes in NIfTI or DICOM files with one class or set of targets per volume.
 
-    All are brought to one orientation and spacing. The network sees a box of `slices` x `size` x
-    `size` voxels around the middle of the patient: what lies outside is cut off.
+    All volumes are resampled to a common orientation and spacing, then cropped or padded to
+    `slices` x `size` x `size` voxels around the centre of the patient.
 
     Attributes:
-        manifest: CSV table `file,label[,patient][,split][,scanner]`; `file` is a NIfTI file, or the
-            folder of a series, a study or a patient, whose volumes all get the label
+        manifest: CSV table `file,label[,patient][,split][,scanner]`. `file` is a NIfTI file, or the
+            folder of a series, study or patient. All volumes in a folder get the row's label.
         path: folder to which `file` is relative, null for the folder of the table
-        classes: class names in label order; default: those found, in natural order
-        targets: columns with numbers, instead of `label`; an empty cell is an unknown value
-        spacing: distance of the voxels in mm: slices, rows, columns
-        slices: slices of the box
-        size: rows and columns of the box
-        window: (centre, width) in HU
+        classes: class names in label order. By default, all classes found, in natural sort order.
+        targets: numeric manifest columns to predict instead of `label`. An empty cell is an unknown
+            value.
+        spacing: voxel spacing in mm after resampling, as (slices, rows, columns)
+        slices: number of slices of the crop
+        size: number of rows and columns of the crop
+        window: intensity window as (centre, width) in HU
     """
 
     manifest: str
@@ -103,7 +105,7 @@ class LabelledVolumes(VolumeSource):
         return self.slices
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the volumes of the table, and decode those that the cache lacks.
+        """List the volumes in the manifest, and decode any that are not cached yet.
 
         Raises:
             DataError: E3xx
@@ -115,6 +117,7 @@ class LabelledVolumes(VolumeSource):
         notes = finder.notes
         lines = len(manifest.rows)
         notes.findings += manifest.findings
+        # Find the volumes of each row. A folder can hold several.
         finder.index_files((row.file, row.where) for row in manifest.rows)
         found = [
             (row, index, files)
@@ -123,6 +126,7 @@ class LabelledVolumes(VolumeSource):
         ]
         volumes = [files for _, _, files in found]
         _check_listed_once(volumes)
+        # Decode the volumes, and keep those that are usable.
         results = self.open_cache().index(self._make_decoder(), volumes)
         used = finder.check_volumes(volumes, results, self.window)
         if not used:
@@ -139,7 +143,7 @@ class LabelledVolumes(VolumeSource):
         )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Return samples of `list_samples` as [N, slices, size, size] int16 HU, maybe mapped.
+        """Read volumes as [N, slices, size, size] int16 HU, possibly memory-mapped.
 
         Raises:
             DataError: E3xx; E341 if files have changed since they were listed
@@ -157,7 +161,7 @@ class LabelledVolumes(VolumeSource):
     def _make_item(
         self, row: ManifestRow, index: int, files: VolumeFiles, facts: VolumeFacts
     ) -> ListedItem:
-        """Return the item of the volume at `index` among those that a line names."""
+        """Build the catalogue item for volume number `index` of a manifest row."""
         return ListedItem(
             row.file,
             index,
@@ -177,7 +181,7 @@ class LabelledVolumes(VolumeSource):
 
 
 def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFiles]:
-    """Return the volumes that a line names; `finder` counts the series that are left out.
+    """Return the volumes of a manifest row, and record skipped series in `finder`.
 
     Raises:
         DataError: E3xx; E341 if the line names neither a NIfTI volume nor a CT file
@@ -189,7 +193,7 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
     if not volumes and finder.broken == "refuse" and all(k.name != "CT" for k in kinds.values()):
         raise DataError(
             codes.INVALID_VOLUME,
-            "holds no CT volume",
+            "the path in the manifest holds no CT volume",
             where=row.where,
             fix="name a NIfTI file, or a folder with DICOM series, ct.nii.gz or image.nii.gz",
         )
@@ -197,7 +201,7 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
 
 
 def _check_listed_once(volumes: Sequence[VolumeFiles]) -> None:
-    """Check that no volume has two lines, such as that of its study and that of its patient.
+    """Check that no volume matches two manifest rows, such as its study's and its patient's.
 
     Raises:
         DataError: E334
@@ -205,6 +209,6 @@ def _check_listed_once(volumes: Sequence[VolumeFiles]) -> None:
     first: dict[Path, str] = {}
     for volume in volumes:
         if (other := first.setdefault(volume.paths[0].resolve(), volume.where)) != volume.where:
-            problem = f"one of its volumes is already in {other}"
+            problem = f"a volume of this manifest line is already in {other}"
             fix = "keep one of the lines"
             raise DataError(codes.INVALID_MANIFEST, problem, where=volume.where, fix=fix)

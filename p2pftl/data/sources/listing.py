@@ -1,4 +1,4 @@
-"""Turn the images or volumes that a data source has found into its catalogue."""
+"""Build a data source's catalogue from the images or volumes that it has found."""
 
 from __future__ import annotations
 
@@ -26,15 +26,17 @@ UNMERGED_COPY = Reason(
 
 @dataclass(slots=True, repr=False)
 class ListedItem:
-    """An image or volume on its way to a `Sample`. The functions of this module complete it.
+    """A mutable record of an image or volume, from which a `Sample` is built.
+
+    The functions of this module fill in its label, pseudonym and bag.
 
     Attributes:
-        fingerprints: what it shares with its copies only; of a volume maybe one for each slice
-        content: plain values that change with its pixels, masks or boxes
-        names: names of its patient that do not depend on the other items, the most reliable first
-        row: gives its split, scanner and targets
-        scanner: its scanner if `row` names none
-        series: its study and its series, or for a picture its folder twice
+        fingerprints: hashes for detecting duplicates. A volume may have one per slice.
+        content: plain values that change with the pixels, masks or boxes, for the checksum
+        names: patient identifiers that do not depend on other items, the most reliable first
+        row: manifest row with the split, scanner and targets
+        scanner: scanner name to use if `row` has none
+        series: (study, series). For an ordinary image file, both are the file's folder.
     """
 
     file: Path
@@ -57,19 +59,25 @@ class ListedItem:
 def unify_labels(
     items: Sequence[ListedItem], source: SiteSource, unit: str
 ) -> tuple[DataWarning, ...]:
-    """Give each class one spelling, and return the notes; `unit` is a plural such as "slices"."""
+    """Unify the spelling of the items' class names in place, and return the warnings.
+
+    `unit` is a plural noun such as "slices".
+    """
     if source.targets:
         return ()
     names = [item.class_name for item in items]
     sites = [item.row.scanner for item in items]
-    names, findings = unify_spellings(names, sites, source.get_declared_classes(), unit)
+    names, warnings = unify_spellings(names, sites, source.get_declared_classes(), unit)
     for item, name in zip(items, names, strict=True):
         item.class_name = name
-    return findings
+    return warnings
 
 
 def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) -> tuple[str, ...]:
-    """Set the labels, and return `Catalogue.classes`. Raises the errors of `number_classes`."""
+    """Set each item's integer label, and return the class or target names.
+
+    See `number_classes` for the errors.
+    """
     if source.targets:
         return source.targets
     names = [item.class_name for item in items]
@@ -84,13 +92,13 @@ def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) ->
 def find_originals(
     items: Sequence[ListedItem], *, same_patient: bool, within_patients: bool = False
 ) -> list[ListedItem]:
-    """Return for each image the first with its pixels, which is itself unless it is a copy.
+    """Return, for each item, the first item with identical pixels (possibly itself).
 
     With `within_patients`, an image is compared only with the images of the same patient.
 
     Raises:
-        DataError: E305 if a copy has another class, value or split, or with `same_patient` another
-            patient in the table
+        DataError: E305 if duplicates differ in class, targets or split or, with `same_patient`, in
+            the manifest's patient
     """
 
     def describe(item: ListedItem) -> object:
@@ -104,8 +112,8 @@ def find_originals(
     for item, first in zip(items, originals, strict=True):
         if item is not first and describe(item) != describe(first):
             other = "class, split or patient" if same_patient else "class, value or split"
-            problem = f"is the same image as another, under another {other}"
-            fix = f"see {first.where}; keep one"
+            problem = f"the same image occurs twice, with a different {other}"
+            fix = f"see {first.where}; keep one of the two"
             raise DataError(codes.DUPLICATE_IMAGE, problem, where=item.where, fix=fix)
     return originals
 
@@ -135,23 +143,25 @@ def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) ->
 def group_into_bags(
     items: Sequence[ListedItem], manifest: Manifest, lines: Sequence[str], *, has_blocks: bool
 ) -> tuple[DataWarning, ...]:
-    """Set the places of images that have their labels and pseudonyms, and return the notes.
+    """Group images that share a label into bags, and return any warnings.
 
-    A bag is the images of one patient that one line of the table names, or that have one value in
-    its column `study` or `series`. That column is ignored if labels differ within a value: they
-    are then those of the single lines.
+    The items must already have their labels and pseudonyms. The result is stored in `item.place`.
+
+    A bag holds the images of one patient that match the same manifest row, or that have the same
+    value in the column `study` or `series`. That column is ignored if labels differ within one of
+    its values, because the labels then belong to the individual rows.
 
     Args:
-        lines: where the line of each item is
-        has_blocks: whether `block` has divided the patients. A piece of a study may lack its
-            finding, and is no study, so there are no bags then.
+        lines: location of each item's manifest row
+        has_blocks: whether `block` has divided the patients. No bags are formed in that case,
+            because a block may lack the finding of its study.
     """
     named = [(item.patient, item.row.bag or line) for item, line in zip(items, lines, strict=True)]
     labelled = {(key, item.label, item.row.targets) for key, item in zip(named, items, strict=True)}
     column = manifest.bag_column if len(labelled) == len({*named}) else ""
     keys = named if column else [(i.patient, line) for i, line in zip(items, lines, strict=True)]
     groups = group_rows(keys)
-    if len(groups) == len(items):
+    if len(groups) == len(items):  # labels are given per image
         return ()
     if has_blocks:
         problem = (
@@ -159,7 +169,9 @@ def group_into_bags(
             " study; for a finding in few slices remove data.block"
         )
         return (DataWarning(codes.INVALID_LABEL, problem),)
-    unit = _name_unit([[items[row].series for row in rows] for rows in groups], manifest, column)
+    unit = _infer_label_unit(
+        [[items[row].series for row in rows] for rows in groups], manifest, column
+    )
     bags = number_keys(keys).tolist()
     series = number_keys(item.series for item in items).tolist()
     for item, *numbers in zip(items, bags, series, strict=True):
@@ -167,12 +179,14 @@ def group_into_bags(
     return ()
 
 
-def _name_unit(
+def _infer_label_unit(
     bags: Sequence[Sequence[tuple[Hashable, Hashable]]], manifest: Manifest, column: str
 ) -> Unit:
-    """Return what the labels belong to, from the table and the `ListedItem.series` of each bag."""
-    if isinstance(bags[0][0][0], Path):
-        return "study" if column == "study" else "series" if column else "folder"
+    """Infer whether labels are given per folder, series, study or patient."""
+    if isinstance(bags[0][0][0], Path):  # ordinary image files have folders instead of UIDs
+        if column == "study":
+            return "study"
+        return "series" if column else "folder"
     if manifest.id_field == "patient" or any(len({study for study, _ in own}) > 1 for own in bags):
         return "patient"
     by_study = (manifest.id_field or column) not in ("", "series")
@@ -187,7 +201,7 @@ def build_catalogue(
     group: Group = "patient",
     **input_facts: object,
 ) -> Catalogue:
-    """Return the catalogue of items that have their labels and pseudonyms, in their order."""
+    """Build a catalogue from labelled and pseudonymised items, keeping their order."""
     samples = tuple(
         item.make_sample(
             str(item.file),
@@ -223,9 +237,9 @@ def build_catalogue(
 
 
 def explain_missing_patients(advice: str) -> DataWarning:
-    """Return the note for data whose single images are split."""
+    """Return the warning that patients are unknown, so single images are split."""
     return DataWarning(
         codes.PATIENT_IDENTITY,
-        "no patients are named, so single images are split; if several are of one patient, scores"
-        f" are optimistic: {advice}",
+        "no patients are named, so single images are split; if a patient has several images,"
+        f" scores are optimistic: {advice}",
     )

@@ -27,21 +27,24 @@ from p2pftl.data.sources.npz import MEMBER_CAP, Npz
 _SUFFIXES = {28: "", 64: "_64", 128: "_128", 224: "_224"}  # of file names and keys, by resolution
 _NO_PATIENTS = DataWarning(
     codes.PATIENT_IDENTITY,
-    "MedMNIST has no patient ids: its own split is kept, but one patient can be with several twins",
+    "MedMNIST has no patient ids: its official split is kept, but several twins may hold images"
+    " of the same patient",
 )
 
 
 @dataclass(frozen=True)
 class MedMnist(DataSource):
-    """A MedMNIST data set with its own split; downloaded once, unless the file is in `folder`.
+    """A MedMNIST data set with its official split, downloaded if it is not in `folder`.
 
     Attributes:
-        name: the data set, such as organamnist or nodulemnist3d
-        size: side of the images in pixels
-        resolution: side of the images in the file, for volumes also their slices; null: the largest
-            up to `size`
-        folder: where the file is or will be; null: ~/.medmnist, as for the package medmnist
-        targets: not a key of the file
+        name: name of the data set, such as organamnist or nodulemnist3d
+        size: side length in pixels to which the images are resampled
+        resolution: which published image size to download, in pixels. For volumes this is also the
+            number of slices. null selects the largest resolution up to `size`.
+        folder: folder in which the file is stored. null uses ~/.medmnist, like the medmnist
+            package.
+        targets: set automatically for multi-label data sets. This is not a key of the scenario
+            file.
     """
 
     name: str
@@ -60,7 +63,7 @@ class MedMnist(DataSource):
         """
         known = _import_info().INFO
         if self.name not in known:
-            problem = f"MedMNIST has no {self.name}"
+            problem = f"MedMNIST has no data set {self.name}"
             fix = suggest_name(self.name.lower(), known)
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="data.name", fix=fix)
         if self.resolution not in (None, *self._resolutions):
@@ -78,7 +81,7 @@ class MedMnist(DataSource):
         """Download the file if it is missing, check its MD5, and list its samples.
 
         Raises:
-            DataError: E301 if it cannot be downloaded, E330 if it is another file; those of `Npz`
+            DataError: E301 if the download fails, E330 if the MD5 differs, and the errors of `Npz`
         """
         archive = self._archive
         path = Path(archive.path)
@@ -87,7 +90,7 @@ class MedMnist(DataSource):
         expected = self._info[f"MD5{suffix}"]
         fix = f"download {url} and save it as {path}"
         if not path.exists() and not self._download(path):
-            problem = f"{path.name} is not there and cannot be downloaded"
+            problem = f"{path.name} is missing and cannot be downloaded"
             raise DataError(codes.DATA_NOT_FOUND, problem, where="data.name", fix=fix)
         (found,) = archive.open_cache().index(_Md5Decoder(), [ListedFile(path, str(path))])
         if unwrap(found) != expected:
@@ -101,7 +104,7 @@ class MedMnist(DataSource):
         return self._archive.read(samples)
 
     def _download(self, path: Path) -> bool:
-        """Let the package fetch the file, and return whether it has; nothing half is left."""
+        """Download the data set atomically with the medmnist package, and return success."""
         dataset = getattr(importlib.import_module("medmnist"), self._info["python_class"])
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -109,7 +112,8 @@ class MedMnist(DataSource):
                 dataset("val", download=True, root=root, size=self._side)  # the smallest part
                 Path(root, path.name).replace(path)
         except (OSError, RuntimeError) as failure:
-            if not isinstance(failure.__context__, Exception | None):  # it catches Ctrl-C too
+            # The package also wraps KeyboardInterrupt, which must not count as a failed download.
+            if not isinstance(failure.__context__, Exception | None):
                 raise failure.__context__ from None
             return False
         return True
@@ -156,7 +160,8 @@ class _Md5Decoder(FileDecoder[str]):
 
 
 def _import_info() -> ModuleType:
-    """Return the module `medmnist.info`; the package imports torch, which takes seconds."""
+    """Import `medmnist.info` lazily, because the package takes seconds to import torch."""
     require_extra("medmnist", "data: medmnist", code=codes.VOLUMES_EXTRA_MISSING, kind=DataError)
-    with warnings.catch_warnings(action="ignore"):  # if it cannot create its default folder
+    # The package warns if it cannot create its default folder.
+    with warnings.catch_warnings(action="ignore"):
         return importlib.import_module("medmnist.info")

@@ -30,7 +30,7 @@ MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held tog
 SIDE_CAP = 4096  # pixels
 COUNT_CAP = 5_000_000  # images in one part
 _AGAIN = "download or copy the archive again"
-_TEST_COPY = Reason(codes.DUPLICATE_IMAGE, "left out: test images that another part has too")
+_TEST_COPY = Reason(codes.DUPLICATE_IMAGE, "left out: test images that are also in train or val")
 _NO_PATIENTS = explain_missing_patients("add test_images and test_labels of other patients")
 _LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's "L"
 
@@ -44,11 +44,12 @@ class Npz(SiteSource):
     patient names, so single images are split.
 
     Attributes:
-        path: the .npz file
-        size: side of the images in pixels
+        path: path of the .npz file
+        size: side length in pixels to which the images are resampled
         classes: class names in label order; default "0", "1", ...
-        targets: names of the columns of labels [N, T] with 0 or 1, instead of `classes`
-        slices: slices D of each volume; null if the archive has images
+        targets: for multi-label data, the names of the T columns of 0/1 labels [N, T], instead of
+            `classes`
+        slices: number of slices D of each volume, or null if the archive holds 2D images
     """
 
     path: str
@@ -67,7 +68,7 @@ class Npz(SiteSource):
         return self.slices or 0
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the samples; a new or changed archive is inflated into the cache.
+        """List the samples, decompressing a new or changed archive into the cache.
 
         Raises:
             DataError: E301, E302, E307, E308, E330, E331, E333, E509
@@ -76,17 +77,21 @@ class Npz(SiteSource):
         hashes: dict[Sample, bytes] = {}
         found = self.open_cache().index(self._decoder, parts)
         for part, facts in zip(parts, map(unwrap, found), strict=True):
-            for row, (labels, own) in enumerate(zip(facts.labels, facts.hashes, strict=True)):
-                hashes[self._make_sample(part.name, row, labels)] = own.tobytes()
+            for row, (labels, digest) in enumerate(zip(facts.labels, facts.hashes, strict=True)):
+                hashes[self._make_sample(part.name, row, labels)] = digest.tobytes()
         classes = self.targets or self._name_classes({sample.label for sample in hashes})
         total = len(hashes)
         if self.at_site:
-            trained = {own for sample, own in hashes.items() if sample.split != "test"}
+            # At a live site, no test image may also be a training or validation image.
+            trained = {digest for sample, digest in hashes.items() if sample.split != "test"}
             hashes = {
-                s: own for s, own in hashes.items() if s.split != "test" or own not in trained
+                s: digest
+                for s, digest in hashes.items()
+                if s.split != "test" or digest not in trained
             }
         notes = count_reasons([_TEST_COPY] * (total - len(hashes)), total, "images")
-        notes += (_NO_PATIENTS,) * all(sample.split != "test" for sample in hashes)
+        if all(sample.split != "test" for sample in hashes):
+            notes += (_NO_PATIENTS,)
         return Catalogue(
             tuple(hashes),
             classes,
@@ -124,12 +129,13 @@ class Npz(SiteSource):
         return _PartDecoder(self.size, self.volume_slices, len(self.targets), self.open_cache())
 
     def _make_sample(self, part: str, row: int, labels: npt.NDArray[np.int64]) -> Sample:
-        label, targets = (0, tuple(map(float, labels))) if self.targets else (int(labels[0]), ())
+        label = 0 if self.targets else int(labels[0])
+        targets = tuple(map(float, labels)) if self.targets else ()
         return Sample(self.path, row, label, f"{part}-{row:07d}", split=part, targets=targets)
 
     def _name_classes(self, present: set[int]) -> tuple[str, ...]:
         if len(present) < (1 if self.at_site else 2):
-            problem = f"{len(present)} class(es) with images; at least 2 are needed"
+            problem = f"the archive has {len(present)} class(es) with images; at least 2 are needed"
             raise DataError(codes.TOO_FEW_CLASSES, problem, where=self.path)
         count = len(self.classes) if self.classes else min(max(present) + 1, COUNT_CAP)
         if min(present) < 0 or max(present) >= count:
@@ -140,7 +146,7 @@ class Npz(SiteSource):
 
 @dataclass(frozen=True)
 class _Part:
-    """The arrays NAME_images and NAME_labels of the archive at `where`."""
+    """One split (train, val or test) of the .npz archive at the path `where`."""
 
     where: str
     name: str
@@ -148,7 +154,7 @@ class _Part:
 
 @dataclass(frozen=True)
 class _PartFacts:
-    """The labels [N, 1 or T] of a part, and `hash_pixels` of each stored image as [N, 16] uint8."""
+    """The labels [N, 1 or T] and pixel hashes [N, 16] of one split of an .npz archive."""
 
     labels: npt.NDArray[np.int64]
     hashes: npt.NDArray[np.uint8]
@@ -156,13 +162,13 @@ class _PartFacts:
 
 @dataclass(frozen=True)
 class _PartDecoder(Decoder[_Part, _PartFacts]):
-    """Inflate one part, row by row, to the array "images" [N, *shape], uint8 grey.
+    """Decompress one split of an archive, row by row, to uint8 "images" [N, *shape].
 
-    The archive may come from anywhere: headers are checked before memory is allocated, and pickles
-    are never loaded.
+    The archive is untrusted: headers are checked before memory is allocated, and pickles are never
+    loaded.
 
     Attributes:
-        slices, targets: as many as the source has, 0 for none
+        slices, targets: number of slices per volume and number of targets, 0 if not applicable
     """
 
     size: int
@@ -192,8 +198,8 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
             raise
         except PermissionError as failure:
             error = translate_os_error(failure, item.where)
-        except Exception:  # each method of compression has errors of its own
-            problem = "is not an .npz archive, or a damaged one"
+        except Exception:  # each compression method raises different exception types
+            problem = "the file is not an .npz archive, or is damaged"
             error = DataError(codes.UNREADABLE_IMAGE, problem, where=item.where, fix=_AGAIN)
         raise error
 
@@ -201,9 +207,10 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
         name = f"{part.name}_images"
         if f"{name}.npy" not in archive.namelist():
             if part.name == "train":
-                problem = f"has no array {name}"
-                fix = "MedMNIST names: train_images, train_labels"
+                problem = f"the archive has no array {name}"
+                fix = "use the MedMNIST names train_images and train_labels"
                 raise DataError(codes.UNREADABLE_IMAGE, problem, where=part.where, fix=fix)
+            # The val and test splits are optional.
             nothing = _PartFacts(np.empty((0, 1), np.int64), np.empty((0, 16), np.uint8))
             return Decoded(nothing, {"images": np.empty((0, *self.shape), np.uint8)})
         with _open_array(archive, name, part.where) as (stream, shape, dtype):
@@ -218,7 +225,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
         return Decoded(_PartFacts(labels, hashes), {"images": images})
 
     def _resize(self, image: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
-        """Return an image [H, W] or [H, W, 3] as [size, size] grey."""
+        """Convert an image [H, W] or [H, W, 3] to greyscale of shape [size, size]."""
         if image.shape == (self.size, self.size):
             return image
         grey = (image @ _LUMA if image.ndim == 3 else image).astype(np.float32)
@@ -227,27 +234,32 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
     def _check_images(
         self, name: str, shape: tuple[int, ...], dtype: np.dtype[np.generic], where: str
     ) -> tuple[int, ...]:
-        """Return the shape of one image or volume, without a single channel."""
-        one = shape[1:3] if shape[3:] == (1,) else shape[1:]
+        """Validate an image array's shape and dtype, and return the shape of one sample.
+
+        A channel axis of length 1 is dropped.
+        """
+        sample = shape[1:3] if shape[3:] == (1,) else shape[1:]
         if self.slices:
-            sides = one[1:] * (one[:1] == (self.slices,))
+            sides = sample[1:] if sample[:1] == (self.slices,) else ()
             allowed = f"[N, {self.slices}, H, W]"
         else:
-            sides = one[:2] if one[2:] == (3,) else one
+            sides = sample[:2] if sample[2:] == (3,) else sample
             allowed = "[N, H, W] or [N, H, W, 1 or 3]"
         has_size = len(sides) == 2 and all(8 <= side <= SIDE_CAP for side in sides)
         if dtype == np.uint8 and has_size and shape[0] <= COUNT_CAP:
-            return one
-        problem = f"{name} is {dtype} [{' x '.join(map(str, shape))}]; allowed: uint8 {allowed}"
-        is_volume = len(one) == 3 and min(one) >= 8 and one[0] != self.slices
-        fix = f"for volumes set slices: {one[0]}" if is_volume else ""
+            return sample
+        problem = (
+            f"array {name} is {dtype} [{' x '.join(map(str, shape))}]; allowed: uint8 {allowed}"
+        )
+        is_volume = len(sample) == 3 and min(sample) >= 8 and sample[0] != self.slices
+        fix = f"for volumes set slices: {sample[0]}" if is_volume else ""
         raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
 
     def _read_labels(self, archive: zipfile.ZipFile, part: _Part, count: int) -> npt.NDArray[Any]:
         """Return the labels of `count` images as [count, 1 or targets] int64."""
         name = f"{part.name}_labels"
         width = self.targets or 1
-        problem = f"has no array {name}"
+        problem = f"the archive has no array {name}"
         fix = "add the labels"
         if f"{name}.npy" in archive.namelist():
             with _open_array(archive, name, part.where) as (stream, shape, dtype):
@@ -256,7 +268,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
                     labels = np.frombuffer(stream.read(count * width * dtype.itemsize), dtype)
                     if not self.targets or np.isin(labels, (0, 1)).all():
                         return labels.astype(np.int64).reshape(count, width)
-            wanted = f"{width} times 0 or 1" if self.targets else "one integer"
+            wanted = f"{width} values of 0 or 1" if self.targets else "one integer"
             problem = f"{name} is {dtype} {list(shape)}, not {wanted} for each of {count} images"
             fix = "name each column in targets" if shape[1:] not in ((), (width,)) else ""
         raise DataError(codes.INVALID_LABEL, problem, where=part.where, fix=fix)
@@ -268,19 +280,23 @@ def _open_array(
 ) -> Iterator[tuple[IO[bytes], tuple[int, ...], np.dtype[np.generic]]]:
     """Open an array, check its header, and yield (stream of its bytes, shape, dtype)."""
     member = archive.getinfo(f"{name}.npy")
+    # Reject zip bombs: an array above 64 MB may be compressed at most 500 times.
     if member.file_size > min(MEMBER_CAP, max(2**26, 500 * member.compress_size)):
-        problem = f"{name} inflates to {member.file_size >> 20} MB, which is not plausible"
+        problem = (
+            f"array {name} decompresses to {member.file_size >> 20} MB, which is not plausible"
+        )
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where)
     with archive.open(member) as stream:
         readers = {(1, 0): npy.read_array_header_1_0, (2, 0): npy.read_array_header_2_0}
         shape, is_fortran, dtype = readers[npy.read_magic(stream)](stream)
         if dtype.hasobject:
-            problem = f"{name} holds Python objects, which are never loaded"
+            problem = f"array {name} holds Python objects, which are never loaded"
             raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix="store numbers")
         if stream.tell() + math.prod(shape) * dtype.itemsize > member.file_size:
-            raise DataError(codes.UNREADABLE_IMAGE, f"{name} is cut short", where=where, fix=_AGAIN)
+            problem = f"array {name} is truncated"
+            raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_AGAIN)
         if is_fortran and len(shape) > 1:
-            problem = f"{name} is in Fortran order"
-            fix = "save it with numpy.ascontiguousarray"
+            problem = f"array {name} is in Fortran order, which is not supported"
+            fix = "convert the array with numpy.ascontiguousarray before saving"
             raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
         yield stream, shape, dtype

@@ -19,14 +19,14 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 BINS = 32
 MAX_NAMES = 32
 MAX_NAME_LENGTH = 100
-RANGES = {"HU": (-1024, 1024), "grey": (0, 256)}  # the outer bins take what lies beyond
+RANGES = {"HU": (-1024, 1024), "grey": (0, 256)}  # values outside fall into the outer bins
 SAMPLED_PATIENTS = 32
 SAMPLED_IMAGES = 3
 SAMPLED_SIDE = 64
 PROFILED_TWINS = 24
 
 Item = TypeVar("Item")
-# The limits hold for profiles that come from other sites.
+# These limits validate the profiles received from other sites.
 _Patients = Annotated[int, Interval(ge=0, le=10**9)]
 Counts = Annotated[dict[Annotated[str, MaxLen(MAX_NAME_LENGTH)], _Patients], MaxLen(MAX_NAMES)]
 _Histogram = Annotated[tuple[Annotated[float, Interval(ge=0, le=1)], ...], Len(BINS, BINS)]
@@ -34,15 +34,16 @@ _Histogram = Annotated[tuple[Annotated[float, Interval(ge=0, le=1)], ...], Len(B
 
 @dataclass(frozen=True)
 class DataProfile:
-    """Counts of patients, and the intensities of their images.
+    """A summary of a twin's data: patient counts and an intensity histogram.
 
     Attributes:
-        classes: class, label or structure -> patients who have it; one may have several, as of
-            `kernels` and `thicknesses`
-        histogram: mean share of a patient's pixels in each bin of `RANGES`; None if not measured
-        group: what stands for a patient
-        suppressed_below: 0 if the counts are exact; else they have noise, and those below this
-            number are missing
+        classes: number of patients with each class, label or structure. A patient can count under
+            several names, here and in `kernels` and `thicknesses`.
+        histogram: mean fraction of a patient's pixels in each bin of `RANGES`, or None if not
+            measured
+        group: the unit that is counted as a patient: patient, block or image
+        suppressed_below: 0 if the counts are exact. Otherwise the counts are noisy, and counts
+            below this number are omitted.
     """
 
     patients: _Patients
@@ -66,13 +67,14 @@ def count_patients(
     catalogue: Catalogue,
     scanner: AcquisitionSettings | None = None,
 ) -> DataProfile:
-    """Return the exact profile of a catalogue's samples, without its histogram.
+    """Count a catalogue's patients by class, kernel and slice thickness, without noise.
 
     Args:
-        scanner: the simulated scanner that acquires them all, if there is one
+        scanner: the simulated scanner that acquires all images, if any
     """
     patients = [*group_by_patient(catalogue.samples).values()]
-    kernel, mm = (f"{scanner.vendor} {scanner.kernel}", scanner.slice_mm) if scanner else ("", 0)
+    kernel = f"{scanner.vendor} {scanner.kernel}" if scanner else ""
+    mm = scanner.slice_mm if scanner else 0.0
     thicknesses = [{mm or sample.slice_mm for sample in own} - {0} for own in patients]
     return DataProfile(
         len(patients),
@@ -90,15 +92,16 @@ def count_patients(
 def measure_histograms(
     source: DataSource, samples: Sequence[Sample], patients: int = SAMPLED_PATIENTS
 ) -> Floats:
-    """Return the share of pixels in each bin for up to so many patients, [patients, BINS].
+    """Return a normalised intensity histogram per sampled patient, [patients, BINS].
 
-    A few images of each are read, at the size that the network gets, before any CT window.
+    At most `patients` patients are sampled. A few images of each are read at the network's input
+    size, before any CT window is applied.
 
     Raises:
         DataError: as the source's `read`
     """
-    groups = _spread([*group_by_patient(samples).values()], patients)
-    chosen = [_spread(own, SAMPLED_IMAGES) for own in groups]
+    groups = _sample_evenly([*group_by_patient(samples).values()], patients)
+    chosen = [_sample_evenly(own, SAMPLED_IMAGES) for own in groups]
     cohort: object = source.read([sample for own in chosen for sample in own]) if chosen else None
     if not isinstance(cohort, Cohort | VolumeCohort):
         return np.zeros((0, BINS))
@@ -107,6 +110,7 @@ def measure_histograms(
     shares = np.zeros((len(chosen), BINS))
     for row, own in zip(shares, chosen, strict=True):
         for _, image in zip(own, images, strict=False):
+            # Subsample large images to about SAMPLED_SIDE pixels per axis.
             steps = tuple(slice(None, None, max(1, side // SAMPLED_SIDE)) for side in image.shape)
             values = image[steps].astype(np.float32).clip(*limits)
             row += np.histogram(values, BINS, limits)[0] / values.size / len(own)
@@ -114,7 +118,7 @@ def measure_histograms(
 
 
 def average_histograms(shares: Floats, digits: int = 4) -> tuple[float, ...] | None:
-    """Return `DataProfile.histogram` for the result of `measure_histograms`."""
+    """Return the rounded mean of per-patient histograms, or None if there are none."""
     return tuple(shares.mean(0).round(digits).tolist()) if len(shares) else None
 
 
@@ -133,7 +137,7 @@ def _count(patients: Iterable[Sequence[str]]) -> dict[str, int]:
     return dict(sorted(Counter(name for own in names for name in own).most_common(MAX_NAMES)))
 
 
-def _spread(items: Sequence[Item], count: int) -> list[Item]:
-    """Return the middle item of each of up to `count` equal parts."""
+def _sample_evenly(items: Sequence[Item], count: int) -> list[Item]:
+    """Return up to `count` evenly spaced items."""
     count = min(count, len(items))
     return [items[(2 * k + 1) * len(items) // (2 * count)] for k in range(count)]

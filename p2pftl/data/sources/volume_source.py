@@ -1,4 +1,4 @@
-"""What the data sources `volumes` and `labelled_volumes` have in common."""
+"""Code shared by the data sources `volumes` and `labelled_volumes`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _COPY = Reason(
 
 @dataclass(frozen=True)
 class VolumeSample(Sample):
-    """A sample with its files and their checksum when listed, so that no twin lists them again."""
+    """A volume sample that carries its files and checksum, so twins need not list them again."""
 
     files: VolumeFiles = field(kw_only=True, repr=False, compare=False)
     checksum: bytes = field(kw_only=True, repr=False, compare=False)
@@ -45,9 +45,11 @@ class VolumeSource(DicomSource):
     """Base of the data sources of volumes in NIfTI or DICOM files.
 
     Attributes:
-        series: which DICOM series are used; null: all
-        broken: refuse the data if a file is bad or a series is no volume, or skip and count it
-        assume_hu: take values for HU whose DICOM header says that their unit is unspecified
+        series: filter that selects which DICOM series are used. null uses all series.
+        broken: how to handle a bad file, or a series that does not form a volume. `refuse` stops
+            with an error, and `skip` leaves it out and counts it.
+        assume_hu: whether to treat pixel values as HU if the DICOM header declares their unit as
+            unspecified
     """
 
     def _make_finder(self) -> VolumeFinder:
@@ -57,7 +59,7 @@ class VolumeSource(DicomSource):
     def _load(
         self, decoder: VolumeDecoder[Any], samples: Sequence[Sample]
     ) -> Iterator[Decoded[Any]]:
-        """Yield the entry of each sample; raise E341 if its files have changed."""
+        """Yield each sample's decoded volume, or raise E341 if its files have changed."""
         listed = cast("Sequence[VolumeSample]", samples)
         entries = self.open_cache().load(decoder, [sample.files for sample in listed])
         for sample, decoded in zip(listed, entries, strict=True):
@@ -74,17 +76,21 @@ def build_volume_catalogue(
     are_named: bool,
     independent: bool,
 ) -> Catalogue:
-    """Return the catalogue; volumes with images or a DICOM patient in common are of one patient.
+    """Build the catalogue of a volume data source.
+
+    Volumes that share a DICOM patient count as one patient. So do volumes that share images, unless
+    `independent` is set.
 
     Args:
         volumes: the files of each item, as `finder` has found them
-        are_named: whether a table names the patients, so that PatientID does not count
+        are_named: whether a table names the patients, in which case PatientID is ignored
         independent: see `SiteSource.independent_patients`
     """
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
         items[k].scanner = header.scanner
         items[k].slice_mm = header.thickness or items[k].slice_mm
+    # Merge the volumes of the same DICOM patient, unless a table names the patients.
     unnamed = {} if are_named else headers
     patients, guesses = identify_patients(
         [*unnamed.values()], [""] * len(unnamed), independent=independent

@@ -34,12 +34,18 @@ from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 
 MAX_STRUCTURES = 255
-NESTED_SHARE = 0.9  # of a structure that lies inside another; contours stick out a little
+# A structure is nested if this fraction of it is inside another. Contours stick out a little.
+NESTED_SHARE = 0.9
 
 
 @dataclass(frozen=True)
 class _ListedCase:
-    """A decoded case at `index` in the listing; `contoured` is known in it, also to be absent."""
+    """A decoded segmentation case and the structures that are annotated in it.
+
+    Attributes:
+        index: position of the case in the listing
+        contoured: the structures with known ground truth, including those known to be absent
+    """
 
     index: int
     case: Case
@@ -49,13 +55,16 @@ class _ListedCase:
 
     @property
     def present(self) -> frozenset[str]:
-        """The structures of which its masks have some voxel."""
+        """The structures that have at least one voxel in the case's masks."""
         return frozenset(name for name, size in self.facts.sizes.items() if size)
 
 
 @dataclass(frozen=True)
 class _CaseSample(VolumeSample):
-    """A sample with the structures of its case. All share one decoder and one nesting."""
+    """A volume sample with the names of its annotated structures.
+
+    All samples share the same `decoder` and `nested`.
+    """
 
     contoured: tuple[str, ...] = field(kw_only=True, repr=False, compare=False)
     present: frozenset[str] = field(kw_only=True, repr=False, compare=False)
@@ -65,27 +74,31 @@ class _CaseSample(VolumeSample):
 
 @dataclass(frozen=True)
 class Volumes(VolumeSource):
-    """CT volumes with masks of their structures, in NIfTI or DICOM files.
+    """CT volumes with segmentation masks, in NIfTI or DICOM files.
 
-    All volumes are brought to one orientation and spacing, and borders that the window shows black
-    are cut off. A structure that a mask lacks was not contoured: it is unknown, not background.
+    All volumes are resampled to a common orientation and spacing. Borders that are black under the
+    window are cropped. A structure that is missing from a mask counts as not contoured: it is
+    unknown, not background.
 
     Attributes:
-        path: folder with one folder per patient, which holds the volume and its masks; or a folder
-            of nnU-Net with dataset.json, or of TotalSegmentator with meta.csv; or a table
-            `image,mask[,patient][,site][,split][,structures]`
-        manifest: such a table, if its files are relative to `path` and not to its own folder
-        structures: structure -> regular expression for its whole name: a region of an RTSTRUCT, a
-            segment of a DICOM SEG, the name of a mask file, or a label's name or number.
-            Structures may overlap. Default: the labels of nnU-Net.
-        complete: structures that were looked for in every patient: where a mask lacks one, there is
-            none. The labels of nnU-Net always are.
-        automatic_masks: also learn from regions that an RTSTRUCT or SEG marks as AUTOMATIC, for
-            the structures that no person has drawn in that volume
-        spacing: distance of the voxels in mm: slices, rows, columns
-        window: (centre, width) in HU
-        site_by: whether a site of TotalSegmentator is an institute, or a scanner's maker and model
-        sites: the sites whose cases are used, of a table or TotalSegmentator; empty: all
+        path: location of the data: a folder with one subfolder per patient (holding the volume and
+            its masks), an nnU-Net folder with dataset.json, a TotalSegmentator folder with
+            meta.csv, or a CSV table `image,mask[,patient][,site][,split][,structures]`
+        manifest: a CSV table as described under `path`. Use this key if the table's files are
+            relative to the folder `path` instead of the table's folder.
+        structures: maps each structure to a regular expression. The expression must match the whole
+            name of an RTSTRUCT region, a DICOM SEG segment or a mask file, or a label's name or
+            number. Structures may overlap. By default, the nnU-Net labels are used.
+        complete: structures that were checked in every patient, so that a missing mask means that
+            the structure is absent. nnU-Net labels are always complete.
+        automatic_masks: whether to also train on regions that an RTSTRUCT or SEG marks as
+            AUTOMATIC. They are used only for structures that no person has drawn in that volume.
+        spacing: voxel spacing in mm after resampling, as (slices, rows, columns)
+        window: intensity window as (centre, width) in HU
+        site_by: whether TotalSegmentator cases are grouped into sites by institute, or by scanner
+            manufacturer and model
+        sites: the sites whose cases are used, for a table or TotalSegmentator. If empty, all sites
+            are used.
     """
 
     path: str
@@ -106,11 +119,11 @@ class Volumes(VolumeSource):
 
     @property
     def size(self) -> int:
-        """0, as volumes have different sizes."""
+        """The image size, which is always 0 because the volumes differ in size."""
         return 0
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List the volumes, and decode those that the cache lacks.
+        """List the volumes, and decode any that are not cached yet.
 
         Raises:
             DataError: E3xx
@@ -127,9 +140,10 @@ class Volumes(VolumeSource):
         finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
         are_named = listing.names_patients
         volumes = [own.files for own in cases]
+        # Find the structures that lie inside other structures, so that predictions can do the same.
         nested = _find_nesting(cases, tuple(patterns))
         finder.notes.findings += (
-            DataWarning(codes.MASK_CHANGED, f"answers for {outer} include {', '.join(inner)}")
+            DataWarning(codes.MASK_CHANGED, f"predictions for {outer} include {', '.join(inner)}")
             for outer, inner in nested.items()
         )
         make_sample = partial(_CaseSample, decoder=decoder, nested=nested)
@@ -144,7 +158,7 @@ class Volumes(VolumeSource):
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]
     ) -> VolumeCohort:
-        """Return samples of `list_samples` at `spacing`, memory-mapped from the cache.
+        """Read volumes and masks at `spacing`, memory-mapped from the cache.
 
         Raises:
             DataError: E3xx; E341 if files have changed since they were listed
@@ -170,7 +184,7 @@ class Volumes(VolumeSource):
         )
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
-        """Return the positions of the structures that have voxels in some mask."""
+        """Return the indices of the structures that have voxels in at least one mask."""
         cases = cast("Sequence[_CaseSample]", samples)
         return {
             k for own in cases for k, name in enumerate(own.decoder.patterns) if name in own.present
@@ -201,7 +215,7 @@ class Volumes(VolumeSource):
     def _index_cases(
         self, listing: CaseList, decoder: CaseDecoder, finder: VolumeFinder
     ) -> list[_ListedCase]:
-        """Return the cases that are used; `finder` notes what is left out.
+        """Decode the cases and return the usable ones. `finder` records the skipped cases.
 
         Raises:
             DataError: E3xx
@@ -214,6 +228,7 @@ class Volumes(VolumeSource):
                 found.append((index, case, files))
         volumes = [files for _, _, files in found]
         decoded = self.open_cache().index(decoder, volumes)
+        # A structure is known in a case if it has a mask there or is declared complete.
         complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
         cases: dict[int, _ListedCase] = {}
         results: list[VolumeFacts | DataError] = []
@@ -221,7 +236,7 @@ class Volumes(VolumeSource):
             if isinstance(facts, DataError):
                 results.append(facts)
                 continue
-            # what only a program has drawn is there, so it must not count as absent
+            # A structure with only an automatic mask is present, so it must not count as absent.
             automatic = facts.account.get(VoxelOutcome.AUTOMATIC.name, {})
             known = {*facts.boxes, *complete.difference(automatic)}
             known &= set(case.structures or decoder.patterns)
@@ -238,10 +253,10 @@ class Volumes(VolumeSource):
         return [cases[k] for k in used]
 
     def _choose_patterns(self, listing: CaseList) -> dict[str, str]:
-        """Return structure -> pattern of its names.
+        """Return the regular expression that matches each structure's mask names.
 
         Raises:
-            DataError: E333 for structures that are missing, unknown, or no regular expression
+            DataError: E333 for missing or unknown structures, or an invalid regular expression
         """
         problem = ""
         fix = ""
@@ -252,14 +267,14 @@ class Volumes(VolumeSource):
             try:
                 re.compile(text)
             except re.error:
-                problem = f"{name}: is not a regular expression"
-                fix = "escape brackets and other signs with \\"
+                problem = f"the pattern of structure {name} is not a regular expression"
+                fix = "escape brackets and other special characters with \\"
         unknown = sorted(set(self.complete) - set(texts))
         if not texts:
             problem = "no structures are named"
             fix = "for example structures: {liver: (?i)liver}"
         elif len(texts) > MAX_STRUCTURES:
-            problem = f"{len(texts)} structures"
+            problem = f"{len(texts)} structures are too many"
             fix = f"allowed: 1..{MAX_STRUCTURES}"
         elif unknown:
             problem = f"complete: {unknown[0]} is not one of the structures"
@@ -274,7 +289,7 @@ class Volumes(VolumeSource):
 def _find_complete(
     listing: CaseList, patterns: Mapping[str, str], decoded: Sequence[CaseFacts | DataError]
 ) -> set[str]:
-    """Return the structures that a complete data set knows; of any other it says nothing."""
+    """Return the structures of a fully annotated data set, or an empty set for other data."""
     if not listing.complete:
         return set()
     found = {name for facts in decoded if isinstance(facts, CaseFacts) for name in facts.boxes}
@@ -282,9 +297,10 @@ def _find_complete(
 
 
 def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[str, list[str]]:
-    """Return the structures that lie inside each other one, over the cases that have both.
+    """Map each structure to the structures that are nested inside it.
 
-    It is decided for the whole data set, so that `predict` can do the same without masks.
+    Only cases in which both structures are annotated count. Nesting is decided once for the whole
+    data set, so that `predict` can apply it without masks.
     """
     common: Counter[tuple[int, int]] = Counter()
     for own in cases:
@@ -300,14 +316,14 @@ def _find_nesting(cases: Sequence[_ListedCase], names: Sequence[str]) -> dict[st
 
 
 def _match_labels(patterns: Mapping[str, str], labels: Collection[str]) -> set[str]:
-    """Return the structures whose pattern matches one of some names."""
+    """Return the structures whose pattern matches any of the names in `labels`."""
     return {name for name in patterns for label in labels if re.fullmatch(patterns[name], label)}
 
 
 def _make_no_structure_error(where: str) -> DataError:
     return DataError(
         codes.INVALID_LABEL,
-        "the masks have none of the structures",
+        "the masks have none of the structures in data.structures",
         where=where,
         fix="check the names in data.structures; if the patient has none, name them in"
         " data.complete; else set broken: skip",
@@ -315,38 +331,38 @@ def _make_no_structure_error(where: str) -> DataError:
 
 
 def _make_automatic_error(where: str) -> DataError:
-    problem = "only a program has drawn the structures in these masks"
-    fix = "set data.automatic_masks: true to learn from it; else broken: skip"
+    problem = "the case has only automatically generated masks"
+    fix = "set data.automatic_masks: true to train on them, or set broken: skip"
     return DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
 
 
 def _explain_missing_structures(
     cases: Sequence[_ListedCase], names: Sequence[str]
 ) -> list[DataWarning]:
-    """Return notes on the structures that no mask has, and on those that some masks lack."""
-    findings = []
+    """Return warnings about structures that are missing from all cases or from some cases."""
+    warnings = []
     present = {name for own in cases for name in own.present}
     if nowhere := [name for name in names if name not in present]:
         problem = f"no mask has a voxel of {', '.join(nowhere)}; check data.structures"
-        findings.append(DataWarning(codes.INVALID_LABEL, problem))
+        warnings.append(DataWarning(codes.INVALID_LABEL, problem))
     lacking = [
         [name for name in own.case.structures or names if name not in (*own.contoured, *nowhere)]
         for own in cases
     ]
     if counts := Counter(name for own in lacking for name in own):
         problem = (
-            "lack structures, which are unknown there, so that false findings are not scored"
+            "lack structures, which count as unknown, so false positives are not scored"
             f" (if they are absent, set data.complete): {format_counts(counts)}"
         )
         volumes = sum(map(bool, lacking))
-        findings.append(
+        warnings.append(
             DataWarning(codes.PARTIAL_CONTOURS, problem, volumes, len(cases), "volumes")
         )
-    return findings
+    return warnings
 
 
 def _check_labels(patterns: Mapping[str, str], labels: Collection[str], where: str) -> None:
-    """Check that nnU-Net's labels have no structure under a name that its pattern misses."""
+    """Raise E333 if a structure matches no nnU-Net label while a label is left unmatched."""
     matched = _match_labels(patterns, labels)
     missing = [name for name in patterns if name not in matched]
     unused = [label for label in labels if not _match_labels(patterns, [label])]
@@ -354,10 +370,10 @@ def _check_labels(patterns: Mapping[str, str], labels: Collection[str], where: s
 
 
 def _check_names(case: Case, structures: Sequence[str]) -> None:
-    """Check that the structures which count in a case exist.
+    """Check that every structure listed for a case is declared in `structures`.
 
     Raises:
-        DataError: E333 if one does not
+        DataError: E333 for an undeclared structure
     """
     for name in case.structures:
         if name not in structures:

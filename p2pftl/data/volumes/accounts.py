@@ -1,7 +1,7 @@
-"""Count by structure what becomes of the masks between their files and the training grid.
+"""Count the mask voxels that are kept or lost between the files and the training grid.
 
-For each structure the voxels `IN_FILE` are those `KEPT` plus all `LOSSES`. They are voxels of the
-original volume.
+For each structure, `IN_FILE` equals `KEPT` plus the sum of all `LOSSES`. These counts are in voxels
+of the original volume.
 """
 
 from __future__ import annotations
@@ -17,13 +17,16 @@ MAX_LISTED_VALUES = 20
 
 
 class VoxelOutcome(StrEnum):
-    """What became of voxels, contours or masks, in the words after "3 of 12 volumes"."""
+    """The ways in which mask voxels, contours or masks are kept, changed or lost on loading.
+
+    Each value is a text that completes a phrase such as "3 of 12 volumes".
+    """
 
     IN_FILE = "have voxels in their masks"
     KEPT = "have voxels on the training grid"
     # voxels that are neither learnt nor scored
-    UNLISTED = "have label values that are no structure; their voxels are background"
-    UNCHECKED = "have voxels that do not count, by the table's column structures"
+    UNLISTED = "have label values that match no structure; their voxels are background"
+    UNCHECKED = "have voxels that are excluded by the table's column structures"
     FAINT = "have voxels of a fractional SEG below one half, which are background"
     OUTSIDE = "have voxels outside the image, which are left out"
     REPEATED = "have voxels that are drawn twice, and count once"
@@ -31,18 +34,18 @@ class VoxelOutcome(StrEnum):
     COVERED = "have voxels that overlap a smaller structure, which gets them in training"
     CUT_OFF = "have voxels in the black border that is cut off, which are scored but not learnt"
     RESAMPLED = "have voxels that are lost at data.spacing, which are scored but not learnt"
-    # other things than voxels
+    # outcomes that count structures, masks or contours instead of voxels
     VANISHED = "have structures that vanish on the training grid; a finer data.spacing may help"
     UNMATCHED = "have masks whose names match none of data.structures, which are left out"
-    AUTOMATIC = "have masks by a program, which are left out without data.automatic_masks"
-    REPLACED = "have masks that a newer one of the same name, or a person's, replaces"
+    AUTOMATIC = "have automatic masks, which are left out without data.automatic_masks"
+    REPLACED = "have masks that are replaced by a newer mask of the same name or by a manual mask"
     JOINED = "have several masks of one structure, which are joined"
     MANY_VALUES = "have several values in the file of one structure; all above 0 count"
     NO_AREA = "have contours that are left out: points, open lines, or not parallel to the slices"
     BETWEEN = "have contours between slices, which are moved to the nearest slice"
     SPARSE = "have contours that skip slices, where the structure counts as absent"
     CROSSING = "have contours that cross in one slice, which are joined"
-    TINY = "have contours around no voxel's centre, which get the nearest voxel"
+    TINY = "have contours that enclose no voxel centre, which get the nearest voxel"
 
 
 LOSSES = (
@@ -55,43 +58,46 @@ LOSSES = (
     VoxelOutcome.RESAMPLED,
 )
 Account = Mapping[str, Mapping[str, int]]
-"""Name of a `VoxelOutcome` -> structure, label value or "" -> how many, in one volume."""
+"""One volume's counts, by `VoxelOutcome` name and then by structure, label value or ""."""
 
 
-def add_accounts(accounts: Iterable[Account], fate: VoxelOutcome) -> Counter[str]:
-    """Return how many voxels, contours or masks of each structure have a fate, in all volumes."""
+def add_accounts(accounts: Iterable[Account], outcome: VoxelOutcome) -> Counter[str]:
+    """Sum the counts of one `VoxelOutcome` over all volumes, by structure."""
     total: Counter[str] = Counter()
     for account in accounts:
-        total.update(account.get(fate.name, {}))
+        total.update(account.get(outcome.name, {}))
     return total
 
 
 def explain_accounts(accounts: Sequence[Account]) -> list[DataWarning]:
-    """Return a note for each loss or change in some volumes, with its count by structure."""
+    """Return a warning for each kind of mask loss or change, with counts by structure."""
     in_file = add_accounts(accounts, VoxelOutcome.IN_FILE)
-    findings = []
-    for fate in VoxelOutcome:
-        counts = add_accounts(accounts, fate)
-        if fate in (VoxelOutcome.IN_FILE, VoxelOutcome.KEPT) or not counts:
+    warnings = []
+    for outcome in VoxelOutcome:
+        counts = add_accounts(accounts, outcome)
+        if outcome in (VoxelOutcome.IN_FILE, VoxelOutcome.KEPT) or not counts:
             continue
-        if fate in LOSSES:
+        if outcome in LOSSES:
             text = ", ".join(
                 f"{name} {n:,} of {in_file[name]:,}" for name, n in counts.most_common()
             )
-        elif fate is VoxelOutcome.UNMATCHED:  # their names are header text
+        elif outcome is VoxelOutcome.UNMATCHED:  # the names come from headers, so are not shown
             text = f"{counts.total():,}"
         else:
             text = format_counts(
-                counts, MAX_LISTED_VALUES if fate is VoxelOutcome.UNLISTED else None
+                counts, MAX_LISTED_VALUES if outcome is VoxelOutcome.UNLISTED else None
             )
-        volumes = sum(fate.name in account for account in accounts)
-        problem = f"{fate}: {text}"
-        findings.append(DataWarning(codes.MASK_CHANGED, problem, volumes, len(accounts), "volumes"))
-    return findings
+        volumes = sum(outcome.name in account for account in accounts)
+        problem = f"{outcome}: {text}"
+        warnings.append(DataWarning(codes.MASK_CHANGED, problem, volumes, len(accounts), "volumes"))
+    return warnings
 
 
 def format_counts(counts: Counter[str], most: int | None = None) -> str:
-    """Return "liver (12), spleen (3)"; beyond the `most` largest, the counts are added up."""
+    """Format counts as "liver (12), spleen (3)".
+
+    At most `most` names are shown, and the rest are summed as "others".
+    """
     shown = dict(counts.most_common(most))
     if rest := counts.total() - sum(shown.values()):
         shown["others"] = rest

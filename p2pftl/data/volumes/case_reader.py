@@ -45,10 +45,10 @@ from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFacts, Volume
 
 
 def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
-    """Tell volume and masks of a case apart by their content.
+    """Find the volume and the mask files of a case, identifying them by their content.
 
     Returns:
-        None if `finder` has left out all its series.
+        The files, or None if `finder` has skipped all series of the case.
 
     Raises:
         DataError: E301, E307, E308; E341 unless there is one volume, E343 without a mask
@@ -57,6 +57,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     listed = [finder.identify_files(path, case.where) for path in case.masks]
     masks = {path: kind for kinds in listed for path, kind in kinds.items()}
     places = {path: place for place, kinds in enumerate(listed) for path in kinds}
+    # DICOM masks refer to their series, which helps to choose among several series.
     references = frozenset[str]().union(*(kind.references for kind in masks.values()))
     volumes = finder.find_volumes(images, case.image, case.where, references)
     if not volumes and (finder.broken == "skip" or any(k.name == "CT" for k in images.values())):
@@ -64,9 +65,9 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     if len(volumes) != 1:
         raise DataError(
             codes.INVALID_VOLUME,
-            f"holds {len(volumes)} volumes, not one",
+            f"the case holds {len(volumes)} volumes, but needs exactly one",
             where=case.where,
-            fix="a volume is a DICOM series (data.series chooses among several), or in a folder"
+            fix="provide one DICOM series (data.series chooses among several), or a file"
             " ct.nii.gz or image.nii.gz",
         )
     mask_files = {
@@ -77,7 +78,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     if not mask_files:
         raise DataError(
             codes.MISSING_MASK,
-            "has no mask",
+            "the case has no mask",
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )
@@ -92,13 +93,13 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
 
 @dataclass(frozen=True)
 class CaseFacts:
-    """What decoding a case has shown.
+    """Geometry and mask statistics found while decoding one case.
 
     Attributes:
-        boxes: structure -> start and stop along each axis of its region, for those in the masks
-        sizes: structure -> number of its voxels
-        overlaps: numbers from 1 of two structures, and their common voxels; see `count_overlaps`
-        checksum: of the voxels of the volume and the masks, and of their positions
+        boxes: bounding box of each structure in the masks, as (start, stop) along each axis
+        sizes: number of voxels of each structure
+        overlaps: two structure numbers (from 1) and their shared voxels, see `count_overlaps`
+        checksum: hash of the voxels and positions of the volume and the masks
     """
 
     volume: VolumeFacts
@@ -112,17 +113,17 @@ class CaseFacts:
 
 @dataclass(frozen=True)
 class CaseDecoder(VolumeDecoder[CaseFacts]):
-    """Read a volume and its masks, and bring them to the training grid.
+    """Read a volume and its masks, and resample them to the training grid.
 
     The arrays are "image" (int16 HU) and "labels" (uint8) on that grid, and "region NAME", the
     `Region.bits` of each structure on the original voxels.
 
     Attributes:
-        patterns: structure -> regular expression for its names, in the order of their numbers
-        labels: name -> its values in the NIfTI masks; empty if the values have no names
-        spacing: of the training grid in mm
-        window: (centre, width) in HU; borders that it shows black are cut off
-        automatic_masks: whether those that a program has drawn count; see `mask_choice`
+        patterns: regular expression for the mask names of each structure, in label order
+        labels: values in the NIfTI masks for each label name, or empty if values have no names
+        spacing: voxel spacing of the training grid in mm
+        window: (centre, width) in HU. Borders that are black under this window are cropped.
+        automatic_masks: whether to use automatically generated masks, see `mask_choice`
     """
 
     patterns: Mapping[str, str]
@@ -136,9 +137,10 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         hu, volume = read_volume(item)
         geometry = volume.geometry
         found = self._read_masks(item, geometry)
-        # The masks have no say in the box: `predict` has none.
+        # The crop must not depend on the masks, because `predict` has no masks.
         box = find_box(hu, self.window[0] - self.window[1] / 2)
         grid = choose_grid(geometry, box, self.spacing)
+        # Keep the masks at their original resolution too, for scoring.
         arrays = {f"region {name}": region.bits for name, region in found.regions.items()}
         boxes = {
             name: tuple((side.start, side.stop) for side in region.box)
@@ -149,7 +151,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
             checksum.update(repr((name, boxes[name])).encode() + found.regions[name].bits.tobytes())
         arrays["image"] = resample_image(hu, geometry, grid)
         arrays["labels"] = _resample_structures(found, geometry, grid)
-        account = {fate: dict(counts) for fate, counts in found.account.items()}
+        account = {outcome: dict(counts) for outcome, counts in found.account.items()}
         sizes = {name: region.size for name, region in found.regions.items()}
         has_overlaps = VoxelOutcome.COVERED.name in account
         overlaps = tuple(count_overlaps(found.number_regions()) if has_overlaps else ())
@@ -159,7 +161,10 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
     def get_original(
         self, decoded: Decoded[CaseFacts], contoured: Collection[str]
     ) -> OriginalMasks:
-        """Return the original masks of a case; a contoured structure that they lack is empty."""
+        """Return a case's masks at their original resolution.
+
+        A structure in `contoured` that has no mask gets an empty region.
+        """
         facts = decoded.facts
         regions = {}
         for number, name in enumerate(self.patterns, 1):
@@ -171,9 +176,10 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         return OriginalMasks(regions, facts.volume.geometry, facts.grid)
 
     def _read_masks(self, item: VolumeFiles, geometry: Geometry) -> FoundStructures:
-        """Return the structures that count in a case, on the voxels of its volume."""
+        """Read all mask files of a case onto the voxel grid of its volume."""
         found = FoundStructures(self.patterns, geometry.shape, item.where)
-        has_numbers = len(item.masks) == 1 or _name_numbers(found)
+        has_numbers = len(item.masks) == 1 or _has_numeric_patterns(found)
+        # Read NIfTI masks at once. DICOM masks are collected, then read in order of precedence.
         places = {}
         for (path, kind), place in zip(item.masks.items(), item.mask_places, strict=True):
             if kind == NIFTI:
@@ -184,7 +190,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
             else:
                 raise DataError(
                     codes.MASK_MISMATCH,
-                    f"the mask is a DICOM {kind}, but the volume is no DICOM series",
+                    f"the mask is a DICOM {kind}, but the volume is not a DICOM series",
                     where=item.where,
                     fix="give the series to which the mask refers",
                 )
@@ -192,6 +198,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         for path in choice.order_files(places):
             read = read_segments if item.masks[path] == "SEG" else read_contours
             read(path, geometry, found, choice)
+        # Drop the structures that the table does not list for this case.
         for name in [own for own in found.regions if own not in (item.structures or self.patterns)]:
             found.count(VoxelOutcome.UNCHECKED, [name], found.regions.pop(name).size)
         return found
@@ -201,27 +208,31 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
     ) -> None:
         """Add the structures in a NIfTI file to `found`.
 
-        A file with the name of a structure has this one only, any other has a value for each.
+        A file named after a structure holds only that structure. Any other file is a label map.
 
         Args:
-            has_numbers: whether a file without such a name is worth reading
+            has_numbers: whether to read the file as a label map if its name matches no structure
         """
-        stem = get_stem(path)  # one of digits is a patient's number, not a label's
+        stem = get_stem(path)  # a numeric file name is a patient number, not a label value
         by_file = [] if self.labels or stem.isdigit() else found.match(stem)
         if not by_file and not has_numbers:
             found.count(VoxelOutcome.UNMATCHED, [""])
             return
         stored, affine, values, is_placed = read_nifti_mask(path, found.where)
         voxels = reorient(stored, affine, geometry.affine, geometry.shape)
-        # Turning a mask by a header that is in doubt could mirror it.
+        # Reorienting a mask by an unreliable header could mirror it.
         if voxels is None or not (is_placed or voxels.strides == stored.strides):
-            problem = "the mask does not have the voxels of its volume"
-            problem += "" if is_placed else ", or its orientation is missing or ambiguous"
-            fix = "export the mask on the voxels of the volume, with its header"
+            problem = "the mask is not on the voxel grid of its volume"
+            if not is_placed:
+                problem += ", or its orientation is missing or ambiguous"
+            fix = "export the mask with the voxel grid and header of the volume"
             raise DataError(codes.MASK_MISMATCH, problem, where=found.where, fix=fix)
         parts: dict[str, list[Region]] = {name: [] for name in by_file}
         for value, region in split_label_map(voxels, values).items():
-            structures = by_file * (value > 0) if by_file else self._match_value(value, found)
+            if by_file:
+                structures = by_file if value > 0 else []
+            else:
+                structures = self._match_value(value, found)
             for name in structures:
                 parts.setdefault(name, []).append(region)
             if not structures:
@@ -231,32 +242,33 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
             found.add([name], regions)
 
     def _match_value(self, value: int, found: FoundStructures) -> list[str]:
-        """Return the structures that have a value in a label map.
+        """Return the structures that a value of a label map belongs to.
 
         Raises:
-            DataError: E333 if the values have names, and this one has none
+            DataError: E333 if `labels` is given and does not list the value
         """
         names = [name for name, values in self.labels.items() if value in values]
         if self.labels and not names:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"its label map has the value {value}, which {NNUNET_FILE} does not list",
+                f"the label map has the value {value}, which {NNUNET_FILE} does not list",
                 where=found.where,
                 fix=f"correct the label map, or add the label to {NNUNET_FILE}",
             )
         return list({own: 0 for name in names or [str(value)] for own in found.match(name)})
 
 
-def _name_numbers(found: FoundStructures) -> bool:
-    """Return whether some structure is named by a value of a label map."""
+def _has_numeric_patterns(found: FoundStructures) -> bool:
+    """Return whether any structure's pattern matches a numeric label value."""
     written = re.findall(r"-?\d+", " ".join(found.patterns.values()))
     return any(found.match(str(value)) for value in {*range(1, 256), *map(int, written)})
 
 
 def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid) -> Array:
-    """Return the label map on the training grid, and count the voxels that it has and lacks.
+    """Resample the masks to a label map on the training grid, counting kept and lost voxels.
 
-    A voxel is kept if it has its label again when that map is brought back, as an answer is.
+    A voxel counts as kept if it still has its label after the map is resampled back to the original
+    grid, as a prediction would be.
     """
     numbers = {name: number for number, name in enumerate(found.patterns, 1)}
     labels = paint_label_map(found.number_regions(), geometry.shape)

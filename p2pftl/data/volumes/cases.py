@@ -1,4 +1,4 @@
-"""Lists of volumes and their masks: folders of patients, nnU-Net, TotalSegmentator, tables."""
+"""List volumes and masks from patient folders, nnU-Net, TotalSegmentator or a table."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ SiteKind = Literal["institute", "scanner"]
 
 TABLE_COLUMNS = "image,mask[,patient][,site][,split][,structures]"
 NNUNET_FILE = "dataset.json"
-META_FILE, IMAGE_FILE, MASK_FOLDER = "meta.csv", "ct.nii.gz", "segmentations"  # TotalSegmentator
+# The layout of the TotalSegmentator data set.
+META_FILE = "meta.csv"
+IMAGE_FILE = "ct.nii.gz"
+MASK_FOLDER = "segmentations"
 UNKNOWN_SITE = "unknown"
 MIN_SITE_CASES = 4  # two to train on, one to validate on, and one to test on
 _SITE_COLUMNS = {"institute": ("institute",), "scanner": ("manufacturer", "scanner_model")}
@@ -35,16 +38,16 @@ _CHANNEL = re.compile(r"_(\d{4})(?=\.nii(\.gz)?$)")
 
 @dataclass(frozen=True)
 class Case:
-    """One volume and its masks.
+    """The paths and metadata of one CT volume and its masks.
 
     Attributes:
         image: NIfTI file, or folder of a DICOM series
-        mask: file, or folder of files; the folder of `image` if it holds both
+        mask: mask file, or folder of mask files. This can be the same folder as `image`.
         site: name of the site, "" if unknown
         split: "train", "val", "test" or ""
-        structures: names of the structures that count; empty for all that the masks have
-        channel: which volume of a 4-D `image` is the CT, None if it has only one
-        more_masks: further ones like `mask`, the oldest first
+        structures: names of the structures to use, or empty for all structures in the masks
+        channel: index of the CT in a 4-D `image`, or None if the image has a single channel
+        more_masks: additional mask files or folders, the oldest first
     """
 
     where: str
@@ -67,11 +70,11 @@ class CaseList:
     """The cases of a data set.
 
     Attributes:
-        labels: name -> its values in the masks, empty if the data set does not name its labels
-        names_patients: whether a table says which patient each case is of
-        complete: whether every structure was looked for in every case, so that none is unknown
-        structures: names of the mask files, if the data set has one for each structure
-        channel: number of the CT, if the data set has several channels
+        labels: mask values of each label name, or empty if the data set does not name its labels
+        names_patients: whether a table assigns the cases to patients
+        complete: whether every structure was checked in every case, so that none is unknown
+        structures: names of the mask files, if the data set has one file per structure
+        channel: index of the CT channel, if the data set has several channels
     """
 
     cases: tuple[Case, ...]
@@ -83,13 +86,13 @@ class CaseList:
     channel: int | None = None
 
     def find_small_sites(self) -> list[str]:
-        """Return the sites that may have too few training cases for a twin of their own."""
+        """Return the sites that may have too few training cases to form a twin."""
         sizes = Counter(case.site for case in self.cases if case.split in ("", "train"))
         sites = {case.site for case in self.cases} - {""}
         return sorted(site for site in sites if sizes[site] < MIN_SITE_CASES)
 
     def select_sites(self, sites: Sequence[str]) -> CaseList:
-        """Return the cases of some sites; all if none is given.
+        """Return only the cases of `sites`, or all cases if `sites` is empty.
 
         Raises:
             DataError: E303 for a site that no case has
@@ -121,7 +124,7 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
 
     Args:
         path: folder of the files, or a table
-        table: CSV table whose files are relative to `path`, None for none
+        table: CSV table whose files are relative to `path`, or None
 
     Raises:
         DataError: E301, E307, E308, E330, E334
@@ -135,6 +138,7 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):
         return _list_totalsegmentator_cases(root, site_by)
+    # In any other layout, each subfolder or zip file holds one patient.
     files = list_files(path)
     folders = sorted(
         {f.relative_to(root).parts[0] for f in files if f.parent != root or find_archive(f)},
@@ -143,7 +147,7 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
     if not folders:
         raise DataError(
             codes.DATA_NOT_FOUND,
-            "holds no folders of patients",
+            "the data folder holds no patient folders",
             where=path,
             fix=f"make a folder for each patient, or a table {TABLE_COLUMNS}",
         )
@@ -155,6 +159,7 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
 
 
 def _read_cases_table(table: str, root: Path) -> CaseList:
+    """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
     images: dict[Path, str] = {}
     content = read_table(table)
@@ -162,10 +167,11 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
     for number, cells in content.lines:
         where = f"{table}:{number}"
         image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
+        # Semicolons separate several masks, unless the whole cell is an existing path.
         parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")
         mask, *more = (resolve_cell_path(part.strip(), root, where) for part in parts)
         if image in images:
-            problem = f"this image is already in line {images[image]}"
+            problem = f"the same image is already in line {images[image]}"
             raise DataError(
                 codes.INVALID_MANIFEST, problem, where=where, fix="keep one of the lines"
             )
@@ -182,57 +188,63 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
         cases.append(Case(where, image, mask, patient, site, split, structures, None, tuple(more)))
     if not cases:
         raise DataError(
-            codes.INVALID_MANIFEST, "has no images", where=table, fix="add lines below image,mask"
+            codes.INVALID_MANIFEST,
+            "the table has no images",
+            where=table,
+            fix="add lines below image,mask",
         )
-    findings = *content.findings, *content.check_patient_column()
+    warnings = *content.findings, *content.check_patient_column()
     names_patients = any(cells.get("patient") for _, cells in content.lines)
-    return CaseList(tuple(cases), {}, findings, names_patients)
+    return CaseList(tuple(cases), {}, warnings, names_patients)
 
 
 def _list_nnunet_cases(path: str, root: Path) -> CaseList:
-    """List imagesTr and labelsTr, and imagesTs and labelsTs as test set if both exist.
+    """List the cases of a data set in the nnU-Net layout.
 
-    Only the CT channel is read: a file of its own, or in the Medical Segmentation Decathlon a part
-    of a 4-D file.
+    Training cases come from imagesTr and labelsTr. If labelsTs exists, imagesTs and labelsTs form
+    the test set. Only the CT channel is read. That channel is a separate file or, in the Medical
+    Segmentation Decathlon, part of a 4-D file.
     """
     where = f"{path}: {NNUNET_FILE}"
     content = read_json(root / NNUNET_FILE, where, codes.INVALID_MANIFEST)
     labels = _parse_nnunet_labels(content, where)
-    channel, findings = _find_ct_channel(content, where)
+    channel, warnings = _find_ct_channel(content, where)
     cases = []
     for images, masks, split in (("imagesTr", "labelsTr", ""), ("imagesTs", "labelsTs", "test")):
         if split and not (root / masks).is_dir():
             continue
         found = [file for file in list_files(root / images) if not _STRAY.fullmatch(file.name)]
         named = {file.name for file in (root / masks).glob("*") if is_nifti(file)}
+        # Map the name of each label map to its CT file.
         files = {}
-        for file in found:  # in the Decathlon's layout `amos_0001` is a case, and no channel
+        for file in found:
+            # In the Decathlon layout the digits of `amos_0001` number the case, not a channel.
             name = file.name if file.name in named else _CHANNEL.sub("", file.name)
-            # a case that has only other channels stays, so that it is refused and not overlooked
-            own = _CHANNEL.sub(f"_{channel or 0:04d}", file.name)
-            files[name] = file if name == file.name else file.with_name(own)
+            # A case without its CT channel is kept, so that it is rejected, not silently lost.
+            ct_name = _CHANNEL.sub(f"_{channel or 0:04d}", file.name)
+            files[name] = file if name == file.name else file.with_name(ct_name)
         for number, (name, file) in enumerate(files.items(), 1):
             where = f"{path}/{images}: CT of case {number} of {len(files)} (sorted by name)"
             part = channel if name == file.name else None
             cases.append(Case(where, file, root / masks / name, name, split=split, channel=part))
         if lost := sum(not name.startswith(".") for name in named - files.keys()):
             problem = f"in {masks} are left out: they have no image"
-            findings += (
+            warnings += (
                 DataWarning(codes.INVALID_VOLUME, problem, lost, len(named), "label maps"),
             )
     if not cases:
         raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
-    return CaseList(tuple(cases), labels, findings, complete=True, channel=channel)
+    return CaseList(tuple(cases), labels, warnings, complete=True, channel=channel)
 
 
 def is_other_channel(file: Path, channel: int | None) -> bool:
-    """Return whether nnU-Net's name of a file says that it is not the CT, which has this number."""
+    """Return whether an nnU-Net file name denotes a channel other than the CT's `channel`."""
     found = _CHANNEL.search(file.name)
     return channel is not None and found is not None and int(found[1]) != channel
 
 
 def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWarning, ...]]:
-    """Return the number of the CT among several channels or else None, and what is in doubt.
+    """Return the index of the CT channel (None for single-channel data), and any warnings.
 
     Raises:
         DataError: E334 if there are several channels, and none is a CT
@@ -240,28 +252,30 @@ def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWa
     names = content.get("channel_names") or content.get("modality") or {0: "CT"}
     if not isinstance(names, dict) or not all(str(number).isdecimal() for number in names):
         fix = 'write "channel_names": {"0": "CT"}'
-        raise DataError(codes.INVALID_MANIFEST, "its channels are no numbers", where=where, fix=fix)
+        problem = "the channels in nnU-Net's dataset.json are not keyed by numbers"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     texts = {int(number): str(name) for number, name in names.items()}
     found = [number for number in sorted(texts) if _CT_NAME.search(texts[number])]
-    found.sort(key=lambda number: texts[number].upper() != "CT")  # before "PET of PET/CT"
+    # Prefer a channel named exactly "CT" to a name such as "PET of PET/CT".
+    found.sort(key=lambda number: texts[number].upper() != "CT")
     if len(names) == 1:
         doubt = DataWarning(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
         return None, () if found else (doubt,)
     if not found:
-        problem = f"none of its {len(names)} channels is called CT"
-        fix = "give that name to the CT"
+        problem = f"none of the {len(names)} channels is called CT"
+        fix = "rename the CT channel to CT"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-    problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in {found[0]} is read"
+    problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in channel {found[0]} is read"
     return found[0], (DataWarning(codes.NOT_A_CT_SLICE, problem),)
 
 
 def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]:
-    """Return name -> values of the labels and regions but background.
+    """Map each nnU-Net label or region name to its mask values, excluding the background.
 
     Raises:
         DataError: E334 if the file is damaged, or has an ignore label
     """
-    problem = "is not nnU-Net's list of labels"
+    problem = "the file has no valid nnU-Net list of labels"
     fix = 'write "labels": {"liver": 1}'
     with suppress(ValueError, KeyError, TypeError, AttributeError):
         pairs = content["labels"].items()
@@ -269,17 +283,20 @@ def _parse_nnunet_labels(content: Any, where: str) -> dict[str, tuple[int, ...]]
             pairs = [(name, key) for key, name in pairs]
         labels: dict[str, tuple[int, ...]] = {}
         for name, given in pairs:
-            values = [int(str(value)) for value in (given if isinstance(given, list) else [given])]
+            listed = given if isinstance(given, list) else [given]
+            values = [int(str(value)) for value in listed]
             labels[name] = (*labels.get(name, ()), *filter(None, values))
         if "ignore" not in labels:
             return {name: values for name, values in labels.items() if values}
-        problem = "has an ignore label, which cannot be read"
+        problem = "the nnU-Net data set has an ignore label, which is not supported"
         fix = "use fully labelled cases only"
     raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
 
 
 def is_totalsegmentator(root: Path) -> bool:
-    """Return whether a folder has meta.csv with a column image_id, and cases with masks.
+    """Return whether a folder has the layout of the TotalSegmentator data set.
+
+    That requires meta.csv with a column image_id, and case folders with masks.
 
     Raises:
         DataError: E307 or E334 if meta.csv cannot be read
@@ -290,16 +307,18 @@ def is_totalsegmentator(root: Path) -> bool:
 
 
 def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
-    """List the lines of meta.csv whose volume is in the folder (the layout on Zenodo).
+    """List the TotalSegmentator cases that have both a row in meta.csv and a volume.
+
+    The folder must have the layout published on Zenodo.
 
     Source: Wasserthal et al., Radiology: Artificial Intelligence 5(5), 2023.
 
     Raises:
-        DataError: E301 without any such line; E334 for a fault in the table
+        DataError: E301 if there is no such case; E334 for an error in the table
     """
     table = read_table(str(root / META_FILE))
     if site_by == "scanner" and not {*_SITE_COLUMNS[site_by]} <= {*table.columns}:
-        problem = "has no columns manufacturer and scanner_model"
+        problem = "the table lacks the column manufacturer or scanner_model"
         fix = "use version 2 of the data set or a later one, or set site_by: institute"
         raise DataError(codes.INVALID_MANIFEST, problem, where=table.name, fix=fix)
     folders = {file.parent.name for file in root.glob(f"*/{IMAGE_FILE}")}
@@ -308,7 +327,7 @@ def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
         name = cells["image_id"]
         where = f"{table.name}:{number}"
         if name in cases:
-            problem = f"this image_id is already in {cases[name].where}"
+            problem = f"the same image_id is already in {cases[name].where}"
             fix = "keep one line"
             raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
         if name in folders:
@@ -330,7 +349,7 @@ def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
     return CaseList(
         tuple(cases.values()),
         findings=tuple(notes),
-        # An absent structure has a mask without voxels; a missing file says nothing.
+        # An absent structure has an empty mask. A missing file leaves the structure unknown.
         complete=all(own == structures for own in masks_by_case),
         structures=tuple(sorted(structures)),
     )
@@ -347,14 +366,14 @@ def _list_masks(case: Case) -> set[str]:
 
 
 def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: int) -> list[DataWarning]:
-    """Return notes on lines without a volume, volumes without a line, and unknown sites."""
+    """Return warnings for rows without a volume, volumes without a row, and unknown sites."""
     lines = len(table.lines)
     used = len(cases)
     code = codes.INVALID_MANIFEST
     unknown = sum(case.site == UNKNOWN_SITE for case in cases.values())
-    findings = [
+    warnings = [
         DataWarning(code, f"of {META_FILE} have no {IMAGE_FILE}", lines - used, lines, "lines"),
         DataWarning(code, f"left out: not in {META_FILE}", folders - used, folders, "folders"),
         DataWarning(code, f"have no site, and get the site {UNKNOWN_SITE}", unknown, used, "cases"),
     ]
-    return [finding for finding in findings if finding.count]
+    return [warning for warning in warnings if warning.count]

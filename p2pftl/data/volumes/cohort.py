@@ -15,22 +15,22 @@ from p2pftl.data.volumes.regions import Region, paint_label_map, split_label_map
 Volume = npt.NDArray[np.int16]
 StructureMask = npt.NDArray[np.uint8]
 Nesting = Mapping[str, Sequence[str]]
-"""Structure -> the structures that lie inside it; an answer of those counts for it too."""
+"""The structures nested in each structure. A predicted inner voxel also counts for the outer."""
 
 
 def list_labels(nested: Nesting, structures: Sequence[str]) -> list[list[int]]:
-    """Return for each structure the labels of an answer that it consists of, its own first."""
+    """Return each structure's label, followed by the labels of the structures nested in it."""
     numbers = {name: number for number, name in enumerate(structures, 1)}
     return [[numbers[own] for own in (name, *nested.get(name, ()))] for name in structures]
 
 
 @dataclass(frozen=True)
 class OriginalMasks:
-    """The masks of one patient on the voxels on which they were drawn; answers are scored there.
+    """A patient's masks on their original voxel grid, where predictions are scored.
 
     Attributes:
-        regions: number from 1 -> voxels, of each structure that was contoured
-        grid: the training grid, None if it has the same voxels
+        regions: voxels of each contoured structure, by structure number from 1
+        grid: the training grid, or None if it equals the original grid
     """
 
     regions: Mapping[int, Region]
@@ -38,17 +38,17 @@ class OriginalMasks:
     grid: Grid | None = None
 
     def paint(self) -> StructureMask:
-        """Return the true label map; see `paint_label_map`."""
+        """Return the ground-truth label map, see `paint_label_map`."""
         return paint_label_map(self.regions, self.geometry.shape)
 
-    def restore(self, answer: StructureMask) -> StructureMask:
-        """Bring a label map from the training grid to the original voxels, as `predict` does."""
-        return restore_labels(answer, self.grid, self.geometry) if self.grid else answer
+    def restore(self, prediction: StructureMask) -> StructureMask:
+        """Resample a predicted label map from the training grid to the original grid."""
+        return restore_labels(prediction, self.grid, self.geometry) if self.grid else prediction
 
 
 @dataclass(frozen=True)
 class VolumeCohort:
-    """CT volumes of some patients, and the masks of their structures.
+    """The CT volumes and segmentation masks of a set of patients.
 
     The axes [D, H, W] go from feet to head, from front to back, and from the patient's right to
     left.
@@ -56,12 +56,12 @@ class VolumeCohort:
     Attributes:
         volumes: one array [D, H, W] per patient, int16 HU (maybe memory-mapped)
         masks: one array [D, H, W] uint8 per patient: 0 background, k for structure k (1-based)
-        contoured: [N, structures] bool: whether a structure was contoured in this volume; one that
-            was not is unknown, not background
+        contoured: [N, structures] bool, whether each structure was contoured in each volume. A
+            structure that was not contoured is unknown, not background.
         spacing_mm: (z, y, x), the same for all volumes
         window: (centre, width) in HU, for scaling to [0, 1]
-        originals: one per patient; empty if `masks` are the originals
-        patients: [N], the number of each volume's patient, where one may have several volumes
+        originals: masks on the original grid of each volume, or empty if `masks` are the originals
+        patients: [N], patient number of each volume. A patient may have several volumes.
     """
 
     volumes: Sequence[Volume]
@@ -78,11 +78,14 @@ class VolumeCohort:
         return len(self.volumes)
 
     def get_patients(self) -> npt.NDArray[np.int64]:
-        """Return `patients`, [N]; without them every volume counts as one."""
+        """Return the patient number of each volume, [N].
+
+        If patients are unknown, each volume counts as a separate patient.
+        """
         return np.arange(len(self)) if self.patients is None else self.patients
 
     def get_original(self, row: int) -> OriginalMasks:
-        """Return the masks against which the answer for a patient is scored."""
+        """Return the original masks of one volume, against which its prediction is scored."""
         if self.originals:
             return self.originals[row]
         mask = self.masks[row]

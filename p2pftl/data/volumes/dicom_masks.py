@@ -26,10 +26,11 @@ from p2pftl.data.volumes.nifti import SIDE_CAP, require_volume_readers
 from p2pftl.data.volumes.regions import Mask, Region, intersect_boxes, join_boxes, measure_box
 from p2pftl.data.volumes.structures import FoundStructures
 
-TOLERANCE = 0.1  # voxels by which a contour or a frame may miss its place
+TOLERANCE = 0.1  # allowed misalignment of a contour or frame, in voxels
 XOR = "CLOSEDPLANAR_XOR"
 _NAME_TAGS = {"StructureSetROISequence": "ROIName", "SegmentSequence": "SegmentLabel"}
-# what pydicom and highdicom raise for damaged files; their messages can contain header text
+# Exceptions that pydicom and highdicom raise for damaged files. Their messages can contain header
+# text.
 DAMAGES = (
     ArithmeticError,
     AttributeError,
@@ -43,7 +44,7 @@ DAMAGES = (
 )
 
 Points = npt.NDArray[np.float64]
-"""[k, 3]: slice, row and column of each point, with fractions."""
+"""[k, 3]: fractional slice, row and column index of each point."""
 
 
 def list_structure_names(path: Path) -> list[str]:
@@ -57,10 +58,12 @@ def list_structure_names(path: Path) -> list[str]:
 def read_contours(
     path: Path, geometry: Geometry, found: FoundStructures, choice: MaskChoice
 ) -> None:
-    """Add the regions of an RTSTRUCT file to `found`. One without a closed contour is unknown.
+    """Rasterise the regions of an RTSTRUCT file and add them to `found`.
+
+    A region without a closed contour counts as unknown.
 
     Raises:
-        DataError: E342 if it does not fit the volume, E343 if damaged
+        DataError: E342 if the contours do not fit the volume, E343 if the file is damaged
     """
     with open_dicom_file(path, found.where, MULTI_FRAME_FILE_CAP) as file, suppress(*DAMAGES):
         dataset = dcmread(file, force=True)
@@ -68,22 +71,27 @@ def read_contours(
         drawings = {int(roi.ROINumber): Drawing.from_item(roi) for roi in regions}
         for roi in dataset.ROIContourSequence:
             structures = choice.admit(drawing := drawings[int(roi.ReferencedROINumber)])
-            if structures and (planes := _sort_contours(roi, geometry, structures, found)):
+            if structures and (
+                planes := _group_contours_by_plane(roi, geometry, structures, found)
+            ):
                 found.add(structures, _fill_planes(planes, structures, found))
                 choice.note_drawn(drawing)
         return
     raise DataError(
-        codes.MISSING_MASK, "the contours are damaged", where=found.where, fix="export them again"
+        codes.MISSING_MASK,
+        "the RTSTRUCT contours are damaged",
+        where=found.where,
+        fix="export the contours again",
     )
 
 
 def read_segments(
     path: Path, geometry: Geometry, found: FoundStructures, choice: MaskChoice
 ) -> None:
-    """Add the segments of a DICOM SEG file to `found`. Fractions count from one half.
+    """Add the segments of a DICOM SEG file to `found`. Fractional segments are thresholded at 0.5.
 
     Raises:
-        DataError: E342 if it does not fit the volume, E343 if damaged
+        DataError: E342 if the segments do not fit the volume, E343 if the file is damaged
     """
     require_volume_readers()
     import highdicom
@@ -94,25 +102,38 @@ def read_segments(
             int(number): Drawing.from_item(dataset.get_segment_description(number))
             for number in dataset.segment_numbers
         }
-        wanted = {number: own for number, one in drawings.items() if (own := choice.admit(one))}
+        # Map each segment that is used to the structures that it belongs to.
+        wanted = {
+            number: names
+            for number, drawing in drawings.items()
+            if (names := choice.admit(drawing))
+        }
+        if not wanted:
+            return
         parts: dict[int, list[Region]] = {number: [] for number in wanted}
         faint = dict.fromkeys(wanted, 0)
-        for frame in range(1, dataset.number_of_frames + 1) if wanted else ():
+        for frame in range(1, dataset.number_of_frames + 1):
             for number, (mask, below) in _read_frame(dataset, frame, list(wanted)).items():
                 faint[number] += below
                 if mask.any():
                     parts[number].append(_place_frame(dataset, frame, mask, geometry, found.where))
-        for number, own in wanted.items():
-            found.add(own, parts[number], faint[number])
+        for number, names in wanted.items():
+            found.add(names, parts[number], faint[number])
             choice.note_drawn(drawings[number])
         return
     raise DataError(
-        codes.MISSING_MASK, "the segments are damaged", where=found.where, fix="export them again"
+        codes.MISSING_MASK,
+        "the DICOM SEG segments are damaged",
+        where=found.where,
+        fix="export the segments again",
     )
 
 
 def check_references(path: Path, image: Path, where: str) -> None:
-    """Raise E342 if an RTSTRUCT or SEG names other series, or else frames, than a slice has."""
+    """Raise E342 if an RTSTRUCT or SEG does not refer to the series of `image`.
+
+    If the mask names no series, the frames of reference are compared instead.
+    """
     own = read_elements(image, where, "SeriesInstanceUID", "FrameOfReferenceUID")
     named = identify_dicom_file(path).references
     uid = own.text("SeriesInstanceUID")
@@ -123,20 +144,23 @@ def check_references(path: Path, image: Path, where: str) -> None:
         named = frozenset({*frames, mask.text("FrameOfReferenceUID")} - {""})
         uid = own.text("FrameOfReferenceUID")
     if named and uid and uid not in named:
-        problem = "the mask refers to another series than the one beside it"
-        fix = "put each mask to its own series"
+        problem = "the mask refers to another series than the CT series of its case"
+        fix = "pair each mask with the series that it was drawn on"
         raise DataError(codes.MASK_MISMATCH, problem, where=where, fix=fix)
 
 
 def _find_indices(points: Array, geometry: Geometry) -> Points:
-    """Return the indices of points [k, 3] in mm; rows and columns are of the nearest slice."""
+    """Convert points [k, 3] in mm to fractional (slice, row, column) indices.
+
+    Rows and columns refer to the slice nearest to the points.
+    """
     slices = geometry.find_slices(points)
     k = np.clip(math.floor(slices.mean() + 0.49), 0, geometry.shape[0] - 1)
     return np.column_stack([slices, geometry.find_pixels(points, k)])
 
 
 def _find_slice(position: float, slices: int, where: str) -> int:
-    """Return the nearest slice; of two the first, also if the position is a little off.
+    """Round a fractional slice index to the nearest slice, with near-ties going down.
 
     Raises:
         DataError: E342 if the position is beyond the series
@@ -144,17 +168,17 @@ def _find_slice(position: float, slices: int, where: str) -> int:
     if not -0.51 < position < slices - 0.49:
         raise DataError(
             codes.MASK_MISMATCH,
-            "has masks where the series has no slice",
+            "a mask lies at a position where the series has no slice",
             where=where,
             fix="give the whole series",
         )
     return max(0, math.floor(position + 0.49))
 
 
-def _sort_contours(
+def _group_contours_by_plane(
     roi: Dataset, geometry: Geometry, structures: Sequence[str], found: FoundStructures
 ) -> dict[float, list[tuple[Points, bool]]]:
-    """Return position among the slices -> the closed contours there, and whether each is XOR.
+    """Group a region's closed contours by slice position, each with its XOR flag.
 
     Raises:
         ValueError: if a contour is not finite, or far larger than any image
@@ -163,11 +187,12 @@ def _sort_contours(
     for contour in roi.get("ContourSequence") or ():
         kind = contour.ContourGeometricType
         points = _find_indices(np.array(contour.ContourData, np.float64).reshape(-1, 3), geometry)
+        # Only closed contours parallel to the slices enclose an area.
         if kind not in ("CLOSED_PLANAR", XOR) or np.ptp(points[:, 0]) > 0.5:
             found.count(VoxelOutcome.NO_AREA, structures)
             continue
         if not np.ptp(points, axis=0).max() <= 2 * SIDE_CAP:
-            raise ValueError
+            raise ValueError("a contour is not finite, or is far larger than any image")
         position = float(points[:, 0].mean())
         found.count(VoxelOutcome.BETWEEN, structures, abs(position - round(position)) > TOLERANCE)
         plane = next((own for own in planes if abs(own - position) < TOLERANCE), position)
@@ -180,10 +205,10 @@ def _fill_planes(
     structures: Sequence[str],
     found: FoundStructures,
 ) -> list[Region]:
-    """Return the voxels of each plane of `_sort_contours`, in its nearest slice.
+    """Rasterise the contours of each plane into the nearest slice.
 
-    A contour around no voxel's centre gets the nearest voxel, or a small nodule would leave the
-    score.
+    A contour that encloses no voxel centre gets the nearest voxel. Otherwise a small nodule would
+    be missing from the evaluation.
     """
     parts = []
     for position, contours in planes.items():
@@ -196,7 +221,9 @@ def _fill_planes(
                 centre = np.rint(points[:, 1:].mean(0))
                 parts.append(Region.from_mask(np.ones((1, 1, 1), np.bool_), (k, *centre)))
     boxes = sorted((part.box for part in parts if part.size), key=lambda box: box[0].start)
-    skips = (  # between areas that lie above each other, and so are hardly two lesions
+    # Detect skipped slices between areas directly above each other, which are unlikely to be
+    # two separate lesions.
+    skips = (
         below[0].stop < above[0].start and all(measure_box(intersect_boxes(below[1:], above[1:])))
         for below, above in pairwise(boxes)
     )
@@ -207,18 +234,18 @@ def _fill_planes(
 def _combine_areas(
     areas: Sequence[tuple[Region, bool]], structures: Sequence[str], found: FoundStructures
 ) -> Region:
-    """Return the voxels of the filled contours of one plane, given whether each is XOR.
+    """Combine the filled contours of one plane into a single region.
 
-    A contour within another is a hole, as is the overlap of XOR contours (DICOM PS3.3, C.8.8.6).
-    Others are joined, and one that is stored twice does not erase itself.
+    A contour inside another is a hole, and so is the overlap of XOR contours (DICOM PS3.3,
+    C.8.8.6). Other contours are merged. A contour that is stored twice does not cancel itself.
     """
     box = join_boxes(area.box for area, _ in areas)
     filled = np.zeros(measure_box(box), np.bool_)
     seen = set()
     for area, is_xor in sorted(areas, key=lambda pair: -pair[0].size):
         if (key := (repr(area.box), area.bits.tobytes())) in seen:
-            for fate in (VoxelOutcome.IN_FILE, VoxelOutcome.REPEATED):
-                found.count(fate, structures, area.size)
+            for outcome in (VoxelOutcome.IN_FILE, VoxelOutcome.REPEATED):
+                found.count(outcome, structures, area.size)
             continue
         seen.add(key)
         inside = area.unpack(box)
@@ -229,12 +256,16 @@ def _combine_areas(
 
 
 def _fill_contour(points: Points, k: int) -> Region:
-    """Return the voxels of slice `k` whose centres are inside a contour, also beyond the image."""
+    """Return the voxels of slice `k` whose centres lie inside a contour.
+
+    The result is not clipped to the image.
+    """
     top, left = np.floor(points[:, 1:].min(0)).astype(int)
     row, column = (points[:, 1:] - (top, left)).T
     next_row = np.roll(row, -1)
     next_column = np.roll(column, -1)
-    # where a line from the left enters or leaves the contour
+    # Even-odd rule: mark where each pixel row crosses an edge of the contour. A pixel is inside if
+    # an odd number of crossings lies to its left.
     crossings = np.zeros((int(row.max()) + 1, int(column.max()) + 3), np.uint8)
     lines = np.arange(len(crossings))[:, None]
     line, edge = np.nonzero((row <= lines) != (next_row <= lines))
@@ -246,7 +277,7 @@ def _fill_contour(points: Points, k: int) -> Region:
 
 
 def _read_frame(dataset: Dataset, frame: int, wanted: Sequence[int]) -> dict[int, tuple[Mask, int]]:
-    """Return for the wanted segments in a frame their mask, and the number of faint pixels."""
+    """Return each wanted segment's mask and count of sub-threshold pixels in a SEG frame."""
     if dataset.SegmentationType == "LABELMAP":
         pixels = dataset.get_stored_frame(frame)
         return {number: (pixels == number, 0) for number in wanted}
@@ -265,15 +296,17 @@ def _read_frame(dataset: Dataset, frame: int, wanted: Sequence[int]) -> dict[int
 def _place_frame(
     dataset: Dataset, frame: int, mask: Mask, geometry: Geometry, where: str
 ) -> Region:
-    """Return the mask [rows, columns] of a frame on the voxels of the series.
+    """Align the mask [rows, columns] of a SEG frame with the voxel grid of the series.
 
     Raises:
-        DataError: E342 unless its pixels are those of a slice, in any order and extent
+        DataError: E342 unless the frame's pixels coincide with a slice's pixels. The frame may be
+            flipped, transposed or of a different size.
     """
     from highdicom.spatial import PixelToReferenceTransformer
 
     rows, columns = mask.shape
     to_mm = PixelToReferenceTransformer.for_image(dataset, frame_number=frame)
+    # Locate three corners of the frame in the series, which gives its position and direction.
     corners = _find_indices(to_mm(np.array([[0, 0], [0, rows], [columns, 0]])), geometry)
     k = _find_slice(corners[0, 0], geometry.shape[0], where)
     whole = np.rint(corners).astype(int)
@@ -285,10 +318,11 @@ def _place_frame(
     if not fits or np.abs(corners - whole).max() > TOLERANCE:
         raise DataError(
             codes.MASK_MISMATCH,
-            "the segments are not on the voxels of the series",
+            "the DICOM SEG segments are not on the voxel grid of the series",
             where=where,
-            fix="export them on the voxels of the series",
+            fix="export the segments on the voxel grid of the series",
         )
+    # Flip the axes along which the frame runs backwards.
     down = sides[0, 1]
     across = sides[1, 2]
     start = whole[0, 1:] + np.minimum((down + 1, across + 1), 0)

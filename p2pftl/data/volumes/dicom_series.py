@@ -27,7 +27,8 @@ from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import allocate
 
 MIN_GAP_MM = 0.01
-# as multiples of the usual distance: one slice may be missing, with a note, but not two in a row
+# Gaps as multiples of the typical slice distance. One missing slice gives a warning, and two in a
+# row give an error.
 WIDE_GAP = 1.5
 MAX_GAP = 2.5
 MAX_COSINE_DIFFERENCE = 1e-3
@@ -60,7 +61,7 @@ class FileKind:
 
 @dataclass(frozen=True)
 class KindDecoder(FileDecoder[FileKind]):
-    """Tell what a DICOM file is that holds no usable CT slice."""
+    """Decoder that identifies a DICOM file that has no usable CT slice, such as a mask."""
 
     types: ClassVar[tuple[type, ...]] = (FileKind,)
 
@@ -69,7 +70,7 @@ class KindDecoder(FileDecoder[FileKind]):
 
 
 def identify_dicom_file(path: Path) -> FileKind:
-    """Return what a DICOM file is, without reading its pixels."""
+    """Return a DICOM file's modality, series and referenced series, without reading pixels."""
     with suppress(DataError):
         header = read_elements(path, "", *KIND_TAGS)
         modality = header.text("Modality")
@@ -81,14 +82,16 @@ def identify_dicom_file(path: Path) -> FileKind:
 def read_series(
     slices: Sequence[tuple[Path, int]], where: str
 ) -> tuple[Array, Geometry, list[bytes], list[Reason]]:
-    """Read the slices (file, frame) of a volume in the order of their positions; blank is air.
+    """Read a volume from DICOM slices, given as (file, frame) in order of position.
+
+    Blank slices are filled with air.
 
     Returns:
         [slices, rows, columns] int16 HU, memory-mapped if large; their geometry; the fingerprint of
-        each slice that is not blank; and what was changed in the pixels of slices, or is in doubt.
+        each slice that is not blank; and warnings about changed or suspicious slices.
 
     Raises:
-        DataError: E310..E323; E341 if they are no longer a volume
+        DataError: E310..E323; E341 if the slices no longer form a volume
     """
     headers: list[SliceHeader] = []
     fingerprints = []
@@ -99,6 +102,7 @@ def read_series(
                 if frame >= len(present):
                     raise make_changed_error(where)
                 headers.append(header := present[frame])
+                # The first slice determines the shape of the volume.
                 if len(headers) == 1:
                     hu = allocate((len(slices), *_measure_shape(header)), np.int16)
                 elif _measure_shape(header) != hu.shape[1:]:
@@ -119,28 +123,32 @@ def read_series(
 
 
 def _measure_shape(header: SliceHeader) -> tuple[int, int]:
-    """Return rows and columns of a slice as `read_hounsfield` turns it."""
-    return (header.columns, header.rows) if header.turn.transpose else (header.rows, header.columns)
+    """Return the rows and columns of a slice in the standard orientation."""
+    if header.turn.transpose:
+        return header.columns, header.rows
+    return header.rows, header.columns
 
 
 def make_changed_error(where: str) -> DataError:
-    """Return the error for a volume that is not as it was listed."""
-    problem = "its files have changed since the start of the run"
+    """Build the error for a volume whose files have changed since they were listed."""
+    problem = "the volume's files have changed since the start of the run"
     return DataError(codes.INVALID_VOLUME, problem, where=where, fix="run again")
 
 
 def _compute_geometry(slices: Sequence[SliceHeader]) -> Geometry:
-    """Return the geometry of sorted slices, as `read_hounsfield` turns them."""
+    """Return the geometry of sorted slices in the standard orientation."""
     first = slices[0]
     assert first.orientation
     assert first.spacing
     corners = np.array([header.corner for header in slices], np.float64)
     steps = np.reshape(first.orientation, (2, 3))[::-1] * np.reshape(first.spacing, (2, 1))
-    turn = first.turn
+    # Apply the transposition and flips that `read_hounsfield` applies to the pixels.
+    orientation = first.turn
     shape = _measure_shape(first)
-    if turn.transpose:
+    if orientation.transpose:
         steps = steps[::-1]
-    for step, size, flip in zip(steps, shape, (turn.flip_rows, turn.flip_columns), strict=True):
+    flips = (orientation.flip_rows, orientation.flip_columns)
+    for step, size, flip in zip(steps, shape, flips, strict=True):
         if flip:
             corners += (size - 1) * step
             step *= -1
@@ -148,10 +156,11 @@ def _compute_geometry(slices: Sequence[SliceHeader]) -> Geometry:
 
 
 def _measure_gaps(slices: Sequence[SliceHeader]) -> Array:
-    """Return the distances of sorted slices as multiples of what is usual there, [slices - 1].
+    """Return the gaps between sorted slices relative to the local spacing, [slices - 1].
 
-    Usual is the median of the five nearest distances, or the thickness of the two slices if that is
-    more. So a change from thin slices to thick ones is no gap.
+    The local spacing is the median of the five nearest gaps, or the larger thickness of the two
+    slices if that is greater. A change from thin to thick slices therefore does not look like a
+    missing slice.
     """
     gaps = np.diff(_compute_geometry(slices).positions)
     nearest = sliding_window_view(np.pad(gaps, 2, constant_values=gaps.min()), 5)
@@ -160,7 +169,7 @@ def _measure_gaps(slices: Sequence[SliceHeader]) -> Array:
 
 
 def find_series_fault(slices: Sequence[SliceHeader]) -> str:
-    """Return why sorted slices are no volume, "" if they are one."""
+    """Return the reason why sorted slices do not form a volume, or "" if they do."""
     if len(slices) < 2:
         return "the series has a single slice"
     if not all(header.orientation and header.spacing and header.corner for header in slices):

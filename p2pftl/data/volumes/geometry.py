@@ -1,7 +1,7 @@
-"""Where the voxels of a volume lie in the patient.
+"""The positions of a volume's voxels in patient coordinates.
 
-Positions are in mm, in the coordinates of DICOM: to the patient's left, to the back, and to the
-head. An affine [4, 4] converts voxel indices to them.
+Positions are in mm, in DICOM's LPS coordinates: towards the patient's left, back and head. An
+affine [4, 4] converts voxel indices to positions.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ POSITION_TOLERANCE = 0.05  # of a voxel; headers round their positions
 
 @dataclass(frozen=True)
 class Geometry:
-    """The voxels of an array [slices, rows, columns]: parallel slices, each at its own position.
+    """The voxel positions of a volume [slices, rows, columns] made of parallel slices.
 
-    Unlike an affine it is exact for slices that are unevenly spaced.
+    Each slice has a separate position. Unlike an affine, this is exact for unevenly spaced slices.
 
     Attributes:
-        row_step, column_step: from a voxel to the one in the next row and column, in mm
+        row_step, column_step: offset in mm from a voxel to its neighbour in the next row or column
         corners: centre of the first voxel of each slice in mm, in the order of their positions
-        thicknesses: of each slice in mm, at right angles to it: halfway to both its neighbours
+        thicknesses: extent of each slice along the normal in mm, halfway to both neighbours
     """
 
     shape: Shape
@@ -65,7 +65,7 @@ class Geometry:
 
     @property
     def normal(self) -> Array:
-        """Unit vector at right angles to the slices, from the first one to the last."""
+        """The unit vector perpendicular to the slices, pointing from the first to the last."""
         normal = np.cross(self.row_step, self.column_step)
         is_reversed = normal @ np.subtract(self.corners[-1], self.corners[0]) < 0
         return np.asarray(normal / np.linalg.norm(normal) * (-1 if is_reversed else 1))
@@ -88,7 +88,7 @@ class Geometry:
 
     @property
     def is_even(self) -> bool:
-        """Whether all slices lie where `affine` puts them."""
+        """Whether the slices are evenly spaced, so that `affine` describes them exactly."""
         affine = self.affine
         indices = np.linalg.solve(affine[:3, :3], (self.corners - affine[:3, 3]).T)
         indices[0] -= np.arange(self.shape[0])
@@ -96,9 +96,9 @@ class Geometry:
 
     @property
     def is_tilted(self) -> bool:
-        """Whether the axes are so far from right angles that a voxel is out of its place."""
+        """Whether the grid is sheared by more than half a voxel, as with gantry tilt."""
         axes = self.affine[:3, :3]
-        # how many voxels along one axis the far end of another lies aside
+        # Shear: the displacement in voxels along one axis at the far end of another axis.
         aside = np.abs(axes.T @ axes) / (axes**2).sum(0)[:, None] * np.subtract(self.shape, 1)
         np.fill_diagonal(aside, 0)
         return bool(aside.max() > 0.5)
@@ -117,8 +117,8 @@ class Geometry:
     def find_slices(self, points: Array) -> Array:
         """Return the fractional slice index of points [N, 3] in mm, [N].
 
-        Rounded, it is the slice in which a point lies. Outside the volume it is below -0.5 or above
-        slices - 0.5, and at most one slice away.
+        The rounded index is the slice that contains the point. Outside the volume, the index is
+        below -0.5 or above slices - 0.5, and is clamped to one slice beyond the ends.
         """
         positions = self.positions
         thicknesses = self.thicknesses
@@ -131,7 +131,7 @@ class Geometry:
         return np.asarray((points - self.corners[k]) @ to_pixels)
 
     def crop(self, box: tuple[slice, ...]) -> Geometry:
-        """Return the geometry of the part `box` of the array."""
+        """Return the geometry of the volume after cropping it to `box`."""
         slices, rows, columns = (range(n)[part] for n, part in zip(self.shape, box, strict=True))
         shift = np.array([rows.start, columns.start]) @ [self.row_step, self.column_step]
         return replace(

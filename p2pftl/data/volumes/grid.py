@@ -1,4 +1,13 @@
-"""The grid on which a network sees a volume, and resampling to it and back."""
+"""Resample volumes between their original voxels and the network's regular grid.
+
+CT slices can be tilted or unevenly spaced, but a network needs a regular grid. `choose_grid` keeps
+one plane of the grid parallel to the slices. Resampling can therefore work slice by slice, and a
+large volume need not be in memory. Images are interpolated linearly, and label maps by nearest
+neighbour.
+
+Example: 100 axial slices of 1.5 mm, with 300 x 300 pixels of 1 mm, span 150 x 300 x 300 mm. At a
+spacing of 3 mm the grid has 50 x 100 x 100 voxels and the same centre.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +26,21 @@ from p2pftl.data.cache.entry_file import map_temporary
 from p2pftl.data.dicom.pixels import PADDING_HU
 from p2pftl.data.volumes.geometry import Affine, Array, Geometry, Shape, Vector
 
-# larger arrays lie in a file without a name, so that the system can take them out of memory
+# Larger arrays are memory-mapped from a temporary file, so that the system can page them out.
 MEMORY_CAP = 64 * 2**20  # bytes
-_MAX_SUBDIVISION = 4  # of a usual slice, so that one very thin slice does not make a huge grid
-_DIGITS = 6  # of an index; noise beyond them must not decide between two voxels that are as near
+_MAX_SUBDIVISION = 4  # grid planes per typical slice; one very thin slice must not inflate the grid
+_DIGITS = 6  # decimals kept of an index, so that float noise cannot break a tie between voxels
 
 
 @dataclass(frozen=True)
 class Grid:
-    """A rectangular, even grid over a part of a volume. Its axes go up, back and left.
+    """A regular voxel grid over a crop of a volume.
+
+    The axes point to the patient's head, back and left.
 
     Attributes:
-        affine: rows of the affine [4, 4] from its indices to mm
-        limits: start and stop of that part along each axis of the volume
+        affine: rows of the affine [4, 4] from grid indices to mm
+        limits: start and stop of the crop along each axis of the volume
     """
 
     shape: Shape
@@ -43,33 +54,34 @@ class Grid:
 
 
 def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | None) -> Grid:
-    """Return a grid over the part `box` of a volume, see `find_box`.
+    """Build a regular grid that covers the crop `box` of a volume, see `find_box`.
 
-    One of its planes is parallel to the slices, so that an oblique scan is not rotated. The shear
-    of tilted slices is undone.
+    One plane of the grid is parallel to the slices, so that an oblique scan is not rotated. The
+    shear of tilted slices is undone.
 
     Args:
-        spacing: distance of the voxels of the grid along its axes in mm; None for that of the
-            pixels and of the thin slices
+        spacing: voxel spacing of the grid in mm, or None to use the pixel size and the thickness of
+            the thin slices
     """
     part = geometry.crop(box)
     normal = part.normal
     steps = np.array([part.row_step, part.column_step])
     across = steps[1] / np.linalg.norm(steps[1])
     axes = np.array([normal, np.cross(normal, across), across])
-    # the axes that are nearest to head, back and left
+    # Order and flip the axes so that they point most nearly to the head, back and left.
     order = max(permutations(range(3)), key=lambda o: np.abs(axes[o, (2, 1, 0)]).sum())
     axes = axes[list(order)] * np.where(axes[order, (2, 1, 0)] < 0, -1, 1)[:, None]
     if spacing is None:
         thin = max(min(part.thicknesses), np.median(part.thicknesses) / _MAX_SUBDIVISION)
         spacing = tuple(np.array([thin, *np.linalg.norm(steps, axis=1)])[list(order)])
-    # the eight corners of each slice
+    # Find the extent along these axes from the eight corners of each slice.
     outline = np.array(list(product(*((-0.5, size - 0.5) for size in part.shape[1:])))) @ steps
     faces = [part.corners + np.outer(part.thicknesses, side * normal) for side in (-0.5, 0.5)]
     points = (np.concatenate(faces)[:, None] + outline).reshape(-1, 3) @ axes.T
     low = points.min(0)
     high = points.max(0)
     shape = np.maximum(1, np.rint(np.round((high - low) / spacing, _DIGITS))).astype(int)
+    # Centre the grid on that extent.
     affine = np.eye(4)
     affine[:3, :3] = axes.T * spacing
     affine[:3, 3] = (low + high - (shape - 1) * spacing) / 2 @ axes
@@ -78,9 +90,9 @@ def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | No
 
 
 def find_box(volume: Array, lowest: float) -> tuple[slice, ...]:
-    """Return the smallest box with all voxels above `lowest`; all if none is.
+    """Return the bounding box of the voxels above `lowest`, or the whole volume if none is.
 
-    It works slice by slice, so that large arrays need not be in memory.
+    The volume is processed slice by slice, so that large arrays need not be in memory.
     """
     inside = [np.zeros(size, np.bool_) for size in volume.shape]
     for k, image in enumerate(volume):
@@ -93,11 +105,13 @@ def find_box(volume: Array, lowest: float) -> tuple[slice, ...]:
 
 
 def reorient(array: Array, affine: Affine, grid: Affine, shape: Shape) -> Array | None:
-    """Return a view of `array` on another grid, None if the grids do not have the same voxels."""
+    """Transpose and flip `array` to match another grid, or return None if that is impossible."""
     matrix = np.linalg.solve(grid, affine)  # index in `array` -> index on the grid
     steps = np.rint(matrix[:3, :3]).astype(int)
+    # Each axis of the array must map to exactly one axis of the grid.
     if not (np.abs(steps).sum(0) == 1).all() or not (np.abs(steps).sum(1) == 1).all():
         return None
+    # The first and last voxels must land on the matching corners of the grid.
     corners = np.array([[0, 0, 0], np.subtract(array.shape, 1)])
     found = corners @ matrix[:3, :3].T + matrix[:3, 3]
     order = np.abs(steps).argmax(1)
@@ -110,7 +124,7 @@ def reorient(array: Array, affine: Affine, grid: Affine, shape: Shape) -> Array 
 
 
 def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
-    """Interpolate a volume linearly on a grid; what was not scanned is air.
+    """Resample a volume to a grid by linear interpolation, filling unscanned areas with air.
 
     Returns:
         int16 HU in the shape of the grid, memory-mapped if large
@@ -134,7 +148,7 @@ def resample_image(hu: Array, geometry: Geometry, grid: Grid) -> Array:
 
 
 def resample_labels(labels: Array, geometry: Geometry, grid: Grid) -> Array:
-    """Bring a label map from the voxels of a volume to a grid, by the nearest voxel.
+    """Resample a label map from a volume's voxels to a grid, by nearest neighbour.
 
     Returns:
         An array of the same dtype in the shape of the grid, memory-mapped if large
@@ -147,7 +161,7 @@ def resample_labels(labels: Array, geometry: Geometry, grid: Grid) -> Array:
 
 
 def restore_labels(labels: Array, grid: Grid, geometry: Geometry) -> Array:
-    """Bring a label map from a grid back to the voxels of its volume, by the nearest voxel.
+    """Resample a label map from a grid back to the volume's voxels, by nearest neighbour.
 
     Returns:
         An array of the same dtype in the shape of the volume, 0 outside `grid.box`; memory-mapped
@@ -161,7 +175,7 @@ def restore_labels(labels: Array, grid: Grid, geometry: Geometry) -> Array:
 
 
 def _view_as_slices(array: Array, grid: Grid, like: Geometry) -> tuple[Array, Geometry]:
-    """Return a view of an array on a grid whose slices are parallel to those of `like`."""
+    """Transpose a grid's array so that its slices are parallel to the slices of `like`."""
     affine = np.array(grid.affine)
     first = int(np.abs(like.normal @ affine[:3, :3]).argmax())
     order = [first, *(axis for axis in range(3) if axis != first)]
@@ -170,13 +184,13 @@ def _view_as_slices(array: Array, grid: Grid, like: Geometry) -> tuple[Array, Ge
 
 
 def _match_slices(source: Geometry, target: Geometry) -> list[float]:
-    """Return where each slice of `target` lies between the first and last slice of `source`."""
+    """Return the fractional index in `source` of each slice of `target`, clipped to range."""
     indices = source.find_slices(np.array(target.corners)).round(_DIGITS)
     return list(indices.clip(0, source.shape[0] - 1).tolist())
 
 
 def _copy_nearest(labels: Array, source: Geometry, out: Array, target: Geometry, mode: str) -> None:
-    """Fill the zeros of `out` slice by slice, so that large arrays need not be in memory."""
+    """Resample `labels` into the zeroed array `out` by nearest neighbour, slice by slice."""
     for k, position in enumerate(_match_slices(source, target)):
         j = int(position + 0.5)
         if labels[j].any():
@@ -192,7 +206,10 @@ def _sample_slice(
     order: int = 0,
     mode: str = "nearest",
 ) -> Array:
-    """Return slice `j` of `source` at the pixels of slice `k` of `target`; `mode` is scipy's."""
+    """Resample slice `j` of `source` onto the pixels of slice `k` of `target`.
+
+    `order` and `mode` are passed to `scipy.ndimage.affine_transform`.
+    """
     from scipy import ndimage
 
     points = np.array([(0, 0, 0), target.row_step, target.column_step]) + target.corners[k]
@@ -206,7 +223,7 @@ def _sample_slice(
 
 
 def copy_centred(array: Array, target: Array) -> None:
-    """Copy the middle of `array` to the middle of `target`, as much as fits along each axis."""
+    """Copy `array` into the centre of `target`, cropping any axis that does not fit."""
     common = np.minimum(array.shape, target.shape)
 
     def select_middle(shape: Shape) -> tuple[slice, ...]:
@@ -217,16 +234,17 @@ def copy_centred(array: Array, target: Array) -> None:
 
 
 def allocate(shape: Shape, dtype: DTypeLike) -> Array:
-    """Return zeros for the work on one volume, memory-mapped if they are many.
+    """Return a working array of zeros, memory-mapped from a temporary file if it is large.
 
     Raises:
-        UsageError: E509, which `broken: skip` does not take for a bad file
+        UsageError: E509 if the disk is full. This is not a DataError, so that `broken: skip` does
+            not mistake it for a bad file.
     """
     if math.prod(shape) * np.dtype(dtype).itemsize <= MEMORY_CAP:
         return np.zeros(shape, dtype)
     try:
         return map_temporary(shape, dtype)
     except OSError:
-        problem = "no room for a large volume"
+        problem = "not enough temporary disk space for a large volume"
         fix = "free some space, or set TMPDIR"
         raise UsageError(codes.DISK_FULL, problem, where=tempfile.gettempdir(), fix=fix) from None

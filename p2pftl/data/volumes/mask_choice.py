@@ -1,8 +1,14 @@
-"""The rule for several DICOM masks of one series, in folders and at a node.
+"""Decide which masks to use when a series has several RTSTRUCT or SEG files.
 
-1. A region that a program has drawn counts only if the user asks for that, and then only for a
-   structure that no person has drawn. The answers of p2pftl are such regions.
-2. Of regions with the same name, the one in the newest file counts. All others are joined.
+The same rules apply to data folders and to a live node:
+
+1. An automatically generated region is used only if the user asks for that, and only for a
+   structure that no person has drawn. The masks predicted by p2pftl are such regions.
+2. Among regions with the same name, the region in the newest file is used. Regions with different
+   names that match the same structure are merged.
+
+Example: a person draws "liver" on Monday and again on Tuesday. A program draws "liver" and "spleen"
+on Wednesday. Tuesday's liver is used. The spleen is used only with `automatic_masks`.
 """
 
 from __future__ import annotations
@@ -19,7 +25,8 @@ from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.data.volumes.structures import FoundStructures
 
-# In a de-identified copy, different names may have become one. Its descriptions keep them apart.
+# De-identification can give different regions the same name. A description with this prefix keeps
+# them apart.
 NAME_MARK = "p2pftl name "
 _MOMENTS = [
     (f"{name}Date", f"{name}Time")
@@ -33,8 +40,8 @@ class Drawing:
     """A region of an RTSTRUCT, or a segment of a SEG.
 
     Attributes:
-        key: equal for those that replace each other
-        is_automatic: whether its file says that no person had a part in it
+        key: identifier shared by drawings that replace each other
+        is_automatic: whether the file marks the drawing as generated without human input
     """
 
     name: str = field(repr=False)
@@ -56,7 +63,7 @@ class Drawing:
 
 
 def read_creation_time(elements: Elements) -> str:
-    """Return when a mask was made as YYYYMMDDHHMMSSFFFFFF, "" if it does not say."""
+    """Return a mask's creation time as YYYYMMDDHHMMSSFFFFFF, or "" if it is unknown."""
     for keywords in _MOMENTS:
         date, time = (re.sub(r"\D", "", elements.text(keyword)) for keyword in keywords)
         if len(date) == len(_DUMMY_DATE) and date != _DUMMY_DATE:
@@ -65,20 +72,24 @@ def read_creation_time(elements: Elements) -> str:
 
 
 class MaskChoice:
-    """Decides which drawings count, while the files are read as `order_files` yields them."""
+    """A selector that prefers manual to automatic masks, and newer to older masks.
+
+    The files must be read in the order in which `order_files` yields them.
+    """
 
     def __init__(self, found: FoundStructures, takes_automatic: bool) -> None:
         self._found = found
         self._takes_automatic = takes_automatic
-        self._age = ("", 0)  # of the file that is being read; newer is greater
-        self._ages: dict[str, tuple[str, int]] = {}  # key of a drawing -> that of its newest file
-        self._by_people: frozenset[str] | None = None  # known once their drawings are read
+        self._age = ("", 0)  # (time, list position) of the current file; newer is greater
+        self._ages: dict[str, tuple[str, int]] = {}  # age of the newest file, by drawing key
+        self._by_people: frozenset[str] | None = None  # manual structures, set after the first pass
 
     def order_files(self, places: Mapping[Path, int]) -> Iterator[Path]:
-        """Yield the files, the newest first; then again for what programs have drawn, if asked.
+        """Yield the mask files newest first, and a second time if automatic masks are used.
 
         Args:
-            places: file -> its place in the user's list; at equal times the later one is newer
+            places: position of each file in the user's list. If creation times are equal, the later
+                position counts as newer.
         """
         where = self._found.where
         keywords = [key for pair in _MOMENTS for key in pair]
@@ -86,7 +97,8 @@ class MaskChoice:
             path: (read_creation_time(read_elements(path, where, *keywords)), place)
             for path, place in places.items()
         }
-        for _ in range(1 + self._takes_automatic):
+        passes = 2 if self._takes_automatic else 1
+        for _ in range(passes):
             for path in sorted(ages, key=ages.__getitem__, reverse=True):
                 self._age = ages[path]
                 yield path
@@ -94,15 +106,16 @@ class MaskChoice:
             self._ages = {}
 
     def admit(self, drawing: Drawing) -> list[str]:
-        """Return the structures for which a drawing counts, and account for the others."""
+        """Return the structures that a region or segment is used for, and count rejections."""
         found = self._found
-        is_turn_of_programs = self._by_people is not None
+        is_automatic_pass = self._by_people is not None
         structures = found.match(drawing.name)
-        if not is_turn_of_programs:
+        if not is_automatic_pass:
             found.count(VoxelOutcome.UNMATCHED, [""], not structures)
-            is_unasked = drawing.is_automatic and not self._takes_automatic
-            found.count(VoxelOutcome.AUTOMATIC, structures, is_unasked)
-        if drawing.is_automatic != is_turn_of_programs:
+            is_unwanted = drawing.is_automatic and not self._takes_automatic
+            found.count(VoxelOutcome.AUTOMATIC, structures, is_unwanted)
+        # The first pass takes manual drawings, and the second pass automatic drawings.
+        if drawing.is_automatic != is_automatic_pass:
             return []
         is_old = self._ages.get(drawing.key, self._age) > self._age
         replaced = [name for name in structures if is_old or name in (self._by_people or ())]
@@ -110,5 +123,8 @@ class MaskChoice:
         return [name for name in structures if name not in replaced]
 
     def note_drawn(self, drawing: Drawing) -> None:
-        """Let a drawing replace older ones. A region without contours is only a name."""
+        """Record a region or segment as used, so that it replaces older ones of that name.
+
+        Do not call this for a region without contours, which must not replace anything.
+        """
         self._ages.setdefault(drawing.key, self._age)

@@ -1,4 +1,4 @@
-"""Writer for the mask of a volume as NIfTI, and as DICOM SEG if the volume is a DICOM series."""
+"""Write a volume's mask as NIfTI, and also as DICOM SEG for a DICOM series."""
 
 from __future__ import annotations
 
@@ -35,21 +35,22 @@ from p2pftl.data.volumes.volume_reader import VolumeFiles
 
 Structures = Mapping[str, Sequence[int]]
 
-# some scanners write them with more than the 16 characters that DICOM allows
+# Some scanners write these decimals with more than the 16 characters that DICOM allows.
 _DECIMALS = ("ImagePositionPatient", "ImageOrientationPatient", "PixelSpacing", "SliceThickness")
 _SOURCE_KEYWORDS = (
     *(*_DECIMALS, "Rows", "Columns", "FrameOfReferenceUID", "NumberOfFrames"),
     *("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence"),
     *("LossyImageCompression", "LossyImageCompressionRatio", "LossyImageCompressionMethod"),
 )
-# all that places the voxels of a NIfTI file; its other fields can name the patient
+# The NIfTI fields that position the voxels. Other fields can identify the patient.
 _PLACEMENT = (
     *("pixdim", "xyzt_units", "qform_code", "sform_code", "srow_x", "srow_y", "srow_z"),
     *("quatern_b", "quatern_c", "quatern_d", "qoffset_x", "qoffset_y", "qoffset_z"),
 )
 _NESTED = Reason(
     codes.MASK_CHANGED,
-    "have in NIfTI the label of the innermost structure; ml and SEG count it for the outer too",
+    "have nested structures: NIfTI holds the label of the innermost structure, but the volumes in"
+    " ml and the SEG also count it for the outer structure",
 )
 _NO_SEG = Reason(
     codes.MISSING_MASK, "are only NIfTI, no DICOM SEG: the series lacks UIDs or other elements"
@@ -64,26 +65,32 @@ _RESAMPLED = Reason(
 def write_masks(
     mask: Array, geometry: Geometry, volume: VolumeFiles, structures: Structures, stem: Path
 ) -> tuple[dict[str, str], list[Reason]]:
-    """Write a mask as NIfTI, and for a series also as DICOM SEG. Only the owner can read them.
+    """Write a mask as NIfTI, and also as DICOM SEG if the volume is a DICOM series.
+
+    Only the owner can read the files.
 
     Args:
         mask: uint8 on the voxels of `read_volume(volume)`: 0, or the number of a structure from 1
-        structures: name -> its labels in the mask, see `list_labels`
+        structures: mask labels of each structure, see `list_labels`
         stem: path of the files without a suffix
 
     Returns:
-        "mask" and maybe "dicom_seg" -> file, and in what they are not as usual
+        The paths under the keys "mask" and, if written, "dicom_seg"; and any warnings.
     """
     reasons = []
     segmentation = b""
     if volume.nifti:
-        image = _place_like_file(mask, volume.nifti)
+        image = _make_nifti_like_file(mask, volume.nifti)
     else:
         segmentation = encode_segmentation(mask, geometry, volume, structures, ObjectLabel())
         is_regular = geometry.is_even and not geometry.is_tilted
-        image = _place_in_patient(mask, geometry, is_regular)
-        reasons = [_NO_SEG] * (not segmentation) + [_RESAMPLED] * (not is_regular)
-    reasons += [_NESTED] * _has_nesting(structures)
+        image = _make_nifti_for_series(mask, geometry, is_regular)
+        if not segmentation:
+            reasons.append(_NO_SEG)
+        if not is_regular:
+            reasons.append(_RESAMPLED)
+    if _has_nesting(structures):
+        reasons.append(_NESTED)
     contents = {"mask": (".nii.gz", gzip.compress(image.to_bytes(), 1, mtime=0))}
     if segmentation:
         contents["dicom_seg"] = ".dcm", segmentation
@@ -97,9 +104,12 @@ def _has_nesting(structures: Structures) -> bool:
     return any(len(labels) > 1 for labels in structures.values())
 
 
-def _place_like_file(mask: Array, volume: Path) -> Any:
-    """Return a NIfTI image with the very fields of its volume, which programs read differently."""
-    import nibabel  # an extra of its own
+def _make_nifti_like_file(mask: Array, volume: Path) -> Any:
+    """Build a NIfTI mask with exactly the spatial header fields of the volume's file.
+
+    The fields are copied unchanged, because programs interpret them differently.
+    """
+    import nibabel  # an optional dependency
 
     with silence_pydicom():
         source: Any = nibabel.load(volume)
@@ -109,8 +119,11 @@ def _place_like_file(mask: Array, volume: Path) -> Any:
     return image
 
 
-def _place_in_patient(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
-    """Return a NIfTI image of the mask of a series; ITK opens only rectangular grids."""
+def _make_nifti_for_series(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
+    """Build a NIfTI image from the mask of a DICOM series.
+
+    An irregular series is resampled, because ITK opens only rectangular grids.
+    """
     import nibabel
 
     affine = geometry.affine
@@ -128,9 +141,10 @@ def _place_in_patient(mask: Array, geometry: Geometry, is_regular: bool) -> Any:
 def encode_segmentation(
     mask: Array, geometry: Geometry, volume: VolumeFiles, structures: Structures, label: ObjectLabel
 ) -> bytes:
-    """Return the DICOM SEG file of the mask of a series; see `write_masks` for the arguments.
+    """Encode the mask of a series as a DICOM SEG file.
 
-    It is empty if the series lacks UIDs or other elements that a SEG needs.
+    See `write_masks` for the arguments. The result is empty if the series lacks UIDs or other
+    elements that a SEG needs.
     """
     import highdicom
     from pydicom.sr.codedict import codes as concepts
@@ -146,7 +160,7 @@ def encode_segmentation(
         highdicom.seg.SegmentDescription(number, name, tissue, tissue, "AUTOMATIC", algorithm)
         for number, name in enumerate(map(fit_text, structures), 1)
     ]
-    # frames in the order and the orientation of the files
+    # Restore the frame order and orientation of the source files.
     order = np.argsort([frame for _, frame in volume.slices], kind="stable")
     frames = np.stack([first.turn.restore_image(mask[k]) for k in order])
     if _has_nesting(structures):  # segments may overlap
@@ -170,7 +184,7 @@ def encode_segmentation(
 
 
 def _read_sources(volume: VolumeFiles, slice_mm: float) -> list[Dataset]:
-    """Return the headers of the files of a series; `slice_mm` stands in for a missing thickness."""
+    """Read and repair the headers of a series, using `slice_mm` for a missing thickness."""
     sources = [read_source(path, volume.where, _SOURCE_KEYWORDS) for path in volume.paths]
     frame_of_reference = sources[0].get("FrameOfReferenceUID") or generate_uid()
     for source in sources:

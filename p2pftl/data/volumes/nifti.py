@@ -21,13 +21,13 @@ from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.geometry import Affine, Array
 
 SIDE_CAP = 4096  # voxels
-LABELS_CAP = 1000  # different values in a mask; an image has more
-RAS_TO_LPS = np.diag([-1.0, -1.0, 1.0, 1.0])  # NIfTI counts to the right and front
+LABELS_CAP = 1000  # distinct values in a mask; more suggest an image
+RAS_TO_LPS = np.diag([-1.0, -1.0, 1.0, 1.0])  # NIfTI's axes point to the right and front
 _SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
 _UNITS = {1: ("metres", 1000.0), 3: ("micrometres", 0.001)}  # by xyzt_units; all else is mm
 _FORM_TOLERANCE = 0.5  # voxels
 _LABEL_TOLERANCE = 0.05
-_FINEST_MM = 0.35  # few CTs have smaller pixels, and few have larger ones in cm
+_FINEST_MM = 0.35  # CT pixel sizes are rarely below this in mm, and rarely above it in cm
 _TINY = Reason(codes.INVALID_VOLUME, "have tiny voxels and no unit of length: are they mm?")
 _NO_ORIENTATION = Reason(
     codes.INVALID_VOLUME,
@@ -52,7 +52,10 @@ def require_volume_readers() -> None:
 
 
 def is_nifti(path: Path) -> bool:
-    """Return whether a file has the suffix of NIfTI; one that is damaged must not be overlooked."""
+    """Return whether a file name ends in .nii or .nii.gz.
+
+    The content is not checked, so that a damaged file is reported instead of being overlooked.
+    """
     return bool(_SUFFIX.search(path.name))
 
 
@@ -69,30 +72,34 @@ def read_nifti(
     Voxels without a scale keep their type, and are memory-mapped if the file is not compressed.
 
     Args:
-        channel: which volume of a 4-D file; None if the file must have only one
+        channel: index of the volume in a 4-D file, or None if the file must have a single volume
 
     Returns:
         The voxels [slices, rows, columns], which are the file's axes in reverse order; their affine
-        to mm in DICOM's coordinates; and what was converted or is in doubt.
+        to mm in DICOM's coordinates; and warnings about the header.
 
     Raises:
-        DataError: E301, E307, E308; E330 for a damaged file, or one that is no volume
+        DataError: E301, E307, E308; E330 if the file is damaged or does not hold a volume
     """
     require_volume_readers()  # an actor may run on another machine
     import nibabel
 
     check_regular_file(path, where)
-    problem = "is no NIfTI file of one volume, or is damaged"
-    fix = "export it again"
-    with silence_pydicom(), suppress(Exception):  # its messages contain the path
+    problem = "the file is not a NIfTI file with one volume, or is damaged"
+    fix = "export the file again"
+    with silence_pydicom(), suppress(Exception):  # nibabel's messages contain the path
         image: Any = nibabel.load(path)
         affine, reasons = _read_affine(image.header)
         shape = image.shape[:3]
         channels = math.prod(image.shape[3:])
+        is_channel_unclear = channels > 1 if channel is None else channel >= channels
         if not np.isfinite(affine).all() or np.linalg.cond(affine[:3, :3]) > 1e4:
-            problem = "its sform or qform gives the voxels no size, or no three directions"
-        elif (channels > 1) if channel is None else (channel >= channels):
-            problem = f"has {channels} channels or time points, and it is not clear which is the CT"
+            problem = "the NIfTI sform or qform is singular or not finite"
+        elif is_channel_unclear:
+            problem = (
+                f"the NIfTI file has {channels} channels or time points, and it is not clear which"
+                " is the CT"
+            )
             fix = "store the CT as a 3-D file, or name the channels in nnU-Net's dataset.json"
         elif len(shape) == 3 and 0 < min(shape) <= max(shape) <= SIDE_CAP:
             voxels = _read_voxels(image, path).reshape(*shape, -1)[..., channel or 0].T
@@ -103,7 +110,10 @@ def read_nifti(
 
 
 def _read_voxels(image: Any, path: Path) -> Array:
-    """Return the voxels of a file. nibabel alone stops before gzip's checksum, and takes damage."""
+    """Read the voxels of a NIfTI file, verifying the gzip checksum if it is compressed.
+
+    nibabel alone stops reading before the checksum, and so would accept damaged data.
+    """
     if path.suffix.lower() != ".gz":
         return np.asanyarray(image.dataobj)
     with gzip.open(path) as file:
@@ -114,15 +124,16 @@ def _read_voxels(image: Any, path: Path) -> Array:
 
 
 def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
-    """Return the affine from the file's indices to mm, and what was converted or is in doubt."""
+    """Return the affine from NIfTI indices to DICOM coordinates in mm, and any warnings."""
     affine = np.asarray(header.get_best_affine(), np.float64)
     reasons = []
     if not header["sform_code"] and not header["qform_code"]:
         reasons.append(_NO_ORIENTATION)
     elif header["sform_code"] and header["qform_code"] and not _forms_agree(header):
         reasons.append(_TWO_ORIENTATIONS)
-    elif np.array_equal(affine, np.eye(4)):  # what scripts write that have only the array
+    elif np.array_equal(affine, np.eye(4)):  # typical of scripts that save a bare array
         reasons.append(_IDENTITY)
+    # The lowest three bits of xyzt_units hold the unit of length.
     unit, mm = _UNITS.get(int(header["xyzt_units"]) % 8, ("", 1.0))
     if unit:
         reasons.append(Reason(codes.IMAGE_CONVERTED, f"converted to mm: their unit is {unit}"))
@@ -134,31 +145,38 @@ def _read_affine(header: Any) -> tuple[Affine, list[Reason]]:
 def _forms_agree(header: Any) -> bool:
     """Return whether qform and sform put the corners of a volume at the same places."""
     corners = np.array([*product(*((0, size) for size in header.get_data_shape()[:3]), [1])]).T
-    with suppress(ValueError):  # the qform is no rotation, or the sform is singular
+    with suppress(ValueError):  # the qform is not a rotation, or the sform is singular
         moved = np.linalg.solve(header.get_sform(), header.get_qform() @ corners)
         return bool(np.abs(moved - corners).max() <= _FORM_TOLERANCE)
     return False
 
 
 def read_nifti_mask(path: Path, where: str) -> tuple[Array, Affine, list[int], bool]:
-    """Read a label map as whole numbers, its affine, its values but 0, and if the affine is sure.
+    """Read an integer label map from a NIfTI file.
 
-    Values that are nearly whole are rounded: nibabel scales floats under an integer header.
+    Nearly integer values are rounded, because nibabel rescales floats that are saved with an
+    integer header.
+
+    Returns:
+        The label map, its affine, its non-zero values, and whether the affine is reliable.
 
     Raises:
-        DataError: also E330 if it has fractions, or more values than a label map
+        DataError: the errors of `read_nifti`; E330 for fractional values or too many distinct
+            values
     """
     voxels, affine, reasons = read_nifti(path, where)
     found = np.unique(np.concatenate([np.unique(image[image != 0]) for image in voxels]))
     problem = ""
     fix = "keep only masks beside the volume, or name the mask in a table"
     if not (np.abs(found) < 2**31).all() or len(values := np.unique(np.rint(found))) > LABELS_CAP:
-        problem = "its values are too many, too large or not finite"
+        problem = "the voxel values are too many, too large or not finite"
     elif (np.abs(found - np.rint(found)) > _LABEL_TOLERANCE).any():
-        problem = "its values are not whole numbers"
-        fix = "threshold probabilities, and resample masks by the nearest voxel"
+        problem = "the voxel values are not whole numbers"
+        fix = "threshold probabilities, and resample masks by nearest neighbour"
     if problem:
-        raise DataError(codes.UNREADABLE_IMAGE, f"is no mask: {problem}", where=where, fix=fix)
+        raise DataError(
+            codes.UNREADABLE_IMAGE, f"the NIfTI file is not a mask: {problem}", where=where, fix=fix
+        )
     dtype = np.uint8 if ((values >= 0) & (values <= 255)).all() else np.int32
     whole = np.rint(voxels) if voxels.dtype.kind == "f" else voxels
     is_placed = not {_NO_ORIENTATION, _TWO_ORIENTATIONS} & {*reasons}

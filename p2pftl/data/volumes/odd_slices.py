@@ -1,4 +1,4 @@
-"""Find the few images that keep a series from being a volume, such as an overview."""
+"""Find outlier images, such as an overview, that keep a series from forming a volume."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import numpy as np
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MAX_COSINE_DIFFERENCE, MIN_GAP_MM
 
-# More odd images than this are a second stack or phase, of which none is known to be the right one.
+# More outliers than this suggest a second stack or contrast phase, and it is unknown which is the
+# right one.
 FEW_IMAGES = 2
 FEW_SHARE = 0.05
 MAX_SHARE = 0.2
@@ -19,12 +20,14 @@ MAX_SHARE = 0.2
 def select_stack(
     slices: Sequence[SliceHeader], are_equal: Callable[[int, int], bool] = lambda *_: False
 ) -> list[int]:
-    """Return the places of the slices without the odd ones, by position; none if many are odd.
+    """Return the indices of a series' slices without outliers, sorted by position.
 
-    Odd is another plane, size or spacing than most have, and a later image at the same position.
+    An outlier differs from most slices in plane, size or spacing, or repeats the position of an
+    earlier slice. The result is empty if there are too many outliers.
 
     Args:
-        are_equal: whether the slices at two places have the same pixels; copies may be many
+        are_equal: tests whether the slices at two indices have the same pixels. Any number of exact
+            copies is tolerated.
     """
     stack: list[int] = []
     repeats: list[tuple[int, int]] = []
@@ -34,14 +37,19 @@ def select_stack(
             repeats.append((stack[-1], k))
         else:
             stack.append(k)
-    most = min(max(FEW_IMAGES, FEW_SHARE * len(slices)), MAX_SHARE * len(slices))
+    limit = min(max(FEW_IMAGES, FEW_SHARE * len(slices)), MAX_SHARE * len(slices))
     odd = len(slices) - len(stack)
-    is_few = odd <= most or (odd - len(repeats) <= most and all(are_equal(*two) for two in repeats))
+    is_few = odd <= limit or (
+        odd - len(repeats) <= limit and all(are_equal(*pair) for pair in repeats)
+    )
     return stack if is_few else []
 
 
 def _select_alike(slices: Sequence[SliceHeader]) -> list[int]:
-    """Return the places of the slices with the usual grid and orientation, by position."""
+    """Return the indices of the slices with the most common size, spacing and orientation.
+
+    The indices are sorted by slice position.
+    """
     kinds = {
         k: (own.rows, own.columns, own.spacing, tuple(np.round(own.orientation, 2)))
         for k, own in enumerate(slices)

@@ -1,4 +1,4 @@
-"""The voxels of one structure, as one bit for each voxel of its bounding box."""
+"""Binary masks of structures, stored as one bit per voxel of their bounding box."""
 
 from __future__ import annotations
 
@@ -20,10 +20,12 @@ Mask = npt.NDArray[np.bool_]
 
 @dataclass(frozen=True, eq=False)
 class Region:
-    """Some voxels of a volume. Unlike the labels of a label map, regions can overlap.
+    """A bit-packed binary mask within a volume.
+
+    Unlike the labels of a label map, regions can overlap.
 
     Attributes:
-        box: smallest box around them; it has no voxels if the region has none
+        box: bounding box of the voxels, which is empty for an empty region
         bits: uint8, `numpy.packbits` of the mask within the box; maybe memory-mapped
     """
 
@@ -38,11 +40,11 @@ class Region:
 
     @cached_property
     def size(self) -> int:
-        """Number of voxels."""
+        """The number of voxels in the region."""
         return int(np.count_nonzero(np.unpackbits(self.bits)))
 
     def unpack(self, box: Box | None = None) -> Mask:
-        """Return the mask within `box`, by default the region's own."""
+        """Return the region as a boolean mask over `box`, by default its bounding box."""
         shape = measure_box(self.box)
         own = np.unpackbits(self.bits, count=math.prod(shape)).view(np.bool_).reshape(shape)
         if box is None:
@@ -53,7 +55,7 @@ class Region:
         return mask
 
     def clip(self, shape: Shape) -> Region:
-        """Return the part that lies in a volume of this shape."""
+        """Return the region clipped to a volume of the given shape."""
         box = intersect_boxes(self.box, tuple(slice(0, side) for side in shape))
         if box == self.box:
             return self
@@ -61,7 +63,7 @@ class Region:
 
 
 def bound_mask(mask: Array) -> Box:
-    """Return the smallest box around the values of [D, H, W] that are not 0."""
+    """Return the bounding box of the non-zero values of an array [D, H, W]."""
     plane = np.asarray(mask.any(0))
     found = [np.flatnonzero(axis) for axis in (mask.any((1, 2)), plane.any(1), plane.any(0))]
     return tuple(slice(int(at[0]), int(at[-1]) + 1) if len(at) else slice(0, 0) for at in found)
@@ -73,7 +75,7 @@ def measure_box(box: Box) -> Shape:
 
 
 def join_boxes(boxes: Iterable[Box]) -> Box:
-    """Return the smallest box around the voxels of some boxes."""
+    """Return the smallest box that contains all non-empty `boxes`."""
     filled = [box for box in boxes if all(measure_box(box))] or [(slice(0, 0),) * 3]
     return tuple(
         slice(min(part.start for part in parts), max(part.stop for part in parts))
@@ -82,7 +84,7 @@ def join_boxes(boxes: Iterable[Box]) -> Box:
 
 
 def join_regions(regions: Sequence[Region]) -> Region:
-    """Return the voxels that are in any of the regions."""
+    """Return the union of the regions."""
     if len(regions) == 1:
         return regions[0]
     box = join_boxes(region.box for region in regions)
@@ -94,7 +96,7 @@ def join_regions(regions: Sequence[Region]) -> Region:
 
 
 def split_label_map(labels: Array, values: Iterable[int]) -> dict[int, Region]:
-    """Return the region of each of some values in a label map [D, H, W]."""
+    """Extract one region per value in `values` from a label map [D, H, W]."""
     from scipy.ndimage import find_objects  # slow to import
 
     values = list(values)
@@ -104,7 +106,8 @@ def split_label_map(labels: Array, values: Iterable[int]) -> dict[int, Region]:
     boxes = find_objects(part, 255) if part.dtype == np.uint8 and part.size else None
     regions = {}
     for value in values:
-        # in a map of bytes one pass finds all boxes, so that no value is looked for everywhere
+        # For uint8 maps, `find_objects` has found all boxes in one pass, so each value is searched
+        # only within its box.
         inner = (boxes and boxes[value - 1]) or _locate_box(box, box)
         corner = [side.start for side in _shift_box(inner, start)]
         regions[value] = Region.from_mask(part[inner] == value, corner)
@@ -112,10 +115,10 @@ def split_label_map(labels: Array, values: Iterable[int]) -> dict[int, Region]:
 
 
 def paint_label_map(regions: Mapping[int, Region], shape: Shape) -> Array:
-    """Return the uint8 label map of regions by their numbers, memory-mapped if it is large.
+    """Combine numbered regions into a uint8 label map, memory-mapped if it is large.
 
-    Where regions overlap the smaller one gets the voxel, so that a lesion is not hidden by its
-    organ; of two equal ones that with the higher number.
+    Where regions overlap, the smaller region gets the voxel, so that a lesion is not hidden by its
+    organ. For equal sizes, the higher number wins.
     """
     labels = allocate(shape, np.uint8)
     for number in _order_by_size(regions):
@@ -124,12 +127,13 @@ def paint_label_map(regions: Mapping[int, Region], shape: Shape) -> Array:
 
 
 def count_overlaps(regions: Mapping[int, Region]) -> Iterator[tuple[int, int, int]]:
-    """Yield the pairs of regions that share voxels: the larger, the smaller, and how many."""
+    """Yield (larger region, smaller region, shared voxels) for each overlapping pair."""
     for outer, inner in combinations(_order_by_size(regions), 2):
         box = intersect_boxes(regions[outer].box, regions[inner].box)
         if all(measure_box(box)):
             count = np.count_nonzero(regions[outer].unpack(box) & regions[inner].unpack(box))
-            yield from [(outer, inner, int(count))] * bool(count)
+            if count:
+                yield outer, inner, int(count)
 
 
 def _order_by_size(regions: Mapping[int, Region]) -> list[int]:
@@ -137,7 +141,7 @@ def _order_by_size(regions: Mapping[int, Region]) -> list[int]:
 
 
 def intersect_boxes(first: Box, second: Box) -> Box:
-    """Return the box of the voxels that are in both boxes."""
+    """Return the intersection of two boxes."""
     return tuple(
         slice(start := max(a.start, b.start), max(start, min(a.stop, b.stop)))
         for a, b in zip(first, second, strict=True)
@@ -152,5 +156,5 @@ def _shift_box(box: Box, steps: Iterable[int]) -> Box:
 
 
 def _locate_box(inner: Box, outer: Box) -> Box:
-    """Return where a box lies in an array that covers `outer`."""
+    """Return the box `inner` in coordinates relative to the box `outer`."""
     return _shift_box(inner, (-part.start for part in outer))

@@ -1,4 +1,4 @@
-"""Tell from the values of a volume whether they are HU, as a NIfTI file does not say so."""
+"""Guess from a volume's values whether they are HU, which NIfTI files do not record."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from p2pftl.data.cohort import Window
 from p2pftl.data.findings import Reason
 from p2pftl.data.volumes.geometry import Array
 
-HU, NO_AIR, SHIFTED, OTHER = SCALES = ("HU", "HU without air", "HU + 1024", "other")
+HU = "HU"
+NO_AIR = "HU without air"
+SHIFTED = "HU + 1024"
+OTHER = "other"
+SCALES = (HU, NO_AIR, SHIFTED, OTHER)
 _DESCRIPTIONS = {
     HU: "HU",
     NO_AIR: "no air (cropped, clipped to a window, or rescaled?)",
@@ -20,18 +24,20 @@ _DESCRIPTIONS = {
     OTHER: "values without the HU of fat or soft tissue (0..255, MR, PET or a mask?)",
 }
 _AIR_TO_FAT = (-1100, -30)  # HU; not lower, as padding can be far below air on any scale
-_AIR_OR_LUNG, _SOFT_TISSUE = (-1100, -500), (-150, 150)  # HU
+_AIR_OR_LUNG = (-1100, -500)  # HU
+_SOFT_TISSUE = (-150, 150)  # HU
 _SHIFTED_TISSUE = (850, 1200)  # fat to muscle in HU + 1024
 _HIGHEST_BLACK = 200  # HU; a window that hides all soft tissue is meant for HU + 1024
 
 
 def find_scale(voxels: Array) -> str:
-    """Return the one of SCALES on which the values of a volume seem to be."""
+    """Guess a volume's intensity scale: HU, HU without air, HU + 1024, or other."""
     ranges = _AIR_TO_FAT, _SHIFTED_TISSUE, (500, np.inf), _AIR_OR_LUNG, _SOFT_TISSUE
     # slice by slice, so that a large array need not be in memory
     counts = [[_count_between(image, *limits) for limits in ranges] for image in voxels]
     air_or_fat, tissue, dense, air, soft = np.sum(counts, 0)
-    # most of a body is soft tissue; in HU only little of its bone has these values
+    # In HU + 1024, soft tissue makes up most values above 500. In HU, only a little bone lies in
+    # the same range.
     if tissue > max(0.5 * dense, air_or_fat):
         return SHIFTED
     if air_or_fat <= 0.001 * voxels.size or soft <= 0.01 * voxels.size:
@@ -40,7 +46,7 @@ def find_scale(voxels: Array) -> str:
 
 
 def expect_scale(scales: Collection[str], window: Window) -> str:
-    """Return the scale for which a window is meant, given those of all volumes of a data set."""
+    """Choose a data set's intensity scale from its volumes' scales and the CT window."""
     order = (SHIFTED, HU, NO_AIR, OTHER) if _is_shifted(window) else SCALES
     return next((scale for scale in order if scale in scales), HU)
 
@@ -48,30 +54,31 @@ def expect_scale(scales: Collection[str], window: Window) -> str:
 def judge_scale(
     scale: str, expected: str, window: Window, assume_hu: bool, where: str
 ) -> list[Reason]:
-    """Return what is in doubt about the values of a volume.
+    """Compare a volume's intensity scale with the expected scale, and return any warnings.
 
     Args:
-        expected: that of the volumes on which the network is trained
-        assume_hu: whether a volume on another scale is used, with a note
+        expected: intensity scale of the training volumes
+        assume_hu: whether a volume on another scale is accepted with a warning
 
     Raises:
-        DataError: E320 for HU among HU + 1024, or the reverse. Other values get only a note, as
-            they can be HU of a part of the body that has neither air nor fat.
+        DataError: E320 for HU where HU + 1024 is expected, or the reverse. Other values give only a
+            warning, because they can be HU of a body part with neither air nor fat.
     """
     found = _DESCRIPTIONS[scale]
     if {scale, expected} in ({HU, SHIFTED}, {NO_AIR, SHIFTED}) and not assume_hu:
         raise DataError(
             codes.NOT_HOUNSFIELD,
-            f"seems to hold {found}, but the training volumes {_DESCRIPTIONS[expected]}",
+            f"the volume seems to hold {found}, but the training volumes hold"
+            f" {_DESCRIPTIONS[expected]}",
             where=where,
-            fix="export all in HU; if they are, set assume_hu: true; else broken: skip",
+            fix="export all volumes in HU; if they are, set assume_hu: true; else broken: skip",
         )
     if (scale, expected) in ((HU, HU), (HU, NO_AIR), (NO_AIR, NO_AIR)):
         return []
     if scale == expected == SHIFTED and _is_shifted(window):
         return []
     if scale != expected:
-        return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training ones")]
+        return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training volumes")]
     fix = "add 1024 to the centre of data.window" if scale == SHIFTED else "check data.window"
     return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}; {fix}")]
 

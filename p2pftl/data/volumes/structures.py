@@ -1,4 +1,4 @@
-"""Collect the structures in the masks of one volume, by the patterns of their names."""
+"""Collect the structures in one volume's masks by matching mask names to patterns."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class FoundStructures:
     """The structures that the readers have found in the masks of a volume.
 
     Attributes:
-        patterns: structure -> regular expression for the whole of its names
-        regions: structure -> its voxels; one that was not contoured is missing
+        patterns: for each structure, a regular expression that must match a whole mask name
+        regions: voxels of each structure. Structures that were not contoured are missing.
     """
 
     patterns: Mapping[str, str]
@@ -31,38 +31,44 @@ class FoundStructures:
     account: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
 
     def match(self, name: str) -> list[str]:
-        """Return the structures that a name in the masks belongs to."""
+        """Return the structures whose pattern matches a mask name."""
         return [own for own, pattern in self.patterns.items() if re.fullmatch(pattern, name)]
 
     def number_regions(self) -> dict[int, Region]:
-        """Return the regions by the numbers of their structures, from 1."""
+        """Return the regions keyed by structure number, counted from 1."""
         numbers = {name: number for number, name in enumerate(self.patterns, 1)}
         return {numbers[name]: region for name, region in self.regions.items()}
 
-    def count(self, fate: VoxelOutcome, structures: Iterable[str], number: SupportsInt = 1) -> None:
-        """Add `number` to the account of each structure."""
-        for name in structures if number else ():
-            self.account[fate.name][name] += int(number)
+    def count(
+        self, outcome: VoxelOutcome, structures: Iterable[str], number: SupportsInt = 1
+    ) -> None:
+        """Add `number` to each structure's count for the given outcome."""
+        if not number:
+            return
+        for name in structures:
+            self.account[outcome.name][name] += int(number)
 
     def add(self, structures: Sequence[str], parts: Sequence[Region], faint: int = 0) -> None:
-        """Add one mask to each of some structures.
+        """Merge one mask into the region of each given structure.
 
         Args:
-            parts: its voxels; they may overlap, and reach beyond the volume
-            faint: number of further voxels whose values are too low to count
+            parts: pieces of the mask, which may overlap and extend beyond the volume
+            faint: number of additional voxels whose fractional values are below the threshold
 
         Raises:
-            DataError: E342 if it has voxels, and none of them counts
+            DataError: E342 if the mask has voxels, but all are outside the volume or below the
+                threshold
         """
         inside = [part.clip(self.shape) for part in parts]
-        drawn, size = (sum(part.size for part in each) for each in (parts, inside))
+        drawn = sum(part.size for part in parts)
+        size = sum(part.size for part in inside)
         if drawn + faint and not size:
             fault = "lies outside the image" if drawn else "has only fractions below one half"
             raise DataError(
                 codes.MASK_MISMATCH,
                 f"the mask of {structures[0]} {fault}",
                 where=self.where,
-                fix="export it as a binary mask on the voxels of its volume",
+                fix="export a binary mask on the voxel grid of the volume",
             )
         self.count(VoxelOutcome.IN_FILE, structures, drawn + faint)
         self.count(VoxelOutcome.FAINT, structures, faint)

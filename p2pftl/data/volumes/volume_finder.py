@@ -1,4 +1,4 @@
-"""Find the volumes among a patient's files, and note what is skipped or changed."""
+"""Find the volumes among a patient's files, and warn about skipped or changed data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 
 NIFTI = "NIfTI"
 MASK_KINDS = (NIFTI, "RTSTRUCT", "SEG")
-# names of the volume in a folder where it lies beside its masks
+# File names that identify the volume in a folder that also holds its masks.
 IMAGE_NAME = re.compile(r"(?!.*(mask|seg|label))(ct|image|volume)([^a-z].*)?", re.IGNORECASE)
 _OTHER_FILE = Reason(codes.NOT_A_CT_SLICE, "left out: neither CT slices nor volumes nor masks")
 _ODD = Reason(
@@ -42,21 +42,22 @@ class VolumeFinder(FolderReader):
     """Find the volumes of one data set, counting skipped files and slices.
 
     Attributes:
-        scale: that of `scales.SCALES` on which all volumes should be; "" until they have shown it
+        scale: the intensity scale (see `scales.SCALES`) that all volumes should have, or "" until
+            it has been inferred from the volumes
     """
 
     scale: str = ""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.volume_count = 0  # of those that `check_volumes` has accepted
+        self.volume_count = 0  # volumes accepted by `check_volumes`
         self._doubts: dict[Reason, list[int]] = {}
         self._kinds: dict[Path, dict[Path, FileKind]] = {}
         self._headers: dict[Path, list[SliceHeader] | DataError] = {}
         self._series: dict[object, Sequence[ListedSlice]] = {}
 
     def index_files(self, places: Iterable[tuple[Path, str]]) -> None:
-        """Identify the files of all cases at once, so that all cores read what the cache lacks.
+        """Identify the files of all cases in one call, so that they are read in parallel.
 
         Raises:
             DataError: E301, E307, E308
@@ -88,33 +89,38 @@ class VolumeFinder(FolderReader):
         where: str,
         masked_series: frozenset[str] = frozenset(),
     ) -> list[VolumeFiles]:
-        """Return the NIfTI volumes and the wanted DICOM series among some files, by their headers.
+        """Return the NIfTI volumes and the selected DICOM series among the given files.
 
         Args:
             kinds: the files, from `identify_files`
             named: the file or folder that the user has named
-            masked_series: UIDs of the series to which masks refer; if one is there, only they count
+            masked_series: UIDs of the series that masks refer to. If any of these series is
+                present, all other series are skipped.
 
         Raises:
-            DataError: E3xx; E341 for a series that is no volume
+            DataError: E3xx; E341 for a series that does not form a volume
         """
         self.notes.totals["files"] += len(kinds)
-        unclear = []  # such as a slice that is cut short: `read_headers` tells what is wrong
+        unclear = []  # unidentified files, such as a truncated slice; `read_headers` reports them
         for path, kind in kinds.items():
             if is_nifti(path) and find_archive(path):
                 error = DataError(
-                    codes.UNREADABLE_IMAGE, "is NIfTI in a zip file", where=where, fix="unpack it"
+                    codes.UNREADABLE_IMAGE,
+                    "NIfTI in a zip file is not supported",
+                    where=where,
+                    fix="unpack the zip file",
                 )
                 self.notes.leave_out("files", error)
             elif not kind.name and path in self._headers:
                 unclear.append(path)
             elif kind.name not in ("CT", *MASK_KINDS):
                 self.notes.reasons["files"] += explain_other_file(path, _OTHER_FILE)
+        # Prefer the series that the masks refer to, then apply the series filter.
         ct = [path for path, kind in kinds.items() if kind.name == "CT"]
         masked = [path for path in ct if kinds[path].series in masked_series] or ct
         self.notes.reasons["files"] += [_NOT_MASKED] * (len(ct) - len(masked))
         slices = self.read_headers([ListedFile(path, where) for path in (*masked, *unclear)])
-        if self.broken == "skip":  # so that a series that is no volume is never picked
+        if self.broken == "skip":  # drop invalid series first, so that the filter cannot pick one
             slices = [entry for series in self._sort_series(slices, where) for entry in series]
         chosen = self._sort_series(self.choose_series(slices), where)
         niftis = [
@@ -130,7 +136,7 @@ class VolumeFinder(FolderReader):
         ]
 
     def get_slices(self, volume: VolumeFiles) -> Sequence[ListedSlice]:
-        """Return the slices of a volume from `find_volumes`; none for NIfTI."""
+        """Return the DICOM slices of a volume from `find_volumes`, or () for a NIfTI volume."""
         return self._series[volume.slices] if volume.slices else ()
 
     def check_volumes(
@@ -139,15 +145,16 @@ class VolumeFinder(FolderReader):
         results: Sequence[VolumeFacts | DataError],
         window: Window,
     ) -> dict[int, VolumeFacts]:
-        """Return position -> facts of the volumes that are used, and note what reading has shown.
+        """Return the metadata of the usable volumes by index, and record their warnings.
 
         Args:
-            volumes: all volumes of the data set; any number at a time if `scale` is known
-            results: the facts of each from `read_volume`, or the error that it has raised
-            window: (centre, width) through which the network sees them
+            volumes: all volumes of the data set, or any subset if `scale` is already known
+            results: for each volume, the metadata from `read_volume` or the error that it raised
+            window: the network's intensity window as (centre, width)
 
         Raises:
-            DataError: an error in `results`; E320 for values on another scale than the others
+            DataError: an error in `results`; E320 if a volume's intensity scale differs from the
+                rest
         """
         scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
         trained = self.scale
@@ -158,7 +165,8 @@ class VolumeFinder(FolderReader):
             with self.notes.skipping(unit, len(volume.slices) or 1):
                 facts = unwrap(result)
                 doubts = judge_scale(facts.scale, self.scale, window, self.assume_hu, volume.where)
-                doubts *= facts.scale != trained  # a model's window can no longer be changed
+                if facts.scale == trained:
+                    doubts = []  # they concern the window, which is fixed in a trained model
                 used[k] = facts
                 self.volume_count += 1
                 for reason in (*facts.reasons, *doubts):
@@ -168,17 +176,17 @@ class VolumeFinder(FolderReader):
         return used
 
     def format_notes(self) -> tuple[str, ...]:
-        """Return all that was left out, changed, guessed or is in doubt."""
+        """Return all warnings about skipped, changed or suspicious data as text."""
         return self.notes.format(self._count_volumes(*own) for own in sorted(self._doubts.items()))
 
     def _count_volumes(self, reason: Reason, numbers: Sequence[int]) -> DataWarning:
-        """Return a note on some volumes; it tells where to look without naming a file."""
+        """Build a warning about several volumes, identifying the first by number, not name."""
         total = self.volume_count
-        first = f" (the first is number {numbers[0]})" * (len(numbers) < total)
+        first = f" (the first is number {numbers[0]})" if len(numbers) < total else ""
         return DataWarning(reason.code, reason.text + first, len(numbers), total, "volumes")
 
     def _identify(self, files: Sequence[ListedFile]) -> dict[Path, FileKind]:
-        """Return the kind of the files that are NIfTI or DICOM, and keep the DICOM headers."""
+        """Classify the NIfTI and DICOM files, and keep the DICOM headers for later use."""
         paths = [file.path for file in files]
         kinds = {p: FileKind(NIFTI) for p in paths if is_nifti(p) and not find_archive(p)}
         others = self.find_other_formats([path for path in paths if not is_nifti(path)])
@@ -190,6 +198,7 @@ class VolumeFinder(FolderReader):
                 no_slices.append(file)
             else:
                 kinds[file.path] = FileKind("CT", headers[0].series)
+        # Files without a usable CT slice may be masks, so read their modality.
         results = self.cache.index(KindDecoder(), no_slices)
         for file, kind in zip(no_slices, results, strict=True):
             kinds[file.path] = FileKind() if isinstance(kind, DataError) else kind
@@ -201,9 +210,10 @@ class VolumeFinder(FolderReader):
     def _sort_series(
         self, slices: Sequence[ListedSlice], where: str
     ) -> list[tuple[ListedSlice, ...]]:
-        """Return the series that are volumes, each in the order of its positions."""
+        """Return the series that form valid volumes, each sorted by slice position."""
         volumes = []
         for group in group_by_series(slices):
+            # Drop duplicates: slices with the same UID, frame and position.
             unique = {
                 (s.header.instance or id(s), s.header.frame, s.header.corner): s for s in group
             }
@@ -223,7 +233,7 @@ class VolumeFinder(FolderReader):
 
 
 def _drop_odd_slices(slices: Sequence[ListedSlice]) -> tuple[ListedSlice, ...]:
-    """Return the volume that is left without a few odd slices, () if there is none."""
+    """Drop a series' outlier slices, or return () if the rest do not form a volume."""
 
     def read(entry: ListedSlice) -> bytes:
         with open_slices(entry.file.path, entry.file.where) as (_, data):
@@ -239,7 +249,7 @@ def _drop_odd_slices(slices: Sequence[ListedSlice]) -> tuple[ListedSlice, ...]:
 
 
 def _list_place(path: Path, where: str) -> list[Path]:
-    """Return a file, or all files in a folder or zip file."""
+    """List all files in a folder or zip file, or just `path` if it is a plain file."""
     if not path.is_dir() and not find_archive(path):
         check_regular_file(path, where)
     return unfold_archives(list_files(path, where) if path.is_dir() else [path])

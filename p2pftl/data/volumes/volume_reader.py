@@ -24,7 +24,9 @@ from p2pftl.data.volumes.nifti import read_nifti
 from p2pftl.data.volumes.scales import find_scale
 
 MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
-MIN_EXTENT_MM, MAX_EXTENT_MM = 3.0, 3000.0  # of the longest side
+# Plausible range of a volume's longest side.
+MIN_EXTENT_MM = 3.0
+MAX_EXTENT_MM = 3000.0
 _UNEVEN = Reason(codes.IMAGE_CONVERTED, "resampled: their slices are unevenly spaced")
 _TILTED = Reason(codes.IMAGE_CONVERTED, "resampled: their slices are tilted (a sheared grid)")
 _NOT_FINITE = Reason(codes.IMPLAUSIBLE_HU, "filled: NaN and infinite values are shown as air")
@@ -32,15 +34,17 @@ _NOT_FINITE = Reason(codes.IMPLAUSIBLE_HU, "filled: NaN and infinite values are 
 
 @dataclass(frozen=True)
 class VolumeFiles:
-    """Location of one volume and its masks. It goes to the twins, so it holds no header.
+    """The file paths of one volume and its masks.
+
+    This object is sent to the twins, so it holds no header values.
 
     Attributes:
-        nifti: its file, None if it is a DICOM series
-        slices: file and frame of the slices of that series, in the order of their positions
-        channel: which volume of a 4-D NIfTI file, None if it has only one
-        masks: file -> "NIfTI", "RTSTRUCT" or "SEG"
-        structures: names of the structures that count; empty for all
-        mask_places: for each of `masks`, the place of its file or folder in the user's list
+        nifti: path of the NIfTI file, or None for a DICOM series
+        slices: file and frame of each DICOM slice, in order of position
+        channel: index of the volume in a 4-D NIfTI file, or None for a single volume
+        masks: format of each mask file: "NIfTI", "RTSTRUCT" or "SEG"
+        structures: names of the structures to use, or empty for all
+        mask_places: for each mask, the position of its file or folder in the user's list
     """
 
     where: str
@@ -77,13 +81,13 @@ class VolumeDecoder(Decoder[VolumeFiles, Facts]):
 
 @dataclass(frozen=True)
 class VolumeFacts:
-    """What reading a volume has shown.
+    """The geometry, intensity scale and warnings found while reading one volume.
 
     Attributes:
-        scale: what its values seem to be, one of `scales.SCALES`
-        fingerprints: what it shares with copies: one for each DICOM slice, or for a NIfTI file
-        reasons: what was changed in the volume, or is in doubt
-        slice_reasons: the same for its DICOM slices, one for each slice that it concerns
+        scale: the guessed intensity scale, one of `scales.SCALES`
+        fingerprints: hashes for detecting duplicates, one per DICOM slice or NIfTI file
+        reasons: warnings about the whole volume
+        slice_reasons: warnings about DICOM slices, with one entry per affected slice
     """
 
     geometry: Geometry
@@ -94,18 +98,20 @@ class VolumeFacts:
 
     @property
     def checksum(self) -> bytes:
-        """Hash of all values and their positions."""
+        """A hash of the volume's voxel values and geometry."""
         return hashlib.sha256(repr((self.fingerprints, self.geometry)).encode()).digest()
 
 
 def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
-    """Read a volume on its own voxels. `VolumeFinder.check_volumes` turns the facts into notes.
+    """Read a volume in HU on its original voxel grid.
+
+    `VolumeFinder.check_volumes` reports the warnings in the returned metadata.
 
     Returns:
-        [slices, rows, columns] int16 HU, memory-mapped if large, and the facts
+        [slices, rows, columns] int16 HU, memory-mapped if large, and the volume's metadata
 
     Raises:
-        DataError: E3xx; E320 for values that cannot be HU, E341 for a size that no patient has
+        DataError: E3xx; E320 for values that cannot be HU, E341 for an implausible physical size
     """
     reasons: list[Reason] = []
     slice_reasons: list[Reason] = []
@@ -118,9 +124,14 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
     else:
         hu, geometry, fingerprints, slice_reasons = read_series(files.slices, files.where)
         if not fingerprints:
-            raise NotASliceError(codes.CONSTANT_IMAGE, "their series is blank", where=files.where)
+            raise NotASliceError(
+                codes.CONSTANT_IMAGE, "the whole series is blank", where=files.where
+            )
     _check_extent(geometry, files.where)
-    reasons += [_UNEVEN] * (not geometry.is_even) + [_TILTED] * geometry.is_tilted
+    if not geometry.is_even:
+        reasons.append(_UNEVEN)
+    if geometry.is_tilted:
+        reasons.append(_TILTED)
     return hu, VolumeFacts(
         geometry, find_scale(hu), tuple(fingerprints), tuple(reasons), tuple(slice_reasons)
     )
@@ -130,7 +141,7 @@ def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
     """Round the values of a NIfTI file to int16, slice by slice.
 
     Raises:
-        DataError: E320 if they are normalised; E332, a NotASliceError, if all are the same
+        DataError: E320 if the values are normalised; E332, a NotASliceError, if all are equal
     """
     hu = allocate(voxels.shape, np.int16)
     low = np.inf
@@ -148,16 +159,17 @@ def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
     if max(-low, high) < MAX_NORMALISED:
         raise DataError(
             codes.NOT_HOUNSFIELD,
-            f"its values cannot be HU, as all are within {MAX_NORMALISED} of 0"
+            f"the voxel values cannot be HU, as all are within {MAX_NORMALISED} of 0"
             " (scaled to 0..1, z-scored or a mask?)",
             where=where,
             fix="give the CT in HU, as it was before any normalisation",
         )
-    return hu, [_NOT_FINITE] * is_filled
+    reasons = [_NOT_FINITE] if is_filled else []
+    return hu, reasons
 
 
 def _hash_upright(hu: Array, affine: Affine) -> bytes:
-    """Return what a volume shares with its copies, in whatever order they store their axes."""
+    """Hash a volume's voxels in a canonical orientation, to detect reoriented copies."""
     from nibabel.orientations import apply_orientation, io_orientation
 
     checksum = hashlib.sha256()
@@ -168,12 +180,12 @@ def _hash_upright(hu: Array, affine: Affine) -> bytes:
 
 
 def _check_extent(geometry: Geometry, where: str) -> None:
-    """Raise E341 for a volume whose lengths must be in another unit than its header says."""
+    """Raise E341 if a volume's physical size is implausible, which suggests a wrong unit."""
     extent = (np.linalg.norm(geometry.affine[:3, :3], axis=0) * geometry.shape).max()
     if not MIN_EXTENT_MM <= extent <= MAX_EXTENT_MM:
         raise DataError(
             codes.INVALID_VOLUME,
-            f"its longest side is not that of a patient, so the unit of length is wrong: "
+            "the volume's longest side is implausible, so the unit of length is wrong: "
             f"{extent:.3g} mm",
             where=where,
             fix="correct the voxel sizes, or xyzt_units of a NIfTI file",

@@ -124,7 +124,7 @@ def test_coco_boxes_follow_exif_rotation_or_raise_when_ambiguous(
         patch = Image.fromarray(cohort.pixels[0] > 127).getbbox()
         assert cohort.boxes[0].tolist() == [list(patch)], orientation
         notes = str(source.list_samples({}, 0).notes)
-        assert (f"boxes of the {drawn_on} picture" in notes) == (orientation > 1)
+        assert (f"boxes drawn on the {drawn_on} image" in notes) == (orientation > 1)
 
 
 def test_coco_source_rejects_swapped_image_width_and_height(tmp_path: Path) -> None:

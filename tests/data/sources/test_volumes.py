@@ -265,7 +265,7 @@ def test_mask_folder_symlink_loop_is_rejected_without_leaking_patient_name(tmp_p
     ("keys", "problem"),
     [
         ({"structures": {}}, "named"),
-        ({"structures": {"liver": "("}}, "liver: "),
+        ({"structures": {"liver": "("}}, "structure liver is not a regular expression"),
         ({"complete": ("liwer",)}, "liver?"),
     ],
 )
